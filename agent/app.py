@@ -29,11 +29,11 @@ from agent.host.grpc_ports import GrpcPorts
 from agent.host.host import Host, keep_running, own_node
 from agent.host.remote_exec import RemoteExecutor
 from agent.http.server import HttpServer
-from agent.http.setup import http_settings, listens
+from agent.http.setup import http_settings, listen_addresses
 from agent.http.tls import HttpsContexts
 from agent.logs.lines import AgentLog, agent_log, change_level
 from agent.net.addresses import join_address
-from agent.net.spare_descriptors import AGENT_SPARES, spares_held
+from agent.net.spare_descriptors import AGENT_SPARES, hold_spares
 from agent.state.backend import Backend
 from agent.state.read_cache import ReadCache
 from agent.system.file_changes import follow_files
@@ -92,14 +92,14 @@ async def run_agent(
         try:
             raise_descriptor_limit()
             prepare_data_dir(config)
-            with spares_held(AGENT_SPARES), locked_data_dir(config.data_dir), pid_file(config.pid_file):
+            with hold_spares(AGENT_SPARES), locked_data_dir(config.data_dir), pid_file(config.pid_file):
                 own_id = node_id(config, runtime.new_uuid)
                 agent = Agent(config, runtime, output, node_id=own_id, load_again=load_again or (lambda: config))
                 return await agent.run(signals)
         except* ConfigError as group:
-            reasons.append(_first(group))
+            reasons.append(_first_exception(group))
         except* Exception as group:
-            reason = _first(group)
+            reason = _first_exception(group)
             _LOG.critical(
                 "agent is stopping after a fatal error: %s",
                 reason,
@@ -118,7 +118,7 @@ def _print_error(error: BaseException) -> None:
     print(f"mesh agent: {' '.join(text.split())}", file=sys.stderr, flush=True)
 
 
-def _first(error: BaseException) -> BaseException:
+def _first_exception(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -203,10 +203,10 @@ class Agent:
 
     async def run(self, open_signals: StopSignals = stop_signals) -> int:
         """Run the agent until it stops. Raises ConfigError, or the error of a failed essential component."""
-        with open_signals(self._hang_up) as signals:
+        with open_signals(self._handle_sighup) as signals:
             async with trio.open_nursery() as nursery:
                 self._scope = nursery.cancel_scope
-                nursery.start_soon(self._obey, signals)
+                nursery.start_soon(self._handle_stop_signals, signals)
                 nursery.start_soon(self._report_start)
                 probes = Probes(self._running, lambda: self._is_leaving or self._stop_requested.is_set())
                 probe_server = probes.server(self._config, self._runtime)
@@ -246,7 +246,7 @@ class Agent:
         )
         settings = self._http_settings(config)
         self._https = HttpsContexts(self._cluster.port, config.identity_folder)
-        addresses = listens(config, await self._https.build(config))
+        addresses = listen_addresses(config, await self._https.build(config))
         self._http = HttpServer(routes, addresses, settings, self._runtime, metrics=self.metrics, is_api=True)
         self._dns = dns_servers(config, self._dns_resolver(config), self.metrics)
         self._grpc = GrpcPorts(config, host, self._cluster.open_requests, self._cluster.grpc_tls_port)
@@ -407,7 +407,7 @@ class Agent:
         self._has_left = True
         self._stop_requested.set()
 
-    async def _obey(self, signals: AsyncIterator[signal.Signals]) -> None:
+    async def _handle_stop_signals(self, signals: AsyncIterator[signal.Signals]) -> None:
         """Handle stop signals: shut down cleanly on the first, and immediately on the second."""
         config = self._config
         first = await anext(signals)
@@ -425,7 +425,7 @@ class Agent:
 
     # -- reloading
 
-    def _hang_up(self) -> None:
+    def _handle_sighup(self) -> None:
         """Start a reload on SIGHUP."""
         if self._nursery is not None:
             self._nursery.start_soon(self._reload_or_log)

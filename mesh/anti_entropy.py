@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from mesh.model.catalog import VIRTUAL_TAG, Node, Service
 from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.command import Command, Deregister, Register
-from mesh.model.equality import same
+from mesh.model.equality import strictly_equal
 from mesh.names import fold
 
 CHECKS_TOGETHER_MAX = 64  # per command; about 256 KiB when every output has the maximum size
@@ -20,7 +20,7 @@ CONSUL_SERVICE_ID = "consul"  # the leader maintains it on every server, like se
 
 def same_node(one: Node, other: Node) -> bool:
     """Return True if the nodes are equal, ignoring Raft indexes and the case of the name."""
-    return same(
+    return strictly_equal(
         replace(one, node=fold(one.node), create_index=0, modify_index=0),
         replace(other, node=fold(other.node), create_index=0, modify_index=0),
     )
@@ -28,12 +28,12 @@ def same_node(one: Node, other: Node) -> bool:
 
 def same_service(one: Service, other: Service) -> bool:
     """Return True if the services are equal, ignoring Raft indexes and the virtual IP that the catalog assigns."""
-    return same(_comparable_service(one), _comparable_service(other))
+    return strictly_equal(_comparable_service(one), _comparable_service(other))
 
 
 def same_check(one: Check, other: Check, *, ignore_output: bool = False) -> bool:
     """Return True if the checks are equal, ignoring Raft indexes and the fields copied from the service."""
-    return same(
+    return strictly_equal(
         _comparable_check(one, ignore_output=ignore_output), _comparable_check(other, ignore_output=ignore_output)
     )
 
@@ -51,8 +51,8 @@ def plan(
     """Return the commands that make the catalog match the agent's node, services and checks.
 
     The `catalog_*` arguments are the catalog's current entries; `catalog_node` is None if the node is not registered.
-    The commands are in a valid order: the node, then services with their changed checks, then other checks. See `stage`
-    for the commands that can run concurrently.
+    The commands are in a valid order: the node, then services with their changed checks, then other checks. See
+    `command_stage` for the commands that can run concurrently.
 
     Entries that exist only in the catalog are deregistered, except the `consul` service and the serfHealth check. For
     the check IDs in `deferred_checks`, a change of the output alone is ignored. The arguments may cover a subset of the
@@ -99,7 +99,7 @@ def plan(
     return tuple(commands)
 
 
-def stage(command: Command) -> int:
+def command_stage(command: Command) -> int:
     """Return the position (0 to 4) of a catalog command in the order of an anti-entropy sync.
 
     The stages are: register the node, deregister services, register services, deregister checks, register checks.

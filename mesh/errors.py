@@ -202,14 +202,14 @@ class InvalidIdentity(MeshError):
     """A certificate or SPIFFE ID that is invalid for its purpose. The connection closes before any data is used."""
 
 
-def counted(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Format a count with its noun: "1 call", "3 calls"."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def listed(problems: Sequence[str]) -> str:
+def format_problems(problems: Sequence[str]) -> str:
     """Format several problems as one message, in Consul's multi-error format."""
-    heading = counted(len(problems), "error")
+    heading = format_count(len(problems), "error")
     return f"{heading} occurred:\n\t" + "\n\t".join(f"* {problem}" for problem in problems) + "\n\n"
 
 

@@ -26,7 +26,7 @@ class QueryOrigin(msgspec.Struct, frozen=True):
     address: str = ""
 
 
-class Found(msgspec.Struct, frozen=True):
+class PreparedQueryResult(msgspec.Struct, frozen=True):
     """The result of a prepared query: the resolved query and its instances, best first.
 
     `datacenter` and `peer` are empty if the instances are local. `failovers` is the number of targets that were tried.
@@ -41,7 +41,7 @@ class Found(msgspec.Struct, frozen=True):
 
 def execute(
     name: str, asker: QueryOrigin, rng: random.Random, *, near: str = "", connect: bool = False, limit: int = 0
-) -> Steps[Found | None]:
+) -> Steps[PreparedQueryResult | None]:
     """Run the prepared query whose ID or name is `name`. Return None if it does not exist.
 
     `near` is the node by whose distance the instances are sorted; it overrides the query's own setting. If `connect` is
@@ -56,7 +56,9 @@ def execute(
     rows = yield from instances.find()
     if not rows:
         rows, target, failovers = yield from _fail_over(wanted.failover, instances)
-        return Found(query, tuple(rows[:limit] if limit > 0 else rows), target.datacenter, failovers, target.peer)
+        return PreparedQueryResult(
+            query, tuple(rows[:limit] if limit > 0 else rows), target.datacenter, failovers, target.peer
+        )
     source = near or wanted.near
     if source == NEAR_AGENT:
         source = asker.agent_node
@@ -67,8 +69,8 @@ def execute(
         nodes = tuple(dict.fromkeys(row.node.node for row in rows))
         order = {node: place for place, node in enumerate((yield from yield_query(OrderByDistance(nodes, source))))}
         rows.sort(key=lambda row: order[row.node.node])
-        _bring_forward(rows, fold(source))
-    return Found(query, tuple(rows[:limit] if limit > 0 else rows))
+        _move_to_front(rows, fold(source))
+    return PreparedQueryResult(query, tuple(rows[:limit] if limit > 0 else rows))
 
 
 class _Instances(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,7 +140,7 @@ def _has_tags(tags: Iterable[str], wanted: Collection[str]) -> bool:
     return all((tag[1:].lower() not in have) if tag.startswith("!") else tag.lower() in have for tag in wanted)
 
 
-def _bring_forward(rows: list[ServiceHealth], node: str) -> None:
+def _move_to_front(rows: list[ServiceHealth], node: str) -> None:
     for position, row in enumerate(rows[:_FRONT_ROWS]):
         if fold(row.node.node) == node:
             rows[0], rows[position] = row, rows[0]

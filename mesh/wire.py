@@ -28,7 +28,7 @@ def encode(value: object) -> bytes:
     return data
 
 
-def inflated(data: bytes, what: str) -> bytes:
+def decompress_limited(data: bytes, what: str) -> bytes:
     """Decompress at most 64 MiB. Raise ProtocolError, which names the contents as `what`, if the data is corrupt."""
     inflater = zlib.decompressobj()
     try:

@@ -6,7 +6,7 @@ from typing import Protocol
 
 import trio
 
-from agent.acl.resolver import KNOWN_MAX, Kept
+from agent.acl.resolver import KNOWN_MAX, CachedToken
 from agent.acl.saved_mode import SavedMode
 from agent.config.acl import DownPolicy
 from agent.rpc.calls import ResolvedToken, ResolveTokenCall
@@ -21,7 +21,7 @@ _LOG = logging.getLogger("mesh.acl")
 
 RETRY_S_MIN, RETRY_S_MAX = 0.1, 5.0
 FIRST_WORD_S = 10.0  # wait for the ACL mode; slightly longer than a call waits for a server
-_AWAY = (Unreachable, NoLeader, OutcomeUnknown)
+_UNREACHABLE = (Unreachable, NoLeader, OutcomeUnknown)
 
 
 class Servers(Protocol):
@@ -62,7 +62,7 @@ class ClientResolver:
             self._mode_known.set()
         self._index = 0  # of the latest ACL change received
         self._follows_mode = False
-        self._kept: dict[str, Kept] = {}
+        self._kept: dict[str, CachedToken] = {}
         self._pending: dict[str, trio.Event] = {}
         self.changes: Subscribers[[]] = Subscribers()
         """Notified when the rights of any token may have changed."""
@@ -114,14 +114,14 @@ class ClientResolver:
         except UnknownToken:
             self._kept.pop(secret, None)
             raise
-        except _AWAY:
+        except _UNREACHABLE:
             if kept is None or self._denies_when_down:
                 raise
             return kept.rights
         self._kept.pop(secret, None)
         if len(self._kept) >= KNOWN_MAX:
             del self._kept[next(iter(self._kept))]  # evict the entry that was resolved longest ago
-        self._kept[secret] = made = Kept.made(response, kept)
+        self._kept[secret] = made = CachedToken.made(response, kept)
         return made.rights
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -54,7 +54,7 @@ class Resolver(Protocol):
         ...
 
 
-class Kept(NamedTuple):
+class CachedToken(NamedTuple):
     """A cache entry for one ACL token: the server's response to the lookup, and the permissions built from it.
 
     `row` is the token's record in the state store. It is None on client agents, and for an anonymous token that has no
@@ -66,7 +66,7 @@ class Kept(NamedTuple):
     row: AclToken | None = None
 
     @classmethod
-    def made(cls, answer: ResolvedToken, former: "Kept | None", row: AclToken | None = None) -> "Kept":
+    def made(cls, answer: ResolvedToken, former: "CachedToken | None", row: AclToken | None = None) -> "CachedToken":
         """Create a cache entry from `answer`, a server's response to an ACL token lookup.
 
         `former` is the token's previous cache entry, if any. If the permissions have not changed, its `AclAuthorizer`
@@ -109,7 +109,7 @@ class ServerResolver:
         self._datacenter = datacenter
         self._unix_time_s = time.unix_time_s
         self._call = ask
-        self._kept: dict[str, Kept] = {}
+        self._kept: dict[str, CachedToken] = {}
         self._table = store.acl
 
     @property
@@ -146,7 +146,7 @@ class ServerResolver:
                 return None
             if kept is None and len(self._kept) >= KNOWN_MAX:
                 self._kept.clear()
-            kept = self._kept[secret] = Kept.made(self._resolved(token), kept, row)
+            kept = self._kept[secret] = CachedToken.made(self._resolve_token(token), kept, row)
         if row is not None and row.expires_at_s and self._unix_time_s() >= _end(row):
             return None
         return kept.rights
@@ -154,7 +154,7 @@ class ServerResolver:
     async def rights(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         found = self.known(secret)
-        return Kept.made(await self._call(ResolveTokenCall(secret)), None).rights if found is None else found
+        return CachedToken.made(await self._call(ResolveTokenCall(secret)), None).rights if found is None else found
 
     def can_answer(self, call: ResolveTokenCall) -> bool:
         """Return True if this server can resolve the requested ACL token without asking the leader.
@@ -179,9 +179,9 @@ class ServerResolver:
                 if self._store.acl.bootstrapped_at
                 else UnknownToken(_NO_TOKENS_YET, code=Code.ACL_NOT_BOOTSTRAPPED)
             )
-        return self._resolved(token)
+        return self._resolve_token(token)
 
-    def _resolved(self, token: AclToken) -> ResolvedToken:
+    def _resolve_token(self, token: AclToken) -> ResolvedToken:
         table = self._store.acl
         accessor = "" if token.accessor == ANONYMOUS_ACCESSOR else token.accessor
         rules, default = rules_of(token, table, self._datacenter), self._row.default

@@ -27,11 +27,12 @@ def visible_listeners(
         return tuple(listeners)
     may_tap = rights.allows("agent", "write", node) if node else rights.allows_all("agent", "write")
     return tuple(
-        one if may_tap or not one.http or _controls(rights, one.service) else _without_paths(one) for one in listeners
+        one if may_tap or not one.http or _may_control(rights, one.service) else _without_paths(one)
+        for one in listeners
     )
 
 
-def _controls(authorizer: AclAuthorizer, service: str) -> bool:
+def _may_control(authorizer: AclAuthorizer, service: str) -> bool:
     return authorizer.allows("service", "write", service) or authorizer.allows("intention", "write", service)
 
 

@@ -23,7 +23,7 @@ from agent.system.memory_files import as_path
 from mesh.ca.key_pairs import first_certificate
 from mesh.gateways.acme.orders import Challenge, Order
 from mesh.gateways.acme.requests import Request
-from mesh.gateways.acme.schedule import Action, Failed, Issued, Outcome, Pending, Placed, Suggested
+from mesh.gateways.acme.schedule import Action, Failed, Issued, OrderPlaced, Outcome, Pending, Suggested
 from mesh.resources.cert_manager import NAMES_MAX, Issuer
 
 REQUEST_TIMEOUT_S: Final = 20
@@ -152,7 +152,7 @@ class _Session:
                 text = f"the CA offers no HTTP-01 challenge for {authorization.identifier.value}"
                 return Failed("Rejected", _printable(text), ends_order=True)
             found.append(Challenge(str(offered.uri), token, offered.chall.validation(self._key)))
-        return Placed(response.headers["Location"], tuple(found))
+        return OrderPlaced(response.headers["Location"], tuple(found))
 
     def validate(self, order: Order) -> Outcome:
         for challenge in order.challenges:

@@ -22,7 +22,7 @@ from mesh.gateways.acme.history import (
 )
 from mesh.gateways.acme.orders import ACCOUNT, ORDER, Order, issued_chain, issued_secret, order_document, order_key
 from mesh.gateways.acme.requests import REQUEST_KINDS, Request, Unfulfillable, requests_of
-from mesh.gateways.acme.schedule import Action, Begun, Failed, Issued, Outcome, Placed
+from mesh.gateways.acme.schedule import Action, Failed, Issued, OrderBegun, OrderPlaced, Outcome
 from mesh.gateways.certificates import entry_key
 from mesh.gateways.reports import CHECK_NAME
 from mesh.model.catalog import EDGE_KINDS
@@ -86,14 +86,14 @@ class CertificateIssuing:
                 self._changed = trio.Event()
                 unregister = self._watches.tell((config_kind_key(RESOURCE),), self._changed.set)
                 try:
-                    with trio.move_on_after(await self._look(nursery)):
+                    with trio.move_on_after(await self._start_due_steps(nursery)):
                         await self._changed.wait()
                 finally:
                     if unregister is not None:
                         unregister()
                 await trio.sleep(COALESCE_S)
 
-    async def _look(self, nursery: trio.Nursery) -> float:
+    async def _start_due_steps(self, nursery: trio.Nursery) -> float:
         """Start the steps that are due, and return the seconds until the next one is."""
         entries = [one for one in self._store.config.of_kind(RESOURCE) if one.name.startswith(_PREFIXES)]
         documents = [document_of(one) for one in sorted(entries, key=lambda one: (one.create_index, one.name))]
@@ -149,7 +149,7 @@ class CertificateIssuing:
             order, chain_pem = self._state(request)
             outcome = await self._perform(action, request, order, chain_pem)
             now_s = self._unix_time_s()
-            outcome = schedule.checked(request, order, outcome, now_s)
+            outcome = schedule.check_outcome(request, order, outcome, now_s)
             updated = schedule.after(order, outcome, now_s)
             written = [order_document(request.secret, updated)]
             history = history_for(request, self._document)
@@ -175,7 +175,7 @@ class CertificateIssuing:
     async def _perform(self, action: Action, request: Request, order: Order, chain_pem: str) -> Outcome:
         if action == "begin":
             key_type = request.certificate.key_type
-            return Begun(await trio.to_thread.run_sync(new_key_pem, key_type, abandon_on_cancel=True))
+            return OrderBegun(await trio.to_thread.run_sync(new_key_pem, key_type, abandon_on_cancel=True))
         key_pem = await self._account_key(request)
 
         def perform() -> Outcome:
@@ -207,7 +207,7 @@ def _log(request: Request, action: Action, outcome: Outcome, order: Order) -> No
     elif isinstance(outcome, Failed):
         retry = timestamp(order.retry_at_s)
         _LOG.warning("%s: %s: %s; the next attempt is at %s", subject, outcome.reason, outcome.message, retry)
-    elif isinstance(outcome, Placed):
+    elif isinstance(outcome, OrderPlaced):
         _LOG.info("%s: ordered a certificate from %s", subject, request.issuer.directory)
     elif isinstance(outcome, Issued):
         until = timestamp(validity_s(outcome.chain_pem)[1])

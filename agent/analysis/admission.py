@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.analysis.decision_text import decision_reason
-from agent.analysis.filters import config_of, connection_verdict, filtered, final_notes
+from agent.analysis.filters import config_of, connection_verdict, final_notes, run_filters
 from agent.net.addresses import LOOPBACK
 from mesh.authz import Verdict
 from mesh.effective.config import EffectiveConfig
@@ -131,21 +131,21 @@ class InboundSidecar:
         if not verdict.allowed and listener.port_name in unverifiable:
             reason = f"a RequestAuthentication selects {self._service}, but its protocol is not HTTP"
             return Admission(403, "a RequestAuthentication, which needs protocol http", reason)
-        return self._described(verdict, caller)
+        return self._describe_verdict(verdict, caller)
 
     async def _decide_request(
         self, caller: ServiceRef, head: RequestHead, rendered: "_Rendered", fetchable: Container[KeySource]
     ) -> Admission:
-        call, failures = await filtered(rendered.rules, caller, head, rendered.issuers, fetchable)
+        call, failures = await run_filters(rendered.rules, caller, head, rendered.issuers, fetchable)
         rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return rejection
         assert call.verdict is not None
-        decision = self._described(call.verdict, caller)
+        decision = self._describe_verdict(call.verdict, caller)
         notes = (*call.notes, *final_notes(rendered.rules, None, head))
         return decision.with_remark("; ".join(notes) if decision.status == 200 else problem)
 
-    def _described(self, verdict: Verdict, caller: ServiceRef) -> Admission:
+    def _describe_verdict(self, verdict: Verdict, caller: ServiceRef) -> Admission:
         by = verdict.rule or BY_DEFAULT
         reason = decision_reason(verdict, caller.name, self._service, self._inputs.intentions)
         if verdict.audit_denied:

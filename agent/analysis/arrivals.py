@@ -67,7 +67,7 @@ class Intentions:
         return None if stored.meta.is_less else (*kept, *(one for some in self._proposed.values() for one in some))
 
 
-def undisclosed(service: str) -> Admission:
+def hidden_decision(service: str) -> Admission:
     """Return the placeholder for a decision that the token may not see."""
     reason = f"the token lacks intention:read on {service}"
     return Admission(UNKNOWN_STATUS, reason, reason)
@@ -140,7 +140,7 @@ class Arrivals:
             remotes=self._located.remotes.clusters,
         )
         if intentions is None:
-            return Arrival(sidecar.protocol, undisclosed(service))
+            return Arrival(sidecar.protocol, hidden_decision(service))
         admission, path = await sidecar.decide(self.caller, head, self._fetchable)
         if admission.status == 403 and self.from_http and sidecar.protocol != "http":
             admission = Admission(503, admission.by, admission.reason).with_remark("the connection is closed")
@@ -152,7 +152,7 @@ class Arrivals:
         return Arrival(sidecar.protocol, admission, path)
 
 
-def strictest(arrivals: Sequence[tuple[str, Arrival]]) -> Arrival:
+def strictest_decision(arrivals: Sequence[tuple[str, Arrival]]) -> Arrival:
     """Return the first denial among decisions by endpoint ID. It names its instance if others allow the request."""
     denials = [(name, one) for name, one in arrivals if one.admission.status != 200]
     denials.sort(key=lambda pair: pair[1].admission.status == UNKNOWN_STATUS)

@@ -7,24 +7,24 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.analysis.located import Located
-from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
+from agent.sidecars.chain_check import offload, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.authz.principals import Principal
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import MESH_WIDE_KEYS, EffectiveConfig, changes
 from mesh.errors import ConfigError
-from mesh.model.claims import claim_in_words
+from mesh.model.claims import describe_claim
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.model.match import RouteMatch
 from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, exports_by_peer
 from mesh.model.permission import HOST, METHOD, PATH, PORT, REMOTE_IP, SOURCE_IP, ValueList
 from mesh.names import fold
-from mesh.proxy.description import action_in_words, extras_in_words, match_in_words, tcp_action_in_words
+from mesh.proxy.description import describe_action, describe_extras, describe_match, describe_tcp_action
 from mesh.resources.istio.authorization import AccessPolicy, Callers
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.traffic.chain import Chain, compile_chain
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 from mesh.traffic.route import Forward, SideTarget, WeightedTarget
 from mesh.traffic.service_resources import parse_service, service_label
 
@@ -49,14 +49,14 @@ async def traffic_changes(
     wanted = stored | proposed_entries(proposed, stored)
     located = Located(backend)
     compiler = ConfigCompiler()
-    config = await computed(wanted, partial(compiler.compile, wanted))
+    config = await offload(wanted, partial(compiler.compile, wanted))
     await located.read_named(service for one in config.translations.values() for service in one.services)
 
     def compare() -> tuple[TrafficChange, ...]:
         before, after = (compiler.compile(entries, located.homes) for entries in (stored, wanted))
         return tuple(_changes(before, after, datacenter))
 
-    return await computed(wanted, compare)
+    return await offload(wanted, compare)
 
 
 def _changes(before: EffectiveConfig, after: EffectiveConfig, datacenter: str) -> Iterator[TrafficChange]:
@@ -79,7 +79,7 @@ def _changes(before: EffectiveConfig, after: EffectiveConfig, datacenter: str) -
 def _difference(subject: str, before: tuple[str, ...], after: tuple[str, ...]) -> Iterator[TrafficChange]:
     gone, new = (tuple(one for one in mine if one not in other) for mine, other in ((before, after), (after, before)))
     if gone or new:
-        yield TrafficChange(shown(subject), gone, new)
+        yield TrafficChange(display_name(subject), gone, new)
 
 
 def _describe_service(service: str, config: EffectiveConfig, datacenter: str) -> Iterator[str]:
@@ -92,15 +92,15 @@ def _describe_service(service: str, config: EffectiveConfig, datacenter: str) ->
     rules = [rule for host in chain.routes.hosts for rule in host.rules]
     for rule in rules:
         everything = "every other request" if len(rules) > 1 else "every request"
-        match_text = " or ".join(map(match_in_words, rule.matches)) or everything
+        match_text = " or ".join(map(describe_match, rule.matches)) or everything
         ports = _ports((*(rule.action.targets if isinstance(rule.action, Forward) else ()), *rule.side_targets))
-        yield f"{match_text}: {'; '.join((action_in_words(rule), *ports, *extras_in_words(rule)))}"
+        yield f"{match_text}: {'; '.join((describe_action(rule), *ports, *describe_extras(rule)))}"
     if not rules:
-        yield f"every request: to {shown(chain.target.name)}"
+        yield f"every request: to {display_name(chain.target.name)}"
     for tcp in chain.tcp_routes:
         kind = f"TLS connections for {','.join(tcp.server_names)}" if tcp.server_names else "TCP connections"
-        conditions = "" if RouteMatch() in tcp.matches else " or ".join(map(match_in_words, tcp.matches))
-        action = "; ".join((tcp_action_in_words(tcp), *_ports(tcp.targets)))
+        conditions = "" if RouteMatch() in tcp.matches else " or ".join(map(describe_match, tcp.matches))
+        action = "; ".join((describe_tcp_action(tcp), *_ports(tcp.targets)))
         yield f"{kind} with {conditions}: {action}" if conditions else f"{kind}: {action}"
     yield from _describe_remote_targets(chain)
     yield from _describe_target_policies(chain)
@@ -112,11 +112,11 @@ def _describe_remote_targets(chain: Chain) -> Iterator[str]:
         if any(group.elsewhere for group in target.instances):
             modes = (f" (mesh gateway mode {one.gateway_mode})" if one.gateway_mode else "" for one in target.instances)
             places = (group.label + mode for group, mode in zip(target.instances, modes, strict=True))
-            yield f"requests to {shown(target.name)}: sent to {', then '.join(places)}"
+            yield f"requests to {display_name(target.name)}: sent to {', then '.join(places)}"
 
 
 def _ports(targets: Iterable[WeightedTarget | SideTarget]) -> Iterator[str]:
-    return (f"port {one.port} of {shown(one.target)}" for one in targets if one.port)
+    return (f"port {one.port} of {display_name(one.target)}" for one in targets if one.port)
 
 
 def _describe_target_policies(chain: Chain) -> Iterator[str]:
@@ -124,7 +124,7 @@ def _describe_target_policies(chain: Chain) -> Iterator[str]:
     for target in (chain.target, *chain.targets):
         policy = chain.policies.get(fold(target.name))
         for name, value in _settings(msgspec.to_builtins(policy)) if policy is not None else ():
-            yield f"requests to {shown(target.name)}: {name} {value}"
+            yield f"requests to {display_name(target.name)}: {name} {value}"
 
 
 def _settings(value: object, prefix: str = "") -> Iterator[tuple[str, object]]:
@@ -138,7 +138,7 @@ def _settings(value: object, prefix: str = "") -> Iterator[tuple[str, object]]:
 
 def _describe_exports(config: EffectiveConfig) -> Iterator[str]:
     for peer, services in sorted(exports_by_peer(config.entries.get(_EXPORTS)).items()):
-        yield from (f"{shown(name)} is exported to the peer {shown(peer)}" for name in services.values())
+        yield from (f"{display_name(name)} is exported to the peer {display_name(peer)}" for name in services.values())
 
 
 def _describe_mesh_wide(config: EffectiveConfig) -> Iterator[str]:
@@ -174,23 +174,23 @@ def _policy(policy: AccessPolicy) -> Iterator[str]:
     subject = f"{'a dry-run' if policy.dry_run else 'a'} policy for {selected}"
     verb = f"asks {policy.provider} about" if policy.provider else "allows" if policy.action == "allow" else "denies"
     for rule in policy.rules:
-        callers = " or ".join(map(_callers, rule.callers)) or "any caller"
-        requests = "; or ".join(_lists(one.values) or "every request" for one in rule.conditions)
-        yield f"{subject} {verb} {callers}: {requests}{f'; when {_lists(rule.when)}' if rule.when else ''}"
+        callers = " or ".join(map(_describe_callers, rule.callers)) or "any caller"
+        requests = "; or ".join(_describe_lists(one.values) or "every request" for one in rule.conditions)
+        yield f"{subject} {verb} {callers}: {requests}{f'; when {_describe_lists(rule.when)}' if rule.when else ''}"
     if policy.action == "allow":
         yield f"{subject} denies everything that no ALLOW rule matches"
 
 
-def _callers(callers: Callers) -> str:
-    listed = [(one.negated, " or ".join(map(_principal, one.values))) for one in callers.principals]
+def _describe_callers(callers: Callers) -> str:
+    listed = [(one.negated, " or ".join(map(_describe_principal, one.values))) for one in callers.principals]
     wanted = filter(None, (", ".join(callers.named), *(text for negated, text in listed if not negated)))
     excluded = ", ".join((*callers.excluded, *(text for negated, text in listed if negated)))
     named = " that is also ".join(wanted) or ("any service" if callers.authenticated else "any caller")
     named += f" except {excluded}" if excluded else ""
-    return f"{named} with {_lists(callers.claims)}" if callers.claims else named
+    return f"{named} with {_describe_lists(callers.claims)}" if callers.claims else named
 
 
-def _principal(principal: Principal) -> str:
+def _describe_principal(principal: Principal) -> str:
     """Describe a principal. A name without a namespace is in `default`."""
     name = "/".join(one for one in (principal.account, principal.service) if one != WILDCARD)
     if name and principal.namespace == DEFAULT_NAMESPACE:
@@ -198,10 +198,10 @@ def _principal(principal: Principal) -> str:
     return f"{name or 'any service'} in {'any namespace' if principal.namespace == WILDCARD else principal.namespace}"
 
 
-def _lists(lists: Iterable[ValueList]) -> str:
+def _describe_lists(lists: Iterable[ValueList]) -> str:
     names = {PATH: "path", METHOD: "method", HOST: "host", PORT: "port", SOURCE_IP: "IP", REMOTE_IP: "remote IP"}
     return ", ".join(
-        f"{names.get(one.attribute) or claim_in_words(one.attribute)}{' not' if one.negated else ''} "
+        f"{names.get(one.attribute) or describe_claim(one.attribute)}{' not' if one.negated else ''} "
         + " or ".join(one.values)
         for one in lists
     )

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.analysis.admission import Admission
-from agent.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest
+from agent.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest_decision
 from agent.analysis.called_port import CalledPort
 from agent.analysis.caller import Caller, find_caller
 from agent.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
@@ -19,7 +19,7 @@ from agent.analysis.remote_hops import RemotePath
 from agent.analysis.route_choice import ListenerRoutes, LocalResponse, RouteChoice, Share, SkippedRule, header_values
 from agent.net.addresses import LOOPBACK
 from agent.rpc.calls import EdgesGathered
-from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
+from agent.sidecars.chain_check import offload, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
@@ -44,7 +44,7 @@ from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRe
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.chain import Chain, ChainTarget, followed_services, imported_services
 from mesh.traffic.effective import Entries, is_http_like
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.ports import Port, without_port
 from mesh.traffic.remote_chains import RemoteInputs, destination_chain
 from mesh.traffic.service_resources import parse_target
@@ -195,7 +195,7 @@ async def explain(
 
     is_http = is_http_like(called.protocol)
     listener = config_of(called.listener, caller.service, caller.labels.pairs)
-    choice = await computed(applied | new, partial(_choose_route, asked, listener, called))
+    choice = await offload(applied | new, partial(_choose_route, asked, listener, called))
     arrivals = Arrivals(
         caller.identity,
         located,
@@ -203,9 +203,9 @@ async def explain(
         intentions,
         default_allow=default_allow,
         from_http=is_http,
-        fetchable=await computed(applied, partial(key_sources, applied)),
+        fetchable=await offload(applied, partial(key_sources, applied)),
     )
-    targets = {shown(one.name): (one, called.render) for one in (chain.target, *chain.targets)}
+    targets = {display_name(one.name): (one, called.render) for one in (chain.target, *chain.targets)}
     reports = await reports_of(choice, asked.caller, located, gather)
     destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, targets)
     direct = direct_admission(choice.shares, calls)
@@ -216,7 +216,7 @@ async def explain(
         head = choice.shares[0].head if choice.shares else asked.head
         row = next(iter(located.instances.get(asked.service, ())), None)
         decided = [("", await arrivals.at(asked.service, row, head))]
-    arrival = strictest(decided)
+    arrival = strictest_decision(decided)
     admission = direct or arrival.admission
     return Explanation(
         called.protocol if is_http or listener.router.all_tcp_routes else arrival.protocol or called.protocol,
@@ -320,16 +320,19 @@ async def destinations_of(
     destinations, decided, paths = [], list[tuple[str, Arrival]](), list[RemotePath]()
     for share in choice.shares:
         by_endpoint = {} if share.target.plain else await arrivals.at_instances(share, services)
-        preferred = _preferred(share)
+        preferred = _preferred_endpoints(share)
         decided += [(one.id, by_endpoint[one.id]) for one in preferred if one.id in by_endpoint]
         if share.target.spans_clusters:
             target, render = targets[without_port(share.target.name)]
-            there = await remote.of_share(share, target, render, arrivals, _unreachable(share, reports))
+            there = await remote.of_share(share, target, render, arrivals, _unreachable_hosts(share, reports))
             by_endpoint |= there.by_endpoint
             paths += there.paths
             called = {one.imported for one in preferred if one.healthy}
             decided += [pair for pair in there.by_label.items() if pair[0] in (called or {share.target.imported})]
-        instances, sent = tuple(_instances(share, by_endpoint, reports)), _sent(share) if arrivals.from_http else None
+        instances, sent = (
+            tuple(_instances(share, by_endpoint, reports)),
+            _forwarded_request(share) if arrivals.from_http else None,
+        )
         destinations.append(Destination(share.target.name, share.percent, instances, sent))
     return tuple(destinations), decided, tuple(dict.fromkeys(paths))
 
@@ -345,7 +348,7 @@ async def _compile(
     service, origin = split_label(label)
     await located.read(() if is_external(service) or origin.peer or query_in(label) else (service,))
     while True:
-        config = await computed(entries, partial(compiler.compile, entries, located.homes))
+        config = await offload(entries, partial(compiler.compile, entries, located.homes))
         config = config.seen_from(caller.namespace)
         try:
             chain = destination_chain(label, config, inputs, datacenter=datacenter)
@@ -400,7 +403,7 @@ def _explain_external(
             share.target.name,
             share.percent,
             tuple(replace(one, status=admitted.status) for one in _instances(share, {}, ())),
-            _sent(share) if is_http else None,
+            _forwarded_request(share) if is_http else None,
         )
         for share in choice.shares
     )
@@ -443,7 +446,7 @@ def _reports_of_caller(reports: Iterable[TargetReport], caller: str, located: Lo
             yield report
 
 
-def _preferred(share: Share) -> list[EndpointConfig]:
+def _preferred_endpoints(share: Share) -> list[EndpointConfig]:
     """Return the endpoints that are not on standby for failover, or left behind by one to another cluster."""
     endpoints = share.target.endpoints
     active = min((one.priority for one in endpoints if one.healthy), default=0)
@@ -451,7 +454,7 @@ def _preferred(share: Share) -> list[EndpointConfig]:
     return [one for one in endpoints if least <= one.priority <= active]
 
 
-def _unreachable(share: Share, reports: Sequence[TargetReport]) -> dict[str, set[str]]:
+def _unreachable_hosts(share: Share, reports: Sequence[TargetReport]) -> dict[str, set[str]]:
     """Return the hosts whose sidecars cannot connect to an endpoint of the target, by endpoint ID."""
     found: dict[str, set[str]] = {}
     for report in reports:
@@ -461,7 +464,7 @@ def _unreachable(share: Share, reports: Sequence[TargetReport]) -> dict[str, set
     return found
 
 
-def _sent(share: Share) -> ForwardedRequest:
+def _forwarded_request(share: Share) -> ForwardedRequest:
     head = share.head
     path, host = (part.decode(errors="replace") for part in (head.target, head.authority))
     return ForwardedRequest(path, host, header_values(head.headers))

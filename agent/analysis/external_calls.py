@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from agent.analysis.admission import Admission
-from agent.analysis.arrivals import Intentions, undisclosed
+from agent.analysis.arrivals import Intentions, hidden_decision
 from agent.analysis.route_choice import Share
 from mesh.authz import Policy
 from mesh.http.head import RequestHead
@@ -14,7 +14,7 @@ from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.off_mesh import DENIED_STATUS, registered_services
 from mesh.traffic.chain import Chain
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 
 
 class Calls(NamedTuple):
@@ -29,7 +29,7 @@ async def calls_to(intentions: Intentions, chains: Iterable[Chain], hosts: Itera
     names = list(hosts)
     for chain in chains:
         services = (target.instances[0].service for target in (chain.target, *chain.targets))
-        names += (*map(shown, filter(is_external, services)), *registered_services(chain))
+        names += (*map(display_name, filter(is_external, services)), *registered_services(chain))
     found = {name: await intentions.of(name) for name in dict.fromkeys(names) if "*" not in name}
     hidden = next((name for name, rules in found.items() if rules is None), "")
     return Calls(tuple(rule for rules in found.values() for rule in rules or ()), hidden)
@@ -59,6 +59,6 @@ def direct_admission(shares: Sequence[Share], calls: Calls) -> Admission | None:
             reason = f"intentions deny calls to {one.target.service}, which the caller's proxy enforces"
             return Admission(DENIED_STATUS, f"the intentions of {one.target.service}", reason)
     if calls.hidden:
-        return undisclosed(calls.hidden)
+        return hidden_decision(calls.hidden)
     reason = f"{shares[0].target.service} is called without a sidecar, and no intention denies it"
     return Admission(200, "the caller's proxy (no intention denies this destination)", reason)

@@ -50,7 +50,7 @@ def connection_verdict(config: AuthorizationConfig, caller: ServiceRef) -> Verdi
     return policy.connection(caller)
 
 
-async def filtered(
+async def run_filters(
     config: AuthorizationConfig,
     caller: ServiceRef,
     head: RequestHead,

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from agent.analysis.checks.finding import some_names
+from agent.analysis.checks.finding import list_names
 from agent.analysis.gateway_state import GatewayState
 from agent.net.addresses import LOOPBACK, join_address
 from mesh.errors import InvalidRequest
@@ -163,11 +163,11 @@ def find_entry(views: list[GatewayView], url: Url, authority: str, state: Gatewa
             for (_address, port), members in view.rendered.members.items()
             for one in members
         }
-        known = some_names(ports) or "none"
+        known = list_names(ports) or "none"
         text = f"no gateway listens for {url.scheme} on port {url.port}; the listeners are: {known}"
         problems = state.problems(gateway.source for gateway in state.compiled.gateways)
         raise InvalidRequest("\n".join((text, *problems)))
-    return max(entries, key=lambda entry: _fit(entry, url))
+    return max(entries, key=lambda entry: _match_rank(entry, url))
 
 
 def _entries(view: GatewayView, url: Url, authority: str) -> Iterator[Entry]:
@@ -181,7 +181,7 @@ def _entries(view: GatewayView, url: Url, authority: str) -> Iterator[Entry]:
             yield Entry(view, listener, chain, matching_host(chain.routes, authority.encode()) if chain else None)
 
 
-def _fit(entry: Entry, url: Url) -> tuple[bool, ...]:
+def _match_rank(entry: Entry, url: Url) -> tuple[bool, ...]:
     """Prefer the gateway at the URL's address, then the one that names its host, then one that is running."""
     is_routed = entry.host is not None or (entry.chain is not None and bool(entry.chain.tcp_routes))
     is_named = entry.host is not None and ANY_HOST not in entry.host.domains

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agent.analysis.checks.finding import NAMES_MAX, Finding, config_finding
 from agent.analysis.located import namespaces_of
-from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
+from agent.sidecars.chain_check import offload, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.gateways.acme.status import certificate_conditions
@@ -58,7 +58,7 @@ class GatewayState:
         self._applications = {fold(row.service.service) for row in rows if not row.service.kind}
         self.applied = applied
         self.stored = {**applied, **proposed}
-        for name, row in _linked(self.stored, rows):
+        for name, row in _linked_services(self.stored, rows):
             backends.setdefault(fold(name), []).append(row)
         meshed = frozenset(backends)
         for row in rows:
@@ -145,7 +145,7 @@ class GatewayState:
         return is_direct and fold(parse_service(backend).name) in self._applications
 
 
-def _linked(stored: Entries, rows: Sequence[ServiceHealth]) -> Iterator[tuple[str, ServiceHealth]]:
+def _linked_services(stored: Entries, rows: Sequence[ServiceHealth]) -> Iterator[tuple[str, ServiceHealth]]:
     """Yield each instance of a terminating gateway with each service that it links."""
     gateways = [row for row in rows if row.service.kind == TERMINATING_KIND]
     if gateways:
@@ -178,7 +178,7 @@ class GatewayReader:
         new = proposed_entries(proposed, stored)
         nodes = await backend.read(ListNodeHealth(), options)
         rows = sum(len(node.services) for node in nodes.value)
-        return await computed(
+        return await offload(
             stored,
             partial(GatewayState, stored, new, nodes, self._configs, self._compiler, self._unix_time_s()),
             rows=rows,

@@ -4,14 +4,14 @@ from collections.abc import Iterable
 from functools import partial
 
 from agent.analysis.admission import BY_DEFAULT, Admission
-from agent.analysis.arrivals import Arrivals, Intentions, strictest
+from agent.analysis.arrivals import Arrivals, Intentions, strictest_decision
 from agent.analysis.caller import find_caller
 from agent.analysis.explanation import Destination, ExplainedRequest, Explanation, Instance
 from agent.analysis.located import Located
 from agent.analysis.remote_calls import RemoteCalls
 from agent.analysis.remote_hops import Hop, RemotePath, authorization_hop, cluster_hops, local_gateway_hop
 from agent.analysis.route_choice import Share
-from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
+from agent.sidecars.chain_check import offload, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.authz.peers import peer_caller
 from mesh.effective.compiler import ConfigCompiler
@@ -41,17 +41,17 @@ async def explain_inbound(
     arrivals = Arrivals(
         caller,
         located,
-        await computed(applied | new, partial(ConfigCompiler().compile, applied | new, located.homes)),
+        await offload(applied | new, partial(ConfigCompiler().compile, applied | new, located.homes)),
         Intentions(backend, new.values()),
         default_allow=default_allow,
         from_http=False,
-        fetchable=await computed(applied, partial(key_sources, applied)),
+        fetchable=await offload(applied, partial(key_sources, applied)),
     )
     rows = located.instances[service]
     endpoints = tuple(endpoint_of(row, row.service.address or row.node.address, 0, only_passing=False) for row in rows)
     share = Share(TargetConfig(service, (), endpoints, port_name=asked.port), 100.0, asked.head)
     by_endpoint = await arrivals.at_instances(share, (service,))
-    arrival = strictest(list(by_endpoint.items()) or [("", await arrivals.at(service, None, share.head))])
+    arrival = strictest_decision(list(by_endpoint.items()) or [("", await arrivals.at(service, None, share.head))])
     admission = arrival.admission.with_remark(remark) if remark else arrival.admission
     hops = _hops(origin, service, located)
     if rejecting := next((one for one in hops if one.status == "failed"), None):

@@ -72,7 +72,7 @@ class Located:
         return namespaces_of(self.instances)
 
 
-def in_namespace(name: str, home: str) -> str:
+def namespace_advice(name: str, home: str) -> str:
     """Return advice on how a resource can refer to a service in the namespace `home`."""
     return f"use the host {name}.{home}.svc.cluster.local, or move the resource to that namespace"
 

@@ -8,11 +8,11 @@ import trio
 
 from agent.analysis import remote_hops
 from agent.analysis.admission import Admission
-from agent.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest
+from agent.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest_decision
 from agent.analysis.located import Located
 from agent.analysis.remote_hops import Hop, RemotePath
 from agent.analysis.route_choice import Share
-from agent.sidecars.chain_check import computed, stored_entries
+from agent.sidecars.chain_check import offload, stored_entries
 from agent.sidecars.registered import health_of
 from agent.sidecars.remote_reads import PEER_SERVICES, with_result
 from agent.state.backend import Backend
@@ -78,7 +78,7 @@ class RemoteCalls:
                 result = await self._backend.read(health_of(label), ReadOptions())
                 located.instances[label], is_filtered = result.value, result.meta.is_less
                 if origin.datacenter and not result.value and not is_filtered:
-                    there = await self.in_datacenter(origin, partial(self._read_there, origin, (service,)))
+                    there = await self.in_datacenter(origin, partial(self._read_remote, origin, (service,)))
                     located.instances[label] = tuple(map(by_wan_addresses, there.instances[service]))
                     is_filtered = service in there.filtered
                 if is_filtered and not located.instances[label]:
@@ -101,7 +101,7 @@ class RemoteCalls:
             self._wait_s -= trio.current_time() - began_at
         raise MeshError(f"the other datacenters did not respond within {WAN_WAIT_S:g} s")
 
-    async def _read_there(self, origin: Origin, services: Iterable[str], backend: Backend) -> Located:
+    async def _read_remote(self, origin: Origin, services: Iterable[str], backend: Backend) -> Located:
         there = self._there.setdefault(origin, Located(backend))
         await there.read(services)
         return there
@@ -121,7 +121,7 @@ class RemoteCalls:
         for group in (one for one in target.instances if one.elsewhere):
             own, mode = [one for one in endpoints if one.imported == group.label], render.remote_group(group).mode
             cluster, hops = remote_hops.cluster_hops(group.origin, self._located)
-            by_label[group.label] = _undecided(hops[0].text)
+            by_label[group.label] = _unknown_decision(hops[0].text)
             if cluster is not None:
                 hops += remote_hops.gateway_hops(mode, cluster, self._located)
                 hops += self._service_hops(group, render)
@@ -157,27 +157,27 @@ class RemoteCalls:
     async def _decide(self, share: Share, group: Instances, arrivals: Arrivals) -> tuple[Arrival, dict[str, Arrival]]:
         """Return the decision of a group's sidecars as a whole, and by endpoint ID."""
         if group.is_peer:
-            return _undecided(f"the intentions of the {group.origin} decide, and cannot be read from here"), {}
+            return _unknown_decision(f"the intentions of the {group.origin} decide, and cannot be read from here"), {}
         try:
-            decide = partial(self._decide_there, share, group, arrivals)
+            decide = partial(self._decide_remote, share, group, arrivals)
             whole, by_endpoint = await self.in_datacenter(group.origin, decide)
         except MeshError as error:
-            return _undecided(f"the intentions of the {group.origin} decide, and cannot be read: {error}"), {}
+            return _unknown_decision(f"the intentions of the {group.origin} decide, and cannot be read: {error}"), {}
         return whole._replace(admission=whole.admission.with_remark(f"as stored in {group.elsewhere}")), by_endpoint
 
-    async def _decide_there(
+    async def _decide_remote(
         self, share: Share, group: Instances, local: Arrivals, backend: Backend
     ) -> tuple[Arrival, dict[str, Arrival]]:
-        there = await self._read_there(group.origin, (group.service,), backend)
+        there = await self._read_remote(group.origin, (group.service,), backend)
         entries = await stored_entries(backend)
-        config = await computed(entries, partial(ConfigCompiler().compile, entries, there.homes))
+        config = await offload(entries, partial(ConfigCompiler().compile, entries, there.homes))
         allows = (await backend.read(GetIntentionDefault(), ReadOptions())).value == "allow"
         arrivals = local.in_cluster(there, config, Intentions(backend, ()), default_allow=allows)
         if by_endpoint := await arrivals.at_instances(share, (group.service,), group.origin):
-            return strictest(list(by_endpoint.items())), by_endpoint
+            return strictest_decision(list(by_endpoint.items())), by_endpoint
         row = next(iter(there.instances[group.service]), None)
         return await arrivals.at(group.service, row, share.head, share.target.port_name), {}
 
 
-def _undecided(reason: str) -> Arrival:
+def _unknown_decision(reason: str) -> Arrival:
     return Arrival("", Admission(UNKNOWN_STATUS, reason, reason))

@@ -7,7 +7,7 @@ import msgspec
 
 from agent.analysis.admission import Admission
 from agent.analysis.arrivals import UNKNOWN_STATUS
-from agent.analysis.checks.finding import some_names
+from agent.analysis.checks.finding import list_names
 from agent.analysis.located import Located
 from agent.net.addresses import join_address
 from mesh.model.check import ServiceHealth
@@ -91,13 +91,13 @@ def _gateway_hop(name: HopName, where: str, gateways: Sequence[GatewayAddress]) 
         fix = f"start one there: {_START_GATEWAY} (with ACLs, its token needs mesh:write)"
         return Hop(name, "failed", f"{where} has no mesh gateway", fix)
     if healthy := [one for one in gateways if one.healthy]:
-        return Hop(name, "ok", _places(healthy))
-    text = f"no mesh gateway of {where} is healthy ({_places(gateways)})"
+        return Hop(name, "ok", _format_addresses(healthy))
+    text = f"no mesh gateway of {where} is healthy ({_format_addresses(gateways)})"
     return Hop(name, "failed", text, "run `mesh check` on the gateway's host")
 
 
-def _places(endpoints: Iterable[GatewayAddress | EndpointConfig]) -> str:
-    return some_names({join_address((one.address, one.port)) for one in endpoints})
+def _format_addresses(endpoints: Iterable[GatewayAddress | EndpointConfig]) -> str:
+    return list_names({join_address((one.address, one.port)) for one in endpoints})
 
 
 def export_hop(service: str, *, is_exported: bool, origin: Origin) -> Hop:
@@ -132,9 +132,11 @@ def network_hop(mode: str, endpoints: Sequence[EndpointConfig], unreachable: Map
     failing = [one for one in healthy if one.id in unreachable]
     if not failing:
         return Hop("network", "ok", "no sidecar of the caller reports a failed connection")
-    hosts = some_names({host for one in failing for host in unreachable[one.id]})
-    names = some_names({one.id.partition(VIA)[0] for one in failing})
-    text = f"sidecars on {hosts} cannot reach {names} {'at' if mode == 'none' else 'through'} {_places(failing)}"
+    hosts = list_names({host for one in failing for host in unreachable[one.id]})
+    names = list_names({one.id.partition(VIA)[0] for one in failing})
+    text = (
+        f"sidecars on {hosts} cannot reach {names} {'at' if mode == 'none' else 'through'} {_format_addresses(failing)}"
+    )
     fix = "check the firewall and the remote application; if hosts cannot reach each other, set a MeshGateway mode"
     if mode != "none":
         fix = "check the firewall and the remote application; the gateways' logs name the connection that fails"

@@ -16,14 +16,14 @@ from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.model.match import RouteMatch
 from mesh.names import ServiceRef
 from mesh.proxy.description import (
-    action_in_words,
-    extras_in_words,
-    match_in_words,
-    retries_in_words,
-    tcp_action_in_words,
+    describe_action,
+    describe_extras,
+    describe_match,
+    describe_retries,
+    describe_tcp_action,
 )
 from mesh.proxy.replies import NO_ROUTE
-from mesh.proxy.route_matching import Route, Router, rewritten
+from mesh.proxy.route_matching import Route, Router, rewrite_head
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
@@ -89,12 +89,12 @@ class ListenerRoutes:
         responses = tuple(_local_responses(route, head))
         is_forwarded = sum(one.percent for one in responses) < 100
         forwarded = [
-            (one.name, one.weighted.weight, rewritten(route, one, head, _context(route, head, one.name)))
+            (one.name, one.weighted.weight, rewrite_head(route, one, head, _context(route, head, one.name)))
             for one in (route.targets if is_forwarded else ())
         ]
         shares = self._shares(forwarded)
-        extras = (*extras_in_words(route.rule), *(_default_settings(route.rule, shares[0].target) if shares else ()))
-        return RouteChoice(route.name, action_in_words(route.rule), skipped, extras, shares, responses, route.rule)
+        extras = (*describe_extras(route.rule), *(_default_settings(route.rule, shares[0].target) if shares else ()))
+        return RouteChoice(route.name, describe_action(route.rule), skipped, extras, shares, responses, route.rule)
 
     def route_connection(self, server_name: str, head: RequestHead) -> RouteChoice:
         """Route a TCP connection that has this SNI. `head` is a request in it, which is forwarded unchanged."""
@@ -105,13 +105,13 @@ class ListenerRoutes:
                 rule.name,
                 (f"server name {','.join(rule.server_names)}",)
                 if rule in own
-                else tuple(map(match_in_words, rule.matches)),
+                else tuple(map(describe_match, rule.matches)),
             )
             for rule in takewhile(lambda rule: rule is not found, rules)
         )
         if found is not None:
             shares = self._shares([(one.target, one.weight, head) for one in found.targets if one.weight])
-            return RouteChoice(found.name, tcp_action_in_words(found), skipped, shares=shares)
+            return RouteChoice(found.name, describe_tcp_action(found), skipped, shares=shares)
         if own:
             return RouteChoice("", "close the connection", skipped)
         return RouteChoice("", f"to {default.name}", skipped, shares=(Share(default, 100.0, head),))
@@ -143,7 +143,7 @@ class ListenerRoutes:
     def _failed_conditions(self, rule: Rule, head: RequestHead) -> tuple[str, ...]:
         """Describe the conditions that the request fails, for each match of a rule."""
         return tuple(
-            ", ".join(match_in_words(one) for one in _conditions(match) if not self._matches(one, head))
+            ", ".join(describe_match(one) for one in _conditions(match) if not self._matches(one, head))
             for match in rule.matches
         )
 
@@ -202,4 +202,4 @@ def _default_settings(rule: Rule, target: TargetConfig) -> Iterator[str]:
     if rule.timeouts.request_s is None:
         yield f"timeout {target.request_timeout_s:g}s" if target.request_timeout_s else "no timeout"
     if rule.retry is None:
-        yield "default retries (only when safe)" if target.retry is None else retries_in_words(target.retry)
+        yield "default retries (only when safe)" if target.retry is None else describe_retries(target.retry)

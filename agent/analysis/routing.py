@@ -8,11 +8,11 @@ import msgspec
 from mesh.model.match import RouteMatch
 from mesh.names import fold
 from mesh.proxy.description import (
-    action_in_words,
-    extras_in_words,
-    match_in_words,
-    rewrites_in_words,
-    tcp_action_in_words,
+    describe_action,
+    describe_extras,
+    describe_match,
+    describe_rewrites,
+    describe_tcp_action,
 )
 from mesh.proxyconfig.port_routes import called_protocol
 from mesh.resources.names import spellings
@@ -98,7 +98,7 @@ class Routing(TypedDict):
     Policies: Annotated[list[EffectivePolicy], "The settings for calls to the routes' targets"]
 
 
-def routing(
+def describe_routing(
     service: str, ports: ServicePorts, config: TrafficConfig, *, caller_namespace: str, datacenter: str
 ) -> Routing:
     """Describe the routing of calls from a namespace to a service. Raise ConfigError if it does not compile."""
@@ -164,9 +164,9 @@ def _route(rule: Rule, host_match: str, sources: Iterable[Source | None]) -> Eff
     return {
         "Name": rule.name,
         "Matches": _matches(rule.matches, host_match),
-        "Action": action_in_words(rule),
+        "Action": describe_action(rule),
         "Destinations": _shares(rule.action.targets if isinstance(rule.action, Forward) else ()),
-        "Settings": [*rewrites_in_words(rule), *extras_in_words(rule)],
+        "Settings": [*describe_rewrites(rule), *describe_extras(rule)],
         "Sources": _sources(sources),
     }
 
@@ -175,7 +175,7 @@ def _tcp_route(rule: TcpRule, source: Source) -> EffectiveRoute:
     return {
         "Name": rule.name,
         "Matches": _matches(rule.matches, f"SNI {','.join(rule.server_names)}" if rule.server_names else ""),
-        "Action": tcp_action_in_words(rule),
+        "Action": describe_tcp_action(rule),
         "Destinations": _shares(rule.targets),
         "Settings": [],
         "Sources": _sources((source,)),
@@ -184,7 +184,7 @@ def _tcp_route(rule: TcpRule, source: Source) -> EffectiveRoute:
 
 def _matches(matches: tuple[RouteMatch, ...], common: str) -> list[str]:
     """Describe a rule's alternative matches. `common` is a condition that applies to all of them, or empty."""
-    found = [] if RouteMatch() in matches else [match_in_words(one) for one in matches]
+    found = [] if RouteMatch() in matches else [describe_match(one) for one in matches]
     return ([f"{common}, {one}" for one in found] or [common]) if common else found
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from agent.analysis.located import Located
-from agent.sidecars.chain_check import computed, stored_entries
+from agent.sidecars.chain_check import offload, stored_entries
 from agent.state.backend import Backend
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.names import ServiceRef, fold
@@ -24,15 +24,15 @@ async def undefined_subsets(backend: Backend, proposed: Sequence[ConfigEntry]) -
     A subset is defined by a DestinationRule, by a service-resolver, or by instances whose `version` is its name.
     """
     new = by_name(proposed)
-    named = await computed(new, lambda: sorted(set(_named(proposed))))
+    named = await offload(new, lambda: sorted(set(_referenced_subsets(proposed))))
     if not named:
         return {}
     entries = await stored_entries(backend) | new
-    defined = await computed(entries, lambda: set(_defined(entries)))
+    defined = await offload(entries, lambda: set(_defined_subsets(entries)))
     missing = [
         (key, service, subset)
         for key, service, subset in named
-        if (_folded(service), subset) not in defined and subset not in _resolver_subsets(entries, service)
+        if (_folded_name(service), subset) not in defined and subset not in _resolver_subsets(entries, service)
     ]
     located = Located(backend)
     namespaces = await located.read_named(service for _key, service, _subset in missing)
@@ -55,23 +55,23 @@ async def undefined_subsets(backend: Backend, proposed: Sequence[ConfigEntry]) -
     return notes
 
 
-def _named(entries: Iterable[ConfigEntry]) -> Iterator[_Named]:
+def _referenced_subsets(entries: Iterable[ConfigEntry]) -> Iterator[_Named]:
     for entry in entries:
         if entry.kind == RESOURCE:
             for service, subsets in translate_or_skip(document_of(entry)).leads_to.items():
                 yield from ((entry.name, service, subset) for subset in subsets if subset)
 
 
-def _defined(entries: Entries) -> Iterator[tuple[tuple[str, str], str]]:
+def _defined_subsets(entries: Entries) -> Iterator[tuple[tuple[str, str], str]]:
     for entry in entries.values():
         if entry.kind == RESOURCE and entry.name.startswith("DestinationRule/"):
             for service, subsets in translate_or_skip(document_of(entry)).subsets.items():
-                yield from ((_folded(service), subset) for subset in subsets)
+                yield from ((_folded_name(service), subset) for subset in subsets)
 
 
 def _resolver_subsets(entries: Entries, service: ServiceRef) -> Mapping[str, object]:
     return ServiceResolver.of(entries.get(("service-resolver", fold(service.name)))).subsets
 
 
-def _folded(service: ServiceRef) -> tuple[str, str]:
+def _folded_name(service: ServiceRef) -> tuple[str, str]:
     return fold(service.namespace), fold(service.name)

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.analysis.admission import Admission, jwt_outcome
-from agent.analysis.arrivals import Arrivals, Intentions, strictest, undisclosed
+from agent.analysis.arrivals import Arrivals, Intentions, hidden_decision, strictest_decision
 from agent.analysis.checks.finding import NAMES_MAX
 from agent.analysis.decision_text import decision_reason
 from agent.analysis.explanation import (
@@ -19,13 +19,13 @@ from agent.analysis.explanation import (
     reports_of,
 )
 from agent.analysis.external_calls import calls_to, direct_admission
-from agent.analysis.filters import connection_verdict, filtered, final_notes
+from agent.analysis.filters import connection_verdict, final_notes, run_filters
 from agent.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
 from agent.analysis.gateway_state import GatewayState
 from agent.analysis.located import Located
 from agent.analysis.remote_calls import RemoteCalls
 from agent.analysis.route_choice import ListenerRoutes, LocalResponse, RouteChoice
-from agent.sidecars.chain_check import computed
+from agent.sidecars.chain_check import offload
 from agent.state.backend import Backend
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
 from mesh.http.head import RequestHead
@@ -41,7 +41,7 @@ from mesh.proxyconfig.gateway import listener_issuers
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.chain import Chain, ChainTarget
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 from mesh.traffic.ports import without_port
 from mesh.traffic.route import RouteTable
 
@@ -70,19 +70,19 @@ async def explain_url(
     located = Located(backend)
     remote = RemoteCalls(backend, located, datacenter)
     await remote.begin()
-    views = await computed(state.stored, partial(gateway_views, state, asked.caller, datacenter, located.remotes))
+    views = await offload(state.stored, partial(gateway_views, state, asked.caller, datacenter, located.remotes))
     find = partial(find_entry, views, url, asked.sent.authority.decode(), state)
-    entry = await computed(state.stored, find)
+    entry = await offload(state.stored, find)
     intentions, is_hidden = Intentions(backend, proposed), False
     if caller is not None:
         readable = await intentions.all()
         entry.view.intentions, is_hidden = readable or (), readable is None
         entry.view.authorize((), default_allow=default_allow)
-        await computed(state.stored, partial(entry.view.render, {}, {}))
-        entry = await computed(state.stored, find)
-    fetchable = await computed(state.applied, partial(key_sources, state.applied))
-    head, admission = await _enter(entry, url, asked, fetchable, caller)
-    admission = undisclosed("all services") if is_hidden else admission
+        await offload(state.stored, partial(entry.view.render, {}, {}))
+        entry = await offload(state.stored, find)
+    fetchable = await offload(state.applied, partial(key_sources, state.applied))
+    head, admission = await _enter_gateway(entry, url, asked, fetchable, caller)
+    admission = hidden_decision("all services") if is_hidden else admission
     choice = _choose_route(entry, url, head) if admission.status == 200 else RouteChoice("", "")
     if choice.matched is not None and entry.config is not None and entry.config.authorization is not None:
         admission = admission.with_remark("; ".join(final_notes(entry.config.authorization, choice.matched, head)))
@@ -90,7 +90,7 @@ async def explain_url(
         state.config, entry.view.facts.service, remotes=located.remotes.clusters
     ).targets
     chosen = {without_port(share.target.name) for share in choice.shares}
-    by_name = {shown(name): one for name, one in targets.items() if shown(name) in chosen}
+    by_name = {display_name(name): one for name, one in targets.items() if display_name(name) in chosen}
     resolved = by_name.values()
     labels = [name for one in resolved for name in one.services]
     services = list(filter(is_local, labels))
@@ -101,7 +101,7 @@ async def explain_url(
     await located.read_registered(name for one in resolved for name in one.registered)
     if labels or calls.intentions:  # the first rendering had no endpoints and no intentions
         entry.view.authorize(calls.intentions, default_allow=default_allow)
-        await computed(state.stored, partial(entry.view.render, located.instances, located.registered))
+        await offload(state.stored, partial(entry.view.render, located.instances, located.registered))
         entry = find_entry([entry.view], url, head.authority.decode(), state)
         choice = _choose_route(entry, url, head)
     is_http = entry.chain is not None and entry.chain.protocol == "http"
@@ -119,7 +119,7 @@ async def explain_url(
     reports, here = await reports_of(choice, own.service, located, gather), entry.view.facts.surroundings
     renders = {name: _render(one.chain, located, here) for name, one in by_name.items() if one.chain is not None}
     destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, renders)
-    onward = strictest(decided).admission if decided else direct_admission(choice.shares, calls)
+    onward = strictest_decision(decided).admission if decided else direct_admission(choice.shares, calls)
     if onward is not None:  # a condition of the gateway's approval still holds
         is_conditional = onward.status == admission.status == 200 and admission != _ACCEPTED
         admission = replace(onward, reason=f"{admission.reason}, and {onward.reason}") if is_conditional else onward
@@ -151,7 +151,7 @@ async def with_gateways(found: Explanation, explain_at: Callable[..., Awaitable[
         try:
             there = await explain_at(asked=_request_of(call), caller=call.caller)
         except InvalidRequest as error:
-            return replace(found, admission=_rejected(503, str(error)))
+            return replace(found, admission=_rejection(503, str(error)))
         decision, place = there.admission, f"at the gateway {call.gateway}"
         found = replace(
             found,
@@ -176,18 +176,18 @@ def _render(chain: Chain, located: Located, here: CallerContext) -> tuple[ChainT
     return chain.target, UpstreamRender(Upstream(chain.service), inputs, chain, here, [])
 
 
-async def _enter(
+async def _enter_gateway(
     entry: Entry, url: Url, request: ExplainedRequest, fetchable: Container[KeySource], caller: ServiceRef | None
 ) -> tuple[RequestHead, Admission]:
     """Return the request as the gateway's routes see it, and the gateway's own decision."""
     head, chain, listener = request.sent, entry.config, entry.listener
     if chain is None:
-        return head, _rejected(403, f"no listener on port {listener.port} serves the name {url.host}")
+        return head, _rejection(403, f"no listener on port {listener.port} serves the name {url.host}")
     if entry.members[0].is_closed:
-        return head, _rejected(403, f"the TLS handshake fails, because {entry.members[0].label} is not served")
+        return head, _rejection(403, f"the TLS handshake fails, because {entry.members[0].label} is not served")
     if (chain.tls is None) != (caller is None):
         needs = "does not use" if chain.tls is None else "requires"
-        return head, _rejected(
+        return head, _rejection(
             403, f"the TLS handshake fails, because {entry.members[0].label} {needs} the mesh's mTLS"
         )
     name, rules, edge = entry.view.name, chain.authorization, chain.http.edge
@@ -200,13 +200,13 @@ async def _enter(
                 forwarded = ForwardedHeaders(edge.policy, edge.scheme, edge.port)
                 head = forwarded.sanitized(head, Peer(forwarded, request.client or ANY_CLIENT))
         except PathRedirect as redirect:
-            return head, _rejected(307, f"path normalization redirects to {redirect.path.decode()}")
+            return head, _rejection(307, f"path normalization redirects to {redirect.path.decode()}")
         except ProtocolError as error:
-            return head, _rejected(400, f"path normalization failed ({error})")
+            return head, _rejection(400, f"path normalization failed ({error})")
         except UnderscoreInName as error:
-            return head, _rejected(400, f"the header name {error} has an underscore")
+            return head, _rejection(400, f"the header name {error} has an underscore")
         issuers = listener_issuers(entry.view.facts, entry.members[0].listener, rules.route_claims, [])
-        call, failures = await filtered(rules, client, head, issuers, fetchable)
+        call, failures = await run_filters(rules, client, head, issuers, fetchable)
         rejection, problem = jwt_outcome(call.jwt, failures)
         if rejection is not None:
             return head, rejection
@@ -223,7 +223,7 @@ async def _enter(
     return head, denial.with_remark(problem) if problem else denial
 
 
-def _rejected(status: int, reason: str) -> Admission:
+def _rejection(status: int, reason: str) -> Admission:
     return Admission(status, reason, reason)
 
 

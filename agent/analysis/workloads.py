@@ -28,8 +28,8 @@ from mesh.resources.names import (
     DEFAULT_NAMESPACE,
     ROOT_NAMESPACE,
     Labels,
-    is_among,
     labels_of,
+    matches_any_name,
     selects,
     service_namespace,
 )
@@ -140,7 +140,7 @@ class Workloads:
         labels, targets = self.scope(document)
         fewest = min((self._by_label.get(pair, []) for pair in labels.items()), key=len, default=self.all)
         matching = (one for one in fewest if selects(labels, one.labels))
-        return [one for one in matching if not targets or is_among(one.service, one.labels, targets)]
+        return [one for one in matching if not targets or matches_any_name(one.service, one.labels, targets)]
 
 
 def _declared_protocol(proxy: Proxy, port: ServicePort, config: EffectiveConfig, labels: Labels) -> str:

@@ -6,7 +6,7 @@ They respond as Consul does with the feature off.
 from typing import Never
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.http.permission import ANYBODY
+from agent.http.permission import PUBLIC
 from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response, text_response
 
 _NO_FEDERATION = "Federation through mesh gateways is not supported, so there are no federation states"
@@ -15,17 +15,17 @@ _NO_FEDERATION = "Federation through mesh gateways is not supported, so there ar
 class DisabledApi(Endpoints):
     """The endpoints of unsupported features. They return an error or an empty list."""
 
-    @route("GET /v1/internal/federation-states", _NO_FEDERATION, ANYBODY, answer=list[str])
+    @route("GET /v1/internal/federation-states", _NO_FEDERATION, PUBLIC, answer=list[str])
     async def _empty_list(self, request: ApiRequest) -> ApiResponse:
         del request
         return json_response([])
 
-    @route("GET /v1/internal/federation-states/mesh-gateways", _NO_FEDERATION, ANYBODY, answer=dict[str, str])
+    @route("GET /v1/internal/federation-states/mesh-gateways", _NO_FEDERATION, PUBLIC, answer=dict[str, str])
     async def _empty_map(self, request: ApiRequest) -> ApiResponse:
         del request
         return json_response({})
 
-    @route("GET /v1/internal/federation-state/:datacenter", _NO_FEDERATION, ANYBODY, answer=Never, others=(NOT_FOUND,))
+    @route("GET /v1/internal/federation-state/:datacenter", _NO_FEDERATION, PUBLIC, answer=Never, others=(NOT_FOUND,))
     async def _no_federation_state(self, request: ApiRequest) -> ApiResponse:
         request.capture("datacenter", "Missing datacenter name")
         return ApiResponse(404)
@@ -33,7 +33,7 @@ class DisabledApi(Endpoints):
     @route(
         "GET /v1/internal/ui/metrics-proxy/:path",
         "The metrics proxy is not supported",
-        ANYBODY,
+        PUBLIC,
         parameters={"path": "The path on the metrics backend"},
         answer=Never,
         others=(NOT_FOUND,),
@@ -45,7 +45,7 @@ class DisabledApi(Endpoints):
     @route(
         "GET /v1/operator/utilization",
         "Utilization reports are a Consul Enterprise feature",
-        ANYBODY,
+        PUBLIC,
         answer=Never,
         others=(NOT_FOUND,),
     )

@@ -18,7 +18,7 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.api.query_descriptions import SHARED_PARAMETERS
 from agent.definitions.entry_shapes import entry_descriptions
 from agent.http.body_types import Schema, describe_body
-from agent.http.permission import ANYBODY
+from agent.http.permission import PUBLIC
 from agent.http.request import (
     FILTERED_HEADER,
     JSON_TYPE,
@@ -78,7 +78,7 @@ class OpenApi(Endpoints):
     def __init__(self, routes: Sequence[Route]) -> None:
         self._routes = (*routes, *self.routes())
 
-    @route("GET /v1/openapi.json", "Read this OpenAPI document", ANYBODY, answer=dict[str, object])
+    @route("GET /v1/openapi.json", "Read this OpenAPI document", PUBLIC, answer=dict[str, object])
     async def _get(self, request: ApiRequest) -> ApiResponse:
         del request
         return json_response(self.document)
@@ -152,24 +152,24 @@ def _body(route: Route, path: str) -> Schema:
         schema = describe_body(route.body)
     else:
         return {"content": {"application/octet-stream": {"schema": _ANY}}}
-    return {"required": True, "content": {JSON_TYPE: {"schema": _described(schema, path)}}}
+    return {"required": True, "content": {JSON_TYPE: {"schema": _with_descriptions(schema, path)}}}
 
 
-def _described(schema: Mapping[str, Any], path: str) -> Schema:
+def _with_descriptions(schema: Mapping[str, Any], path: str) -> Schema:
     """Return a copy of a request body's JSON schema with a description added to each field, including nested fields.
 
     `path` is the route's path or the config entry kind, followed by `.Field` for each field that contains this schema.
     """
     copy = dict(schema)
     if "oneOf" in schema:
-        copy["oneOf"] = [_described(one, one["title"]) for one in schema["oneOf"]]
+        copy["oneOf"] = [_with_descriptions(one, one["title"]) for one in schema["oneOf"]]
     for key in ("items", "additionalProperties"):
         if isinstance(schema.get(key), dict):
-            copy[key] = _described(schema[key], path)
+            copy[key] = _with_descriptions(schema[key], path)
     if "properties" in schema:
         tables, owner = request_descriptions(), path.rpartition(".")[2]
         copy["properties"] = {
-            name: _described(member, f"{path}.{name}") for name, member in schema["properties"].items()
+            name: _with_descriptions(member, f"{path}.{name}") for name, member in schema["properties"].items()
         }
         _describe_fields(copy["properties"], tables["*"] | tables.get(owner, {}) | tables.get(path, {}))
     return copy

@@ -95,12 +95,20 @@ class Probes:
         """Return the probe routes, without /drain."""
         return (
             Route("GET", "/live", lambda _: text_response("ok\n")),
-            Route("GET", "/joined", self._probe_handler(self._joined)),
-            Route("GET", "/leader", self._probe_handler(self._led)),
-            Route("GET", "/sidecars", self._probe_handler(self._served)),
-            Route("GET", "/sidecars/:name", self._probe_handler(self._has_sidecar, self._served)),
-            Route("GET", "/ready", self._probe_handler(self._joined, self._in_place, self._served, self._in_use)),
-            Route("GET", "/ready/:name", self._probe_handler(self._joined, self._in_place, self._served, self._in_use)),
+            Route("GET", "/joined", self._probe_handler(self._check_joined)),
+            Route("GET", "/leader", self._probe_handler(self._check_leader)),
+            Route("GET", "/sidecars", self._probe_handler(self._check_proxies)),
+            Route("GET", "/sidecars/:name", self._probe_handler(self._has_sidecar, self._check_proxies)),
+            Route(
+                "GET",
+                "/ready",
+                self._probe_handler(self._check_joined, self._check_voter, self._check_proxies, self._check_in_use),
+            ),
+            Route(
+                "GET",
+                "/ready/:name",
+                self._probe_handler(self._check_joined, self._check_voter, self._check_proxies, self._check_in_use),
+            ),
             Route("GET", "/:other", lambda _: text_response(_OVERVIEW, status=404)),
         )
 
@@ -108,10 +116,10 @@ class Probes:
         async def answer(request: ApiRequest) -> ApiResponse:
             running = self._running()
             if running is None:
-                return _no("the agent is starting")
+                return _not_ready("the agent is starting")
             for question in questions:
                 if why_not := await question(running, request.captures.get("name", "")):
-                    return _no(why_not)
+                    return _not_ready(why_not)
             return text_response("ok\n")
 
         return answer
@@ -122,12 +130,12 @@ class Probes:
             await take_out(running.host)
         return text_response("ok\n")
 
-    async def _joined(self, running: Running, _name: str) -> str:
+    async def _check_joined(self, running: Running, _name: str) -> str:
         if self._is_stopping():
             return "the agent is stopping"
         return "" if running.joining.is_done else "not joined: no other agent has responded yet; see the log"
 
-    async def _led(self, running: Running, _name: str) -> str:
+    async def _check_leader(self, running: Running, _name: str) -> str:
         cluster = running.cluster
         if isinstance(cluster, ServerCluster):
             return "" if cluster.leadership.leader_id is not None else _NO_LEADER
@@ -137,7 +145,7 @@ class Probes:
 
         return await self._leader.why_not(ask)
 
-    async def _in_place(self, running: Running, name: str) -> str:
+    async def _check_voter(self, running: Running, name: str) -> str:
         """Return "" if this server is a voter or read replica with an up-to-date log, and otherwise the reason.
 
         A rolling update waits for this probe before it restarts the next server. Client agents always pass, because
@@ -157,24 +165,24 @@ class Probes:
             lag = max(row.last_index for row in rows) - own.last_index
             return f"this server is {lag} log entries behind" if lag > cluster.store.autopilot.max_trailing_logs else ""
 
-        return await self._led(running, name) or await self._vote.why_not(ask)
+        return await self._check_leader(running, name) or await self._vote.why_not(ask)
 
     async def _has_sidecar(self, running: Running, name: str) -> str:
         has_one = any(one.kind == SIDECAR_KIND for one in _services(running, name))
-        return "" if has_one else _about_services(running, f"no sidecar for the service {name} is registered here")
+        return "" if has_one else _failure_message(running, f"no sidecar for the service {name} is registered here")
 
-    async def _served(self, running: Running, name: str) -> str:
+    async def _check_proxies(self, running: Running, name: str) -> str:
         sidecars = running.host.sidecars
         own = [one.service_id for one in _services(running, name) if one.kind == SIDECAR_KIND]
         missing = [proxy_id for proxy_id in own if not sidecars.serves(proxy_id)]
         if not missing:
             return ""
         reasons = (problem.reason for problem in sidecars.problems() if problem.proxy_id == missing[0])
-        return _about_services(running, f"{missing[0]}: {next(reasons, 'it is not served yet')}")
+        return _failure_message(running, f"{missing[0]}: {next(reasons, 'it is not served yet')}")
 
-    async def _in_use(self, running: Running, name: str) -> str:
+    async def _check_in_use(self, running: Running, name: str) -> str:
         why_not = self._why_not_in_use(running, name)
-        return why_not and _about_services(running, why_not)
+        return why_not and _failure_message(running, why_not)
 
     def _why_not_in_use(self, running: Running, name: str) -> str:
         """Return the reason that the local service `name` cannot receive calls yet, or "" if it can.
@@ -196,7 +204,7 @@ class Probes:
         return ""
 
 
-def _about_services(running: Running, reason: str) -> str:
+def _failure_message(running: Running, reason: str) -> str:
     """Return a probe's failure message: `reason` if ACLs are off, otherwise a generic one that names no service."""
     return reason if running.cluster.acl.mode == "off" else _NEEDS_TOKEN
 
@@ -211,5 +219,5 @@ def _names(service: Service) -> tuple[str, ...]:
     return own if proxy is None else (*own, proxy.destination_service_name, proxy.destination_service_id)
 
 
-def _no(reason: str) -> ApiResponse:
+def _not_ready(reason: str) -> ApiResponse:
     return text_response(f"{' '.join(reason.split())}\n", status=503)

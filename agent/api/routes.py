@@ -31,7 +31,7 @@ from agent.api.discovery.summaries import journal_of
 from agent.api.discovery.virtual_ips import VirtualIpsApi
 from agent.api.local.agent_api import AgentApi
 from agent.api.local.connect import AgentConnectApi
-from agent.api.local.drain import callers_gone
+from agent.api.local.drain import wait_until_idle
 from agent.api.local.maintenance import AgentMaintenanceApi
 from agent.api.local.proxy import AgentProxyApi
 from agent.api.local.proxy_owner import ProxyOwnerApi
@@ -41,9 +41,9 @@ from agent.api.local.streams import AgentStreamsApi
 from agent.api.local.tokens import AgentTokensApi
 from agent.api.local.workers import AgentWorkersApi
 from agent.api.middleware.early_denial import denying_early
-from agent.api.middleware.permissions import guarded
-from agent.api.middleware.read_admission import admitted
-from agent.api.middleware.revocation import revocable
+from agent.api.middleware.permissions import with_permission_checks
+from agent.api.middleware.read_admission import with_overload_protection
+from agent.api.middleware.revocation import with_revocation
 from agent.api.observability.cluster_tap import ClusterTapApi
 from agent.api.observability.egress import EgressApi
 from agent.api.observability.overview import OverviewApi, security_of
@@ -93,7 +93,7 @@ from agent.state.request_limits import Operation, RequestLimits
 from agent.state.usage_reports import report
 from agent.system.runtime import Runtime
 from agent.telemetry.metrics import MergedMetrics, Metrics
-from mesh.acl.usage import Note
+from mesh.acl.usage import UsageRecord
 from mesh.model.acl import Mode
 from mesh.signals.report import MetricsRequest
 
@@ -170,7 +170,9 @@ class Api:
                 cache=self._cache,
                 services=host.state.services,
             ).routes(),
-            *AgentMaintenanceApi(host.state, written=host.written, callers_gone=partial(callers_gone, host)).routes(),
+            *AgentMaintenanceApi(
+                host.state, written=host.written, callers_gone=partial(wait_until_idle, host)
+            ).routes(),
             *AgentStreamsApi(self._metrics, runtime).routes(),
             *ProxyOwnerApi(host).routes(),
             *ProxyStatusApi(host).routes(),
@@ -182,8 +184,8 @@ class Api:
             *KeyringApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
         )
         routes = denying_early(routes, cluster.judge, datacenter)
-        routes = guarded((*routes, *OpenApi(routes).routes()), cluster.judge, config.node_name)
-        return revocable(routes, cluster.open_requests, node=config.node_name, datacenter=datacenter)
+        routes = with_permission_checks((*routes, *OpenApi(routes).routes()), cluster.judge, config.node_name)
+        return with_revocation(routes, cluster.open_requests, node=config.node_name, datacenter=datacenter)
 
     def _statistics(self) -> dict[str, dict[str, str]]:
         """Return the cluster statistics for /v1/agent/self, with the default policies and the last join error."""
@@ -194,7 +196,7 @@ class Api:
             "join": self._cluster.join_statistics(),
         }
 
-    async def _notes(self, backend: Datacenter, token: str) -> tuple[Note, ...]:
+    async def _notes(self, backend: Datacenter, token: str) -> tuple[UsageRecord, ...]:
         """Return the ACL permissions that callers used in ACL mode `warn`, collected from all agents.
 
         The data from other agents can be a few seconds old.
@@ -205,10 +207,12 @@ class Api:
     def _limited_routes(self, datacenter: str) -> tuple[Route, ...]:
         """Build the routes that access a datacenter's state, with overload protection and a server's rate limits."""
         overload, node, token = self._cluster.overload, self._config.node_name, self._cluster.judge.default_token
-        routes = tuple(admitted(route, overload, node, token) for route in self._state_routes(datacenter))
+        routes = tuple(
+            with_overload_protection(route, overload, node, token) for route in self._state_routes(datacenter)
+        )
         if isinstance(self._cluster, ClientCluster):
             return routes
-        return tuple(_limited(route, self._cluster.limits) for route in routes)
+        return tuple(_with_rate_limit(route, self._cluster.limits) for route in routes)
 
     def _client_report(self) -> tuple[ServerDiagnostics, ...]:
         """Return this agent's diagnostic report if it is a client agent, which the servers' reports do not cover."""
@@ -368,7 +372,7 @@ class Api:
         )
 
 
-def _limited(route: Route, limits: RequestLimits) -> Route:
+def _with_rate_limit(route: Route, limits: RequestLimits) -> Route:
     """Return the route wrapped with the server's rate limit for reads or for writes, depending on the route.
 
     Routes under /v1/status and /v1/operator are returned unchanged, so that they stay usable during an outage.

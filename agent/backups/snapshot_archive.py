@@ -82,7 +82,7 @@ def read_archive(file: IO[bytes], folder: str | None) -> tuple[ArchiveMeta, IO[b
     """
     state = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 — the caller closes it
     try:
-        meta = _verified(file, state)
+        meta = _verify_archive(file, state)
         state.seek(0)
         for _ in snapshot.frames(blocks(state)):
             pass  # decode every frame, to reject a newer version's state before the restore starts
@@ -134,7 +134,7 @@ def is_from_consul(meta_json: bytes) -> bool:
     return "Datacenter" not in fields and ("Configuration" in fields or "Peers" in fields)
 
 
-def _verified(file: IO[bytes], state: IO[bytes]) -> ArchiveMeta:
+def _verify_archive(file: IO[bytes], state: IO[bytes]) -> ArchiveMeta:
     meta_json = unpack_archive(file, state)
     if is_from_consul(meta_json):
         raise ProtocolError("this is a snapshot of Consul; import it with `mesh migrate consul -snapshot FILE`")

@@ -16,7 +16,7 @@ import trio
 from cryptography import x509
 from msgspec.structs import replace
 
-from agent.ca.node_names import NAMES_MAX, displaced, is_revoked, living_rival, name_in_use
+from agent.ca.node_names import NAMES_MAX, displaced_message, is_revoked, name_conflict, name_in_use
 from agent.gossip.servers import CERTIFIED, SERVER_ROLE, TLS_TAG, ServerMember
 from agent.net.addresses import join_address
 from agent.rpc.calls import (
@@ -41,7 +41,7 @@ from agent.system.runtime import Runtime
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.ca import agents
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.errors import NoLeader, NotFound, Refused, TooNew
 from mesh.gossip.members import Member
 from mesh.model.agent_tls import AgentKey, AgentRoot, AgentTls, AgentTrust, JoinToken, OtherDatacenter
@@ -252,7 +252,7 @@ class AgentAuthority:
         """
         if call.certificate_pem:
             return self._renewal_problem(call, csr, state)
-        if rival := living_rival(self._members(), call.node, agents.pin_of(csr)):
+        if rival := name_conflict(self._members(), call.node, agents.pin_of(csr)):
             return rival
         command = f"create one with `mesh join-token create -role {call.role}` on a cluster member"
         if fold(call.node) in map(fold, state.revoked):
@@ -288,10 +288,10 @@ class AgentAuthority:
         if identity.made_at_s <= state.revoked.get(call.node, -1.0):
             return f"{call.node} was revoked: it can rejoin only with a join token"
         if call.role == "client" and self._store.agent_keys.is_displaced(call.node, agents.pin_of(csr)):
-            return displaced(call.node)
+            return displaced_message(call.node)
         # Certificates of earlier releases have no recorded key.
         is_recorded = fold(call.node) in self._store.agent_keys.rows
-        return "" if is_recorded else living_rival(self._members(), call.node, agents.pin_of(csr))
+        return "" if is_recorded else name_conflict(self._members(), call.node, agents.pin_of(csr))
 
     async def meet(self, call: MeetCall) -> RootExchangeResponse:
         """Serve a remote datacenter's request to exchange the root certificates of the agent CAs.
@@ -308,7 +308,7 @@ class AgentAuthority:
         known = state.datacenters.get(call.datacenter)
         has_certificate = call.asker.agent != ANY_NODE
         if state.guards_servers and not has_certificate and other != known:
-            raise _untrusted(call.datacenter)
+            raise _untrusted_error(call.datacenter)
         await self.know(call.datacenter, other)
         return RootExchangeResponse(self._trust().roots, known is not None)
 
@@ -320,9 +320,9 @@ class AgentAuthority:
         if not other.roots:
             return  # that datacenter has no agent CA yet
         if self._store.agent_tls.guards_servers and datacenter not in self._store.agent_tls.datacenters:
-            raise _untrusted(datacenter)
+            raise _untrusted_error(datacenter)
         for pem in other.roots:
-            with parsing(f"datacenter {datacenter} sent a root that is not a valid certificate", Refused):
+            with converting_errors(f"datacenter {datacenter} sent a root that is not a valid certificate", Refused):
                 agents.load_pem(pem)
         await self._change(
             lambda state: (
@@ -390,7 +390,7 @@ class AgentAuthority:
             recent = uses[-RECENT_USES_MAX:] if knows(self._store.formats, "JoinToken.recent") else ()
             rest = [one for one in state.join_tokens if one is not token]
             used = replace(token, uses_left=token.uses_left - 1, recent=recent)
-            return replace(state, join_tokens=_unexpired([*rest, used], now_s))
+            return replace(state, join_tokens=_unexpired_tokens([*rest, used], now_s))
 
         await self._change(spent)
         _LOG.warning(
@@ -472,7 +472,7 @@ class AgentAuthority:
             required=state.required or self._port.given.verify_incoming,
             servers_by_token=state.servers_by_token,
             gossip_encrypted=bool(self._keys()),
-            members=(*map(_described, self._members()), *map(self._remote_member, self._others())),
+            members=(*map(_describe_member, self._members()), *map(self._remote_member, self._others())),
             tokens=tuple(_without_secret(token) for token in state.join_tokens if token.uses_left),
             revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},
             datacenters=tuple(sorted(state.datacenters)),
@@ -542,7 +542,7 @@ class AgentAuthority:
         )
 
         def added(state: AgentTls) -> AgentTls:
-            living = _unexpired(state.join_tokens, now_s)
+            living = _unexpired_tokens(state.join_tokens, now_s)
             if not state.roots:
                 raise Refused("the agents have no certificate authority yet; `mesh tls status` shows why")
             if sum(one.uses_left > 0 for one in living) >= TOKENS_MAX:
@@ -554,7 +554,7 @@ class AgentAuthority:
         return f"mesh1.{action.role}.{pin}.{token_id}.{secret}@{','.join(self._server_addresses())}"
 
 
-def _untrusted(datacenter: str) -> Refused:
+def _untrusted_error(datacenter: str) -> Refused:
     """Build the error for a remote datacenter whose CA is not trusted.
 
     An unauthenticated datacenter must not be trusted, because requests that are forwarded to its servers contain ACL
@@ -574,7 +574,7 @@ def secret_hash(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
-def _unexpired(tokens: Sequence[JoinToken], now_s: float) -> tuple[JoinToken, ...]:
+def _unexpired_tokens(tokens: Sequence[JoinToken], now_s: float) -> tuple[JoinToken, ...]:
     """Return the join tokens that can still be used or repeated, without the uses that are too old for that."""
     current = (replace(one, recent=tuple(use for use in one.recent if now_s < use.expires_at_s)) for one in tokens)
     return tuple(one for one in current if now_s < one.expires_at_s and (one.uses_left or one.recent))
@@ -584,7 +584,7 @@ def _without_secret(token: JoinToken) -> JoinTokenInfo:
     return JoinTokenInfo(token.token_id, token.role, token.expires_at_s, token.uses_left, token.node, token.replaces)
 
 
-def _described(member: Member) -> AgentTlsMember:
+def _describe_member(member: Member) -> AgentTlsMember:
     tags = member.tags
     tls_tag = tags.get(TLS_TAG, "")
     return AgentTlsMember(

@@ -26,14 +26,14 @@ from mesh.ca.rotation import (
     read_own_key,
     with_new_root,
     with_pending_root,
+    without_expired_roots,
     without_old_roots,
-    without_outlived,
 )
 from mesh.ca.settings import CaSettings, read_settings, without_key
 from mesh.errors import LimitExceeded, MeshError, NoLeader, Refused
 from mesh.model.ca import OWN_KEY, CaConfig, CaRoot, IssuedLeaf
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult, Rejected
-from mesh.proxy.sync_status import NodeProxies, behind_root, trusting_others
+from mesh.proxy.sync_status import NodeProxies, proxies_lacking_root, proxies_trusting_other_roots
 from mesh.state.store import Store
 
 _LOG = logging.getLogger("mesh.ca")
@@ -223,7 +223,7 @@ class CertificateAuthority:
             changed_at = table.changed_at
             if proxies is not None:
                 nodes = await proxies()
-                waiting = behind_root(nodes, root.root_id, signing=False)
+                waiting = proxies_lacking_root(nodes, root.root_id, signing=False)
                 if now_s < root.not_before_s + authority.BACKDATE_S + ROOT_LOADING_S:
                     waiting = {one.node: "its proxies may still be loading the new root" for one in nodes} | waiting
                 if waiting:
@@ -248,18 +248,24 @@ class CertificateAuthority:
             if exposed := [n for n, key in self._state.agent_tls.compromised.items() if key == active.signing_key_id]:
                 raise Refused(
                     f"the compromised node {exposed[0]} has certificates from the active root, so its services can "
-                    f"still call others. First {self._replacement(active)}"
+                    f"still call others. First {self._replacement_advice(active)}"
                 )
             rows, changed_at = table.rows, table.changed_at
             kept = without_old_roots(rows)
             if len(kept) < len(rows):
-                if proxies is not None and (waiting := behind_root(await proxies(), active.root_id, signing=True)):
+                if proxies is not None and (
+                    waiting := proxies_lacking_root(await proxies(), active.root_id, signing=True)
+                ):
                     return waiting
                 await self._write(kept, None, changed_at)
                 _LOG.warning("%d old CA roots are no longer trusted, at an operator's request", len(rows) - len(kept))
-            return {} if proxies is None else trusting_others(await proxies(), {root.root_id for root in kept})
+            return (
+                {}
+                if proxies is None
+                else proxies_trusting_other_roots(await proxies(), {root.root_id for root in kept})
+            )
 
-    def _replacement(self, active: CaRoot) -> str:
+    def _replacement_advice(self, active: CaRoot) -> str:
         """Return the instruction for giving the CA a new key."""
         if active.issuer_chain_pem:
             return _NEW_INTERMEDIATE
@@ -272,14 +278,14 @@ class CertificateAuthority:
         while True:
             try:
                 async with self._changing:
-                    await self._tend()
+                    await self._maintain_roots()
             except MeshError as error:
                 _LOG.warning("CA root maintenance failed: %s; trying again in %.0f s", error, TEND_INTERVAL_S)
             await trio.sleep(TEND_INTERVAL_S)
 
-    async def _tend(self) -> None:
+    async def _maintain_roots(self) -> None:
         rows, now_s = self._state.roots.rows, self._runtime.unix_time_s()
-        kept = without_outlived(rows, now_s=now_s)
+        kept = without_expired_roots(rows, now_s=now_s)
         if len(kept) < len(rows):
             await self._write(kept, None, self._state.roots.changed_at)
             _LOG.info("removed %d old CA roots: all their leaf certificates have expired", len(rows) - len(kept))

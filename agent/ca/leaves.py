@@ -29,7 +29,7 @@ from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.turn import Turn
 from mesh.ca.leaf import RENEW_FROM, check_issued, create_csr, renewal_at_s, stated_in
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import subject_problem
 from mesh.errors import (
     InvalidIdentity,
@@ -218,7 +218,7 @@ class LeafManager:
             entry.token = token
             if isinstance(entry.refusal, _DENIALS):
                 entry.refusal, entry.retry_at = None, 0.0
-                self._nudge(entry)
+                self._wake_scheduler(entry)
         entry.waiting += 1
         try:
             with trio.move_on_after(timeout_s):
@@ -292,10 +292,10 @@ class LeafManager:
                 raise LimitExceeded(f"this agent has reached its limit of certificates for {LEAVES_MAX} services")
             entry = self._entries[key] = _Entry(key)
             entry.asked_at = trio.current_time()
-            self._nudge(entry)
+            self._wake_scheduler(entry)
         return entry
 
-    def _nudge(self, entry: _Entry) -> None:
+    def _wake_scheduler(self, entry: _Entry) -> None:
         """Wake the renewal scheduler, so that it checks whether this service's certificate is due for renewal."""
         self._to_check[entry.key] = None
         self._changed.set()
@@ -315,7 +315,7 @@ class LeafManager:
             entry.refusal = None
             if entry.leaf is None:
                 entry.retry_at = 0.0  # the last attempt may have failed only for lack of these roots
-                self._nudge(entry)
+                self._wake_scheduler(entry)
                 continue
             if entry.leaf.issued.root_id == roots.active_root_id:
                 continue
@@ -323,7 +323,7 @@ class LeafManager:
                 self._renew_for_root(entry, entry.leaf, now_s)
             else:
                 entry.leaf, entry.due_s = None, 0.0  # a certificate from another trust domain is useless
-            self._nudge(entry)
+            self._wake_scheduler(entry)
         self._root_subscribers.tell(roots)
 
     def _renew_for_root(self, entry: _Entry, leaf: Leaf, now_s: float) -> None:
@@ -363,25 +363,25 @@ class LeafManager:
                 del self._to_check[key]
                 entry = self._entries.get(key)
                 if entry is not None and not entry.is_due:
-                    look_at = min(look_at, now + self._look(entry, nursery))
+                    look_at = min(look_at, now + self._queue_if_due(entry, nursery))
                 await turn.share()
             with trio.move_on_at(look_at):
                 await self._changed.wait()
 
-    def _look(self, entry: _Entry, nursery: trio.Nursery) -> float:
+    def _queue_if_due(self, entry: _Entry, nursery: trio.Nursery) -> float:
         """Queue the service's certificate for renewal if it is due.
 
         Return the seconds until the certificate is due, or infinity if it has been queued.
         """
         self._log_expiry(entry)
         delay_s = self._delay_s(entry)
-        if delay_s > 0.0 and not self._abandoned(entry):
+        if delay_s > 0.0 and not self._is_abandoned(entry):
             return delay_s
         entry.is_due = True
         self._due.append(entry)
         if self._renewing < RENEWED_AT_ONCE:
             self._renewing += 1
-            nursery.start_soon(self._see_to_due)
+            nursery.start_soon(self._renew_due)
         return math.inf
 
     def _delay_s(self, entry: _Entry) -> float:
@@ -393,23 +393,23 @@ class LeafManager:
             delay_s = entry.due_s - now_s if now_s >= entry.leaf.issued.valid_after_s else 0.0
         return max(delay_s, entry.retry_at - trio.current_time())
 
-    async def _see_to_due(self) -> None:
+    async def _renew_due(self) -> None:
         while self._due:
             entry = self._due.popleft()
-            await self._see_to(entry)
+            await self._renew_or_drop(entry)
             entry.is_due = False
-            self._nudge(entry)
+            self._wake_scheduler(entry)
         self._renewing -= 1
 
     # -- one service
 
-    async def _see_to(self, entry: _Entry) -> None:
+    async def _renew_or_drop(self, entry: _Entry) -> None:
         if entry.is_new and self._files is not None and self._files.has(entry.key.file_key):
             await self._load(entry, self._files)
         entry.is_new = False
-        if self._delay_s(entry) > 0.0 and not self._abandoned(entry):
+        if self._delay_s(entry) > 0.0 and not self._is_abandoned(entry):
             return
-        if self._unused(entry) or self._abandoned(entry):
+        if self._is_unused(entry) or self._is_abandoned(entry):
             await self._drop(entry)
             return
         try:
@@ -418,10 +418,10 @@ class LeafManager:
             if isinstance(error, _DENIALS) and not (entry.holders or entry.waiting):
                 await self._drop(entry)
                 return
-            self._failed(entry, error)
+            self._record_failure(entry, error)
         entry.settle()
 
-    def _unused(self, entry: _Entry) -> bool:
+    def _is_unused(self, entry: _Entry) -> bool:
         """Return True if the service's certificate is no longer needed, so that its entry can be deleted.
 
         An entry is needed while a caller holds it or waits for it. An existing certificate is also kept for 72 hours
@@ -431,10 +431,10 @@ class LeafManager:
             return False
         return entry.leaf is None or trio.current_time() - entry.requested_at > UNUSED_S
 
-    def _abandoned(self, entry: _Entry) -> bool:
+    def _is_abandoned(self, entry: _Entry) -> bool:
         """Return True if an idle leaf should be dropped before it is due. Each departed service leaves one behind."""
         is_idle = not (entry.holders or entry.waiting) and trio.current_time() - entry.asked_at > DECLARED_UNUSED_S
-        return is_idle and (entry.key.declaration is not None or self._unused(entry))
+        return is_idle and (entry.key.declaration is not None or self._is_unused(entry))
 
     async def _drop(self, entry: _Entry) -> None:
         del self._entries[entry.key]
@@ -458,7 +458,7 @@ class LeafManager:
         key = ec.generate_private_key(ec.SECP256R1())  # takes 10 µs, less than a handoff to a thread
         csr_der, declaration = create_csr(key, identity), entry.key.declaration
         if declaration is None:
-            issued: IssuedLeaf | None = await self._signed(entry, csr_der)
+            issued: IssuedLeaf | None = await self._request_signature(entry, csr_der)
         elif declaration.is_delegated:
             issued = await self._backend.on_behalf(declaration.token).sign_leaf(csr_der)
         elif declaration.dns_names:
@@ -478,7 +478,7 @@ class LeafManager:
         if self._files is not None:
             stored = StoredLeaf(entry.key.file_key, leaf.private_key_pem, issued)
             await trio.to_thread.run_sync(self._files.save, stored, limiter=self._disk)
-        self._take(entry, leaf, now_s)
+        self._store_leaf(entry, leaf, now_s)
         _LOG.info("service %s has a new certificate, serial %s", entry.service, issued.serial_number)
 
     async def _signed_with_namespace(
@@ -503,12 +503,12 @@ class LeafManager:
         if problem != entry.unverified:
             _LOG.warning("service %s: %s", entry.service, problem)
         entry.unverified, entry.denials = problem, entry.denials + 1
-        if self._stays(entry, can_mark=issued is None):
+        if self._should_keep(entry, can_mark=issued is None):
             entry.retry_at = trio.current_time() + self._unverified_pause_s(entry)
             return None
-        return issued or await self._signed(entry, csr_der, UNVERIFIED)
+        return issued or await self._request_signature(entry, csr_der, UNVERIFIED)
 
-    def _stays(self, entry: _Entry, *, can_mark: bool) -> bool:
+    def _should_keep(self, entry: _Entry, *, can_mark: bool) -> bool:
         """Return True if the current leaf should be kept rather than replaced by one without the namespace.
 
         `can_mark` is false if the servers are too old to mark a namespace as unverified.
@@ -526,7 +526,7 @@ class LeafManager:
         first_s, last_s = UNVERIFIED_RETRY_S
         return backoff_s(entry.denials, rng=self._rng, first_s=first_s, last_s=last_s)
 
-    async def _signed(self, entry: _Entry, csr_der: bytes, *subject: str) -> IssuedLeaf:
+    async def _request_signature(self, entry: _Entry, csr_der: bytes, *subject: str) -> IssuedLeaf:
         """Ask the leader to sign the CSR, first with the agent's own identity and then, if denied, with an ACL token.
 
         The token is needed for a service that is not registered on this node.
@@ -540,7 +540,7 @@ class LeafManager:
     def _identity(self, service: str) -> SpiffeId:
         return service_spiffe_id(self._roots.trust_domain, self._datacenter, service)
 
-    def _take(self, entry: _Entry, leaf: Leaf, now_s: float) -> None:
+    def _store_leaf(self, entry: _Entry, leaf: Leaf, now_s: float) -> None:
         entry.leaf = leaf
         entry.failures, entry.refusal, entry.expiry_logged = 0, None, False
         entry.retry_at = trio.current_time() + RENEWAL_PAUSE_S
@@ -554,7 +554,7 @@ class LeafManager:
                 entry.due_s, entry.retry_at = now_s, trio.current_time() + self._unverified_pause_s(entry)
         self._subscribers.tell(entry.service, leaf)
 
-    def _failed(self, entry: _Entry, error: MeshError) -> None:
+    def _record_failure(self, entry: _Entry, error: MeshError) -> None:
         entry.failures += 1
         if entry.holders:
             self.failures.tell()
@@ -591,7 +591,7 @@ class LeafManager:
         except InvalidIdentity as error:
             _LOG.info("the saved certificate of service %s cannot be used: %s", entry.service, error)
             return
-        self._take(entry, Leaf(issued.certificate_pem, stored.private_key_pem, issued), now_s)
+        self._store_leaf(entry, Leaf(issued.certificate_pem, stored.private_key_pem, issued), now_s)
         entry.settle()
 
 
@@ -602,7 +602,7 @@ def _key_pem(key: ec.EllipticCurvePrivateKey) -> str:
 
 
 def _load_key(pem: str) -> ec.EllipticCurvePrivateKey:
-    with parsing("the saved key is not readable", InvalidIdentity):
+    with converting_errors("the saved key is not readable", InvalidIdentity):
         key = serialization.load_pem_private_key(pem.encode(), password=None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise InvalidIdentity("the saved key is not an EC key")

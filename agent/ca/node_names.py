@@ -17,7 +17,7 @@ from mesh.state.store import Store
 NAMES_MAX = 500_000  # names certified within one certificate lifetime (30 days)
 
 
-def living_rival(members: Iterable[Member], node: str, pin: str) -> str:
+def name_conflict(members: Iterable[Member], node: str, pin: str) -> str:
     """Return an error message if a live agent with a different key is already named `node`, or else "".
 
     `pin` is the fingerprint of the public key of the agent that requests the name.
@@ -46,7 +46,7 @@ def name_in_use(store: Store, members: Iterable[Member], node: str, pin: str) ->
     )
 
 
-def displaced(node: str) -> str:
+def displaced_message(node: str) -> str:
     """Return the error message for an agent whose node name another machine has taken over."""
     return (
         f"the certificate of {node} is no longer valid: another machine has joined under that name. Remove "
@@ -65,4 +65,4 @@ def is_revoked(store: Store, node: str, pin: str | None = None) -> bool:
 def require_name_holder(store: Store, caller: Caller) -> None:
     """Raise Refused if the caller is a client agent whose node name another machine has taken over."""
     if caller.pin and store.agent_keys.is_displaced(caller.node, caller.pin):
-        raise Refused(displaced(caller.node))
+        raise Refused(displaced_message(caller.node))

@@ -50,7 +50,9 @@ def local_aliases(
         is_final = True
         for key, (definition, others) in aliases.items():
             exists = not definition.alias_service or state.service(definition.alias_service) is not None
-            shown = [rows[other] if _may_show(state, key, rows[other]) else _hidden(rows[other]) for other in others]
+            shown = [
+                rows[other] if _may_show(state, key, rows[other]) else _redact_check(rows[other]) for other in others
+            ]
             result = alias_result(shown, target=_target(definition), target_exists=exists)
             before = rows[key]
             if result.status != before.status or not before.output:
@@ -72,7 +74,7 @@ def _may_show(state: LocalState, alias_id: str, check: Check) -> bool:
     return (own.owner if own else "") == (other.owner if other else "")
 
 
-def _hidden(check: Check) -> Check:
+def _redact_check(check: Check) -> Check:
     return replace(check, name="hidden", output="its output requires read permission on all services and nodes")
 
 
@@ -120,7 +122,7 @@ class RemoteAlias:
         names = {fold(service.service_id) for service in found.services} if found is not None else set()
         exists = found is not None and (not target or target in names)
         others = [
-            check if self._shows_output else _hidden(check)
+            check if self._shows_output else _redact_check(check)
             for check in self._checks.value
             if fold(check.service_id) in ("", target) and (fold(check.node), fold(check.check_id)) != self._own
         ]

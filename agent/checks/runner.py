@@ -18,11 +18,11 @@ from agent.checks.types.result import CheckResult
 from agent.checks.types.runs import CheckRuns
 from agent.net.addresses import LOOPBACK, Address
 from agent.netns.client import BrokerClient
-from agent.services.entries import cut_output
+from agent.services.entries import truncate_output
 from agent.services.local_state import LocalState, unknown_check
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
-from mesh.acl.ports import inside, port_use
+from mesh.acl.ports import in_network_namespace, port_use
 from mesh.errors import MeshError, NotFound, Refused, StorageFailed, Unreachable
 from mesh.health import Thresholds
 from mesh.model.check import CheckDefinition, CheckStatus
@@ -132,7 +132,7 @@ class CheckRunner:
             raise unknown_check(check_id)
         if definition.type != "ttl":
             raise Refused(f'CheckID "{check_id}" does not have associated TTL')
-        output = cut_output(output, self._state.output_bytes_max(definition))
+        output = truncate_output(output, self._state.output_bytes_max(definition))
         self._state.update_check(check_id, status=status, output=output)
         job = self._jobs.get(fold(check_id))
         if job is not None:
@@ -219,7 +219,7 @@ class CheckRunner:
         for service in filter(None, services):
             before = self._critical_since.pop(service, {})
             critical = [check.check_id for check in self._state.checks_of(service) if check.status == "critical"]
-            since = {check_id: before.get(check_id, now) for check_id in critical if self._patience_s(check_id)}
+            since = {check_id: before.get(check_id, now) for check_id in critical if self._deregister_after_s(check_id)}
             if since:
                 self._critical_since[service] = since
 
@@ -232,7 +232,7 @@ class CheckRunner:
         next_at = math.inf
         for service, since in tuple(self._critical_since.items()):
             for check_id, began in since.items():
-                due = began + self._patience_s(check_id)
+                due = began + self._deregister_after_s(check_id)
                 if now < due:
                     next_at = min(next_at, due)
                     continue
@@ -251,7 +251,7 @@ class CheckRunner:
                 break
         return next_at
 
-    def _patience_s(self, check_id: str) -> float:
+    def _deregister_after_s(self, check_id: str) -> float:
         """Return the seconds that the check may be critical before its service is deregistered, or 0 for no limit."""
         definition = self._state.definition(check_id)
         return definition.deregister_critical_service_after_s if definition is not None else 0.0
@@ -322,7 +322,7 @@ class CheckRunner:
         is_limited = not tenant.grant.writes_all and self._acls_enforced()
 
         def objection(address: Address) -> str:
-            use = inside(namespace, port_use("check", *address, tenants.is_local))
+            use = in_network_namespace(namespace, port_use("check", *address, tenants.is_local))
             if is_limited and tenants.check_objection(tenant.key, use):
                 return f"port {address[1]} belongs to another service, which the check's token may not write"
             return ""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from agent.acl.own_tokens import OwnTokens, WithRecovery
 from agent.acl.resolver import Resolver
 from agent.ca.agent_certificate import AgentCertificate, TrustSource, first_shown, load_identity
-from agent.cluster.certificate_files import given_tls
+from agent.cluster.certificate_files import load_configured_tls
 from agent.cluster.gauges import add_member_gauges, add_process_gauges
 from agent.config import AgentConfig
 from agent.config.values import RpcTls
@@ -89,7 +89,7 @@ class Cluster:
             find=self._find_peer,
             vouched=self._saved.vouched,
             key_folder=config.identity_folder,
-            given=given_tls(config.tls_internal_rpc),
+            given=load_configured_tls(config.tls_internal_rpc),
         )
         self.grpc_tls_port = SharedPort()  # of xDS and peering
         self.servers.subscribe(self.port.tell)
@@ -121,7 +121,7 @@ class Cluster:
         self.open_requests = OpenRequests(self.judge)
         self.tokens.changes.add(self.open_requests.acls_changed)
 
-    def _acl_word(self) -> str:
+    def _acl_status(self) -> str:
         """Return "enabled" or "disabled", the ACL status that /v1/agent/self reports."""
         return "disabled" if self.acl.mode == "off" else "enabled"
 
@@ -187,7 +187,7 @@ class Cluster:
     def reload_certificate(self, files: RpcTls) -> None:
         """Reread the certificate files configured in `tls.internal_rpc`. Raises ConfigError if one is unusable."""
         if files != RpcTls():
-            self.port.change(given=given_tls(files))
+            self.port.change(given=load_configured_tls(files))
 
     def gossip_keys(self) -> tuple[bytes, ...]:
         """Return the gossip keys, primary first, or () if gossip is unencrypted."""

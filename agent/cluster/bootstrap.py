@@ -47,8 +47,8 @@ class Bootstrapper:
         task_status.started()
         began_at = trio.current_time()
         while not self._raft.has_state():
-            candidates = self.candidates() if self._expect and self._has_looked(began_at + ALONE_S) else ()
-            if candidates and candidates[0] == self._node_id and await self._everyone_agrees(candidates):
+            candidates = self.candidates() if self._expect and self._has_tried_joining(began_at + ALONE_S) else ()
+            if candidates and candidates[0] == self._node_id and await self._all_servers_agree(candidates):
                 self._begin(candidates)
                 return
             if trio.current_time() >= began_at + PATIENCE_S:
@@ -56,18 +56,18 @@ class Bootstrapper:
             with trio.move_on_after(RETRY_S):
                 await self._servers.changed()
 
-    def _has_looked(self, until: float) -> bool:
+    def _has_tried_joining(self, until: float) -> bool:
         # A cluster whose servers are briefly unreachable still exists.
         is_elsewhere = any(server.cluster_id and not (server.alive or server.left) for server in self._servers.all())
         if self._expect > 1 or not (is_elsewhere or self.may_find_others()):
             return True
         if trio.current_time() < until:
-            self._complain(
+            self._log_once(
                 "bootstrap_expect is 1, but there may be a cluster to join: looking for its servers before "
                 "bootstrapping a new one. The first server of a new cluster needs no retry_join"
             )
             return False
-        self._complain(
+        self._log_once(
             f"no server responded at the join addresses for {ALONE_S:g} s: bootstrapping a new cluster. If a cluster "
             "already exists, stop this server, remove the raft folder from its data_dir, and restart it when the "
             "other servers are reachable"
@@ -89,7 +89,7 @@ class Bootstrapper:
         for server in alive:
             if server.expect not in (0, self._expect):
                 # The majorities of two different voter sets need not overlap, which would allow two leaders.
-                self._complain(
+                self._log_once(
                     f"{server.name} has bootstrap_expect {server.expect}, this server has {self._expect}: not "
                     "bootstrapping; give all servers of the datacenter the same bootstrap_expect and restart them"
                 )
@@ -104,23 +104,23 @@ class Bootstrapper:
             return  # that cluster's leader will add this server
         own = self._servers.get(self._node_id)
         if own is not None and own.is_replica:
-            self._complain(
+            self._log_once(
                 "this read replica is waiting for a leader to add it: check that retry_join lists a member of the "
                 "cluster, and that the voting servers are running"
             )
         elif not self._expect and not any(server.expect for server in self._servers.all()):
-            self._complain(
+            self._log_once(
                 "this server is not in a cluster and will not bootstrap one: for a new cluster, set "
                 "bootstrap_expect to the number of servers; to join an existing one, set retry_join to the address "
                 "of a member"
             )
         elif len(names) < self._expect:
-            self._complain(
+            self._log_once(
                 f"waiting for {self._expect} servers (bootstrap_expect), found {len(names)}: {', '.join(names)}. "
                 "Check that the others are running and that retry_join lists one of them"
             )
 
-    async def _everyone_agrees(self, candidates: tuple[str, ...]) -> bool:
+    async def _all_servers_agree(self, candidates: tuple[str, ...]) -> bool:
         others = [server for server in self._servers.all() if server.alive and server.node_id != self._node_id]
         agreed: list[bool] = []
 
@@ -143,7 +143,7 @@ class Bootstrapper:
             _LOG.debug("asking %s before bootstrapping: %s", server.name, error)
             return False
         if response.has_state:
-            self._complain(f"{server.name} is part of a cluster already: waiting for its leader to add this server")
+            self._log_once(f"{server.name} is part of a cluster already: waiting for its leader to add this server")
             return False
         # A server that chose other candidates might bootstrap with them.
         return response.candidates == candidates or (server.node_id not in candidates and not response.candidates)
@@ -154,7 +154,7 @@ class Bootstrapper:
             names = ", ".join(server.name for server in voters)
             _LOG.info("found enough servers for bootstrap_expect; bootstrapping the cluster with servers %s", names)
 
-    def _complain(self, text: str) -> None:
+    def _log_once(self, text: str) -> None:
         if text not in self._complained:
             self._complained.add(text)
             _LOG.warning(text)

@@ -4,11 +4,11 @@ import ssl
 from pathlib import Path
 
 from agent.config.values import RpcTls
-from agent.rpc.port_tls import GivenTls, Shown
+from agent.rpc.port_tls import ConfiguredTls, Shown
 from mesh.errors import ConfigError
 
 
-def given_tls(files: RpcTls) -> GivenTls:
+def load_configured_tls(files: RpcTls) -> ConfiguredTls:
     """Read the configured certificate, key and CA files. Raises ConfigError naming an unusable file."""
     shown = None
     if files.cert_file:
@@ -18,9 +18,9 @@ def given_tls(files: RpcTls) -> GivenTls:
         except (OSError, ssl.SSLError) as error:
             raise ConfigError(f"tls.internal_rpc: cannot use {files.cert_file}: {error}") from error
         shown = Shown(chain, key, is_certified=True)
-    return GivenTls(
+    return ConfiguredTls(
         shown,
-        _authorities(files),
+        _ca_certificates(files),
         verify_incoming=files.verify_incoming,
         verify_outgoing=files.verify_outgoing or files.verify_server_hostname,
         verify_role=files.verify_server_hostname,
@@ -35,7 +35,7 @@ def _read(key: str, path: str) -> str:
         raise ConfigError(f"tls.internal_rpc.{key}: cannot read {path}: {error}") from error
 
 
-def _authorities(files: RpcTls) -> tuple[str, ...]:
+def _ca_certificates(files: RpcTls) -> tuple[str, ...]:
     """Return each CA certificate as PEM, from `ca_file` or else from all files in `ca_path`."""
     paths = [files.ca_file] if files.ca_file else []
     if not paths and files.ca_path:

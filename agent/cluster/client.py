@@ -44,7 +44,7 @@ class ClientCluster(Cluster):
         )
         self.gossip = self._make_gossip(tags | self._tls_tags())
         self._own_certificate = self._certificate(RemoteTrust(self.servers, self._pool, node_id))
-        self._allegiance = ClusterPinning(self.servers, config.data_dir)
+        self._pinning = ClusterPinning(self.servers, config.data_dir)
         self._rate = CallRate(config.limits.rpc_rate, config.limits.rpc_max_burst)
         subscriptions = SubscriptionClient(
             self.servers,
@@ -91,7 +91,7 @@ class ClientCluster(Cluster):
             nursery.start_soon(self._send_coordinates, self.backend)
             nursery.start_soon(keep_reporting, self.backend, self.judge.usage, self._config.node_name)
             nursery.start_soon(self._name_conflicts.run)
-            nursery.start_soon(self._allegiance.run)
+            nursery.start_soon(self._pinning.run)
             nursery.start_soon(self._own_certificate.run)
             task_status.started()
 
@@ -113,7 +113,7 @@ class ClientCluster(Cluster):
     def statistics(self) -> dict[str, dict[str, str]]:
         """Return this client's sections of the `Stats` object in /v1/agent/self."""
         alive = sum(server.alive for server in self.servers.all())
-        consul = {"acl": self._acl_word(), "known_servers": str(alive), "server": "false"}
+        consul = {"acl": self._acl_status(), "known_servers": str(alive), "server": "false"}
         return {"certificate": self._own_certificate_dates(), "consul": consul, "runtime": self._clock()}
 
     async def retire(self) -> None:

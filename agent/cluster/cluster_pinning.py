@@ -37,17 +37,17 @@ class ClusterPinning:
         self._last_alive_s: float | None = None  # when the own cluster's last server went down
         self._beside_s = dict.fromkeys(others, -math.inf)  # when each other cluster began to coexist
         self._complained: set[str] = set()
-        servers.subscribe(self._note)
+        servers.subscribe(self._update_pin)
         servers.serves = self.serves
 
     def serves(self, server: ServerMember) -> bool:
         """Return True if this agent may use the server, which must advertise the agent's cluster ID or none."""
         if server.cluster_id not in ("", self.cluster_id):
-            self._reconsider(trio.current_time())
+            self._switch_if_replaced(trio.current_time())
         return server.cluster_id in ("", self.cluster_id)
 
-    def _note(self) -> None:
-        now, living = trio.current_time(), self._living()
+    def _update_pin(self) -> None:
+        now, living = trio.current_time(), self._live_clusters()
         if self.cluster_id in living:
             self._last_alive_s = None
             others = living.keys() - {self.cluster_id}
@@ -55,20 +55,20 @@ class ClusterPinning:
         elif self._last_alive_s is None:
             self._last_alive_s = now
 
-    def _living(self) -> Counter[str]:
+    def _live_clusters(self) -> Counter[str]:
         return Counter(server.cluster_id for server in self._servers.all() if server.alive and server.cluster_id)
 
-    def _reconsider(self, now: float) -> None:
+    def _switch_if_replaced(self, now: float) -> None:
         """Switch to another cluster if the servers of this agent's cluster are gone.
 
         Call this only after gossip has delivered the full member list.
         """
-        living = self._living()
+        living = self._live_clusters()
         if not living or self.cluster_id in living:
             return
         if any(server.cluster_id == self.cluster_id and not server.left for server in self._servers.all()):
-            for one in self._others(now) & living.keys():
-                self._complain(one)
+            for one in self._other_clusters(now) & living.keys():
+                self._log_other_cluster(one)
                 del living[one]
         if living:
             (successor, _), *_ = living.most_common(1)
@@ -78,7 +78,7 @@ class ClusterPinning:
             self.cluster_id = successor
             self._beside_s.pop(successor, None)
 
-    def _others(self, now: float) -> set[str]:
+    def _other_clusters(self, now: float) -> set[str]:
         """Return the IDs of other clusters whose servers were alive alongside this agent's servers for 30 s or more.
 
         Such a cluster is a separate one, and not a rebuilt replacement of this agent's cluster.
@@ -86,7 +86,7 @@ class ClusterPinning:
         until_s = now if self._last_alive_s is None else self._last_alive_s
         return {one for one, since_s in self._beside_s.items() if until_s - since_s >= BESIDE_S}
 
-    def _complain(self, other: str) -> None:
+    def _log_other_cluster(self, other: str) -> None:
         if other in self._complained:
             return
         self._complained.add(other)
@@ -107,8 +107,8 @@ class ClusterPinning:
                 await self._servers.changed()
             await trio.sleep(SETTLE_S)
             now = trio.current_time()
-            self._reconsider(now)
-            known = [self.cluster_id, *sorted(self._others(now))]
+            self._switch_if_replaced(now)
+            known = [self.cluster_id, *sorted(self._other_clusters(now))]
             if known == self._saved:
                 continue
             try:

@@ -9,7 +9,7 @@ from agent.cluster.base import GOSSIP_LEAVE_DEADLINE_S
 from agent.gossip.driver import GossipDriver
 from agent.raft.driver import RaftDriver
 from agent.rpc import Address, RpcServer
-from agent.rpc.calls import is_done_once
+from agent.rpc.calls import is_unsafe_to_retry
 from agent.state.backends.leader_calls import LeaderCalls
 from mesh.errors import MeshError
 
@@ -24,7 +24,7 @@ WRITES_DRAIN_S = 2.0  # longer, because an interrupted write has an unknown outc
 REMOVAL_POLL_S = 0.05
 
 
-async def hand_over(raft: RaftDriver, leader: LeaderCalls) -> None:
+async def hand_over_leadership(raft: RaftDriver, leader: LeaderCalls) -> None:
     """Transfer leadership if this server is the leader, which avoids waiting for an election timeout."""
     if not leader.leadership.is_leader or len(raft.status.voters) <= 1:
         return
@@ -37,14 +37,14 @@ async def hand_over(raft: RaftDriver, leader: LeaderCalls) -> None:
 
 async def retire(raft: RaftDriver, leader: LeaderCalls, rpc: RpcServer) -> None:
     """Transfer leadership, then give the RPC calls in flight a short time to finish."""
-    await hand_over(raft, leader)
-    await rpc.drain(RPC_DRAIN_S, once_s=WRITES_DRAIN_S, is_once=is_done_once)
+    await hand_over_leadership(raft, leader)
+    await rpc.drain(RPC_DRAIN_S, once_s=WRITES_DRAIN_S, is_once=is_unsafe_to_retry)
 
 
 async def leave(raft: RaftDriver, leader: LeaderCalls, pools: Sequence[GossipDriver], address: Address) -> None:
     """Transfer leadership, leave the gossip pools, and wait until the voter at `address` is removed from Raft."""
     alone = len(raft.status.voters) <= 1
-    await hand_over(raft, leader)
+    await hand_over_leadership(raft, leader)
     with trio.move_on_after(GOSSIP_LEAVE_DEADLINE_S):
         async with trio.open_nursery() as nursery:
             for pool in pools:

@@ -59,7 +59,7 @@ class JournalKeeper:
         if call.of_leader:
             await self._reads.verify(ReadOptions())
         if self._has_begun:
-            self._look()  # so that the journal covers everything up to its index
+            self._record_changes()  # so that the journal covers everything up to its index
         return self._observer.journal(self._raft.status.applied_index, self._unix_time_s())
 
     async def run(self, backend: Datacenter) -> None:
@@ -73,10 +73,10 @@ class JournalKeeper:
             turn = Turn()
             for _ in self._store.summaries.renew(self._store.catalog):
                 await turn.share()
-            self._look()
+            self._record_changes()
             await trio.sleep(LOOK_S)
 
-    def _look(self) -> None:
+    def _record_changes(self) -> None:
         self._observer.look(self._store, self._unix_time_s())
 
     async def _begin(self, backend: Datacenter) -> None:

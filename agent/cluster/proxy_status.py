@@ -23,7 +23,7 @@ from agent.telemetry.metrics import Reading
 from mesh.errors import MeshError
 from mesh.gossip.members import Member
 from mesh.names import fold
-from mesh.proxy.sync_status import AGENT_DOWN, STALE, SYNCED, NodeProxies, unreported, with_agent
+from mesh.proxy.sync_status import AGENT_DOWN, STALE, SYNCED, NodeProxies, unreported_proxies, with_agent
 from mesh.state.store import Store
 from mesh.subscriptions.contacts import STALE_S, Contacts
 
@@ -55,9 +55,9 @@ class ProxyStatuses:
         self._stale: dict[str, float] = {}
         server.backend.answer(ProxyStatusCall, self._handle_call)
         metrics.gauge("mesh.stale_agents", lambda: float(len(self._stale)))
-        metrics.labelled_gauge("mesh.stale_agent.age_seconds", self._oldest)
+        metrics.labelled_gauge("mesh.stale_agent.age_seconds", self._oldest_readings)
 
-    def _oldest(self) -> Iterator[Reading]:
+    def _oldest_readings(self) -> Iterator[Reading]:
         for node, age_s in sorted(self._stale.items(), key=lambda item: -item[1])[:NAMED_MAX]:
             yield {"agent": node}, age_s
 
@@ -74,7 +74,7 @@ class ProxyStatuses:
         started, streams = trio.current_time(), await self._streams()
         members = () if streams is None else self._server.gossip.members()
         streams = streams or {}
-        tracked = [one for one in members if one.status in ("alive", "failed") and _subscribes(one)]
+        tracked = [one for one in members if one.status in ("alive", "failed") and _can_subscribe(one)]
         # From `started` on, the time passed in waiting for a server that did not respond, and proves nothing.
         self._contacts.update({one.name: streams.get(one.name, streams.get(one.address)) for one in tracked}, started)
         ages_s = self._ages_s = self._contacts.ages_s(started)
@@ -119,7 +119,7 @@ class ProxyStatuses:
             catalog, key = server.store.catalog, fold(node)
             registered = (catalog.services[key, one] for one in catalog.service_keys_on(key))
             proxies = []
-            for proxy in reported[node] if node in reported else unreported(registered):
+            for proxy in reported[node] if node in reported else unreported_proxies(registered):
                 if not authorizer.allows("service", "read", proxy.service):
                     is_filtered = True
                 elif state or proxy.state != SYNCED or not call.only_unsynced:
@@ -129,6 +129,6 @@ class ProxyStatuses:
         return ClusterProxies(tuple(nodes), stale, is_filtered, tuple(untracked))
 
 
-def _subscribes(member: Member) -> bool:
+def _can_subscribe(member: Member) -> bool:
     version = member.tags.get(VERSION_TAG, "")
     return bool(version) and not version.startswith(_WITHOUT_SUBSCRIPTIONS)

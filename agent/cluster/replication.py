@@ -9,7 +9,7 @@ from agent.leader.duties import LeaderDuties
 from agent.leader.replication.control import ReplicationControl
 from agent.leader.replication.feed import EntryFeed
 from agent.leader.replication.follower import EntryFollower
-from agent.leader.token_copies import TokenCopies
+from agent.leader.token_copies import AclReplicator
 from agent.rpc.calls import EntryBatchCall, ReplicationCall
 from agent.state.backends.reads import LocalReads
 from agent.state.backends.server import ServerBackend
@@ -41,7 +41,7 @@ def add_replication(
     state: LocalState,
     backend: ServerBackend,
     duties: LeaderDuties,
-    tokens: TokenCopies | None = None,
+    tokens: AclReplicator | None = None,
 ) -> None:
     """Register the RPC handlers, the leader's task and the gauges."""
     store, watches, reads, writes, guard = state

@@ -31,7 +31,7 @@ from agent.cluster.remotes import RemoteClusters
 from agent.cluster.replication import LocalState, add_replication
 from agent.cluster.tokens import ServerTokens
 from agent.cluster.trust import PROOF_S as PROOF_S
-from agent.cluster.trust import Introductions, OwnTrust, proves_server_role
+from agent.cluster.trust import Introductions, LocalTrust, proves_server_role
 from agent.cluster.voter_clocks import VoterClocks
 from agent.config import PORT_OFF, AgentConfig
 from agent.config.values import Limits
@@ -86,7 +86,7 @@ from agent.state.usage_reports import keep_reporting
 from agent.state.watches import WatchedState, Watches
 from agent.subscriptions.server import SubscriptionServer
 from agent.system.capacity import waiting_calls_max
-from agent.system.garbage import long_pauses_avoided
+from agent.system.garbage import postpone_full_collections
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
 from agent.telemetry import Metrics
@@ -286,7 +286,7 @@ class ServerCluster(Cluster):
         self.backend.is_closed = lambda: self.port.is_closed
         self._remote.trusts = self._trusts_datacenter
         self.port.speaks_plain = lambda: not knows(self.store.formats, "AgentTlsSet")
-        self._trust = OwnTrust(
+        self._trust = LocalTrust(
             self.servers,
             self._pool,
             self.node_id,
@@ -561,7 +561,7 @@ class ServerCluster(Cluster):
             self.close()
 
     async def _protect_leadership(self) -> None:
-        with long_pauses_avoided(lambda: self.leadership.is_leader and len(self.raft.status.voters) > 1):
+        with postpone_full_collections(lambda: self.leadership.is_leader and len(self.raft.status.voters) > 1):
             await trio.sleep_forever()
 
     def is_in_place(self) -> bool:
@@ -593,7 +593,7 @@ class ServerCluster(Cluster):
         return {
             "certificate": self._own_certificate_dates(),
             "consul": {
-                "acl": self._acl_word(),
+                "acl": self._acl_status(),
                 "bootstrap": str(self._config.bootstrap_expect == 1).lower(),
                 "known_datacenters": str(len(self.pools.datacenters())),
                 "leader": str(self.leadership.is_leader).lower(),
@@ -621,4 +621,4 @@ class ServerCluster(Cluster):
 
     async def hand_over(self) -> None:
         """Transfer leadership if this server is the leader, which avoids waiting for an election timeout."""
-        await departure.hand_over(self.raft, self._leader)
+        await departure.hand_over_leadership(self.raft, self._leader)

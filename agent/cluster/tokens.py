@@ -11,9 +11,9 @@ from agent.acl.saved_mode import SavedMode
 from agent.config import AgentConfig
 from agent.leader.gateway_tokens import GatewayTokenIssuer
 from agent.leader.logins import Logins
-from agent.leader.token_copies import TokenCopies
+from agent.leader.token_copies import AclReplicator
 from agent.leader.token_news import AclUpdateFeed
-from agent.leader.tokens import TokenKeeper, dated, first_mode
+from agent.leader.tokens import TokenKeeper, first_mode, with_expiration
 from agent.rpc.calls import (
     AclCopyCall,
     AclNewsCall,
@@ -71,7 +71,7 @@ class ServerTokens:
         self._saved = SavedMode(config.raft_folder)
         self._time = time
         self._backend = backend
-        self.copies = TokenCopies(
+        self.copies = AclReplicator(
             store,
             watches,
             writes,
@@ -162,7 +162,7 @@ class ServerTokens:
         if self.copies.belongs_there(call):
             return await self.copies.write(call)
         if isinstance(call.command, AclSet):
-            command = dated(call.command, self._time.unix_time_s())
+            command = with_expiration(call.command, self._time.unix_time_s())
             if isinstance(command.row, AclToken):
                 command = replace(command, row=as_edited(self._store.acl, command.row))
             call = replace(call, command=command)

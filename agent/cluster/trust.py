@@ -68,7 +68,7 @@ class RemoteTrust:
         """Return None, since clients never hold the CA's key."""
         return None
 
-    def _certified(self) -> list[ServerMember]:
+    def _certified_servers(self) -> list[ServerMember]:
         preferred = self._servers.preferred()
         found = [one for one in self._servers.all() if one.alive and one.tls == CERTIFIED and self._may_call(one)]
         return sorted((one for one in found if one.node_id != self._own_id), key=lambda one: one != preferred)
@@ -78,7 +78,7 @@ class RemoteTrust:
 
     async def ready(self) -> None:
         """Wait until a server that can issue certificates is available."""
-        while not self._certified():
+        while not self._certified_servers():
             await self._servers.changed()
 
     async def _call_servers(self, call: Call[QueryResultT], timeout_s: float) -> QueryResultT:
@@ -87,7 +87,7 @@ class RemoteTrust:
         Raises the last error if no server responds.
         """
         failure: MeshError = Unreachable("no server has a certificate yet")
-        for server in self._certified():
+        for server in self._certified_servers():
             try:
                 response = await self._pool.call(server.address, CALLS.encode(call), timeout_s=timeout_s)
                 return decode_result(call, response)
@@ -114,7 +114,7 @@ class RemoteTrust:
         return None
 
 
-class OwnTrust(RemoteTrust):
+class LocalTrust(RemoteTrust):
     """A server's source of its certificate and trusted CA roots, which reads the server's own replicated state.
 
     While the server does not have the agent CA's key, it requests its certificate from another server.
@@ -166,7 +166,7 @@ class OwnTrust(RemoteTrust):
 
     async def ready(self) -> None:
         """Wait until this server has the agent CA's key, or another server that can issue certificates is available."""
-        while self.authority() is None and not self._certified():
+        while self.authority() is None and not self._certified_servers():
             async with trio.open_nursery() as nursery:
 
                 async def wait(change: Callable[[], Awaitable[object]]) -> None:
@@ -174,9 +174,9 @@ class OwnTrust(RemoteTrust):
                     nursery.cancel_scope.cancel()
 
                 nursery.start_soon(wait, self._servers.changed)
-                nursery.start_soon(wait, self._changed)
+                nursery.start_soon(wait, self._on_change)
 
-    async def _changed(self) -> None:
+    async def _on_change(self) -> None:
         if self.authority() is None:  # the CA may have arrived before this task started
             await self._watches.wait((AGENT_TLS, ROOTS), until=trio.current_time() + LOOK_S)
 
@@ -228,10 +228,10 @@ class Introductions:
             found = self._others()
             for datacenter in dict.fromkeys(server.datacenter for server in found):
                 servers = [one for one in found if one.datacenter == datacenter and one.alive and one.tls]
-                await self._meet(datacenter, servers)
+                await self._exchange_roots(datacenter, servers)
             await trio.sleep(INTRODUCTION_INTERVAL_S)
 
-    async def _meet(self, datacenter: str, servers: Sequence[ServerMember]) -> None:
+    async def _exchange_roots(self, datacenter: str, servers: Sequence[ServerMember]) -> None:
         call = self._authority.introduction(datacenter)
         for server in servers:
             try:

@@ -105,7 +105,7 @@ class VoterClocks:
             wrong_s = wrong_s + COMPARE_INTERVAL_S if is_wrong else 0.0
             if wrong_s > HANDOVER_AFTER_S:
                 wrong_s = 0.0
-                await self._hand_over()
+                await self._hand_over_leadership()
             await trio.sleep(COMPARE_INTERVAL_S)
 
     def _other_voters(self) -> Iterator[str]:
@@ -141,7 +141,7 @@ class VoterClocks:
             _LOG.warning("the clock of server %s is %s that of most servers; check NTP there", server.name, offset)
         self._wrong = wrong
 
-    async def _hand_over(self) -> None:
+    async def _hand_over_leadership(self) -> None:
         _LOG.warning("transferring leadership, because this host's clock differs from that of most servers")
         try:
             await self._raft.transfer_leadership()

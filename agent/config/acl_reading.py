@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import msgspec
 
 from agent.config.acl import Acl, AclTokens
-from agent.config.given import Given
+from agent.config.given import RawSettings
 from agent.parsing.notices import notice
 
 _TOKEN_KEYS = {
@@ -15,7 +15,7 @@ _TOKEN_KEYS = {
 _ENTERPRISE = frozenset({"managed_service_provider"})
 
 
-def acl_settings(given: Given, acl: Acl) -> Acl:
+def acl_settings(given: RawSettings, acl: Acl) -> Acl:
     """Return a copy of the ACL settings `acl` with the tokens from `acl.tokens` filled in.
 
     Raise ConfigError if `acl.default_policy` or `acl.down_policy` is invalid.
@@ -33,7 +33,7 @@ def acl_settings(given: Given, acl: Acl) -> Acl:
     return msgspec.structs.replace(acl, tokens=_tokens(given, tokens)) if isinstance(tokens, Mapping) else acl
 
 
-def _tokens(given: Given, texts: Mapping[str, str]) -> AclTokens:
+def _tokens(given: RawSettings, texts: Mapping[str, str]) -> AclTokens:
     found: dict[str, str] = {}
     for key, text in texts.items():
         name = _TOKEN_KEYS.get(key, key)

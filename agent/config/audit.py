@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from agent.config.given import Given
+from agent.config.given import RawSettings
 from agent.config.values import RawDefinition
 from agent.logs.targets import LogFile
 from agent.parsing.strict_json import Fields, MalformedJson, parse_duration_s
@@ -15,12 +15,12 @@ _ONLY = {"Type": "file", "Format": "json", "DeliveryGuarantee": "best-effort"}
 FILE_NAME = "audit.json"  # in the data directory; used if no sink is configured
 
 
-def audit_files(given: Given, data_dir: str) -> tuple[LogFile, ...]:
+def audit_files(given: RawSettings, data_dir: str) -> tuple[LogFile, ...]:
     """Return the log file of each audit sink, or () if auditing is disabled. Raises ConfigError."""
     if not given.values.get("audit.enabled"):
         return ()
     sinks = given.values.get("audit.sink")
-    found = [_file(one, name, body) for one in _definitions(sinks) for name, body in _named(one)]
+    found = [_file(one, name, body) for one in _definitions(sinks) for name, body in _named_sinks(one)]
     if found:
         return tuple(found)
     if not data_dir:
@@ -32,7 +32,7 @@ def _definitions(value: object) -> tuple[RawDefinition, ...]:
     return value if isinstance(value, tuple) else ()
 
 
-def _named(sink: RawDefinition) -> list[tuple[str, object]]:
+def _named_sinks(sink: RawDefinition) -> list[tuple[str, object]]:
     if not isinstance(sink.body, dict):
         raise ConfigError(f'{sink.source}: a sink needs a name, as in sink "file" {{ path = "..." }}')
     return [(str(name), body) for name, body in sink.body.items()]

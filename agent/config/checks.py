@@ -8,7 +8,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import cast, get_args
 
-from agent.config.given import Given
+from agent.config.given import RawSettings
 from agent.config.tls import check_grpc, check_https, check_rpc
 from agent.config.values import AgentConfig, LimitMode, Listener, Telemetry
 from agent.net.addresses import UNIX_PREFIX, split_address
@@ -24,7 +24,7 @@ _NO_HOST = re.compile(r"[\s=,]|://")
 _META_PAIRS_MAX, _META_KEY_MAX, _META_VALUE_MAX = 64, 128, 512
 
 
-def check(given: Given, config: AgentConfig) -> None:
+def check(given: RawSettings, config: AgentConfig) -> None:
     """Validate the configuration. Raises ConfigError with the invalid key and the place where it was set."""
     if not is_node_name(config.node_name):
         raise given.error(
@@ -85,7 +85,7 @@ def check(given: Given, config: AgentConfig) -> None:
     _check_ports(given, config)
 
 
-def _check_backups(given: Given, config: AgentConfig) -> None:
+def _check_backups(given: RawSettings, config: AgentConfig) -> None:
     path_key = "snapshot_agent.local_storage.path"
     for key in given.values:
         if key.startswith("snapshot_agent.") and not config.server:
@@ -96,7 +96,7 @@ def _check_backups(given: Given, config: AgentConfig) -> None:
         raise given.error(path_key, f"{config.backups.path!r} is not an absolute path")
 
 
-def _check_dns(given: Given, dns: DnsSettings, datacenter: str) -> None:
+def _check_dns(given: RawSettings, dns: DnsSettings, datacenter: str) -> None:
     for key, name in (("domain", dns.domain), ("alt_domain", dns.alt_domain)):
         if (name or key == "domain") and not is_domain_name(name):
             raise given.error(key, f"{name!r} is not a valid domain name")
@@ -109,7 +109,7 @@ def _check_dns(given: Given, dns: DnsSettings, datacenter: str) -> None:
         raise given.error("dns_config.recursor_strategy", f"{dns.recursor_strategy!r} is neither sequential nor random")
 
 
-def _check_joins(given: Given) -> None:
+def _check_joins(given: RawSettings) -> None:
     for key in ("start_join", "retry_join", "start_join_wan", "retry_join_wan"):
         for text in cast(Sequence[str], given.values.get(key, ())):
             provider = _PROVIDER.search(text)
@@ -123,7 +123,7 @@ def _check_joins(given: Given) -> None:
                 reject_or_warn(given.error(key, f"{text!r} is not a valid address: use one host or host:port per item"))
 
 
-def _check_telemetry(given: Given, telemetry: Telemetry) -> None:
+def _check_telemetry(given: RawSettings, telemetry: Telemetry) -> None:
     for rule in telemetry.prefix_filter:
         if not rule.startswith(("+", "-")):
             raise given.error("telemetry.prefix_filter", f"{rule!r} must begin with '+' or '-'")
@@ -137,7 +137,7 @@ def _check_telemetry(given: Given, telemetry: Telemetry) -> None:
             raise given.error(f"telemetry.{key}", f"{text!r} is not a valid address: use host:port")
 
 
-def _check_addresses(given: Given, config: AgentConfig) -> None:
+def _check_addresses(given: RawSettings, config: AgentConfig) -> None:
     single = {
         "bind_addr": config.bind_address,
         "serf_lan": config.serf_lan_address,
@@ -164,7 +164,9 @@ def _check_addresses(given: Given, config: AgentConfig) -> None:
                 raise given.error(key, f"{text} is not an absolute path: use {UNIX_PREFIX}/path")
 
 
-def ip_address(given: Given, key: str, text: str, version: int = 0) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def ip_address(
+    given: RawSettings, key: str, text: str, version: int = 0
+) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parse `text`, the value of the configuration key `key`, as an IP address.
 
     If `version` is 4 or 6, the address must have that IP version. Raises ConfigError if it is invalid.
@@ -175,7 +177,7 @@ def ip_address(given: Given, key: str, text: str, version: int = 0) -> ipaddress
     return address
 
 
-def _check_ports(given: Given, config: AgentConfig) -> None:
+def _check_ports(given: RawSettings, config: AgentConfig) -> None:
     ports = config.ports
     for name, low, high in (
         ("sidecar", ports.sidecar_min_port, ports.sidecar_max_port),

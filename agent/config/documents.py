@@ -49,7 +49,7 @@ class Origin(msgspec.Struct, frozen=True):
 
         Return this position unchanged if the value contains no such key.
         """
-        ways: list[tuple[Keys, object]] = [(self.keys, _at(self.document.tree, self.keys))]
+        ways: list[tuple[Keys, object]] = [(self.keys, _value_at(self.document.tree, self.keys))]
         for way, value in ways:  # breadth-first search: the list grows during the loop
             if isinstance(value, dict):
                 if key in value:
@@ -60,7 +60,7 @@ class Origin(msgspec.Struct, frozen=True):
         return self
 
 
-def _at(value: object, keys: Keys) -> object:
+def _value_at(value: object, keys: Keys) -> object:
     found: Any = value
     for key in keys:
         found = found[key]
@@ -142,7 +142,7 @@ class _YamlReader:
             return {tag: self.value(type(node)(untagged, content, mark), depth + 1)}
         if tag.endswith(":seq"):
             items = Items(self.value(item, depth + 1) for item in content)
-            items.written = _written(zip(range(len(items)), content, items, strict=True))
+            items.written = _source_texts(zip(range(len(items)), content, items, strict=True))
             return items
         if tag.endswith(":map"):
             found = Block()
@@ -162,8 +162,8 @@ class _YamlReader:
                     raise MisplacedYaml.at(at, f"duplicate key {name}")
                 found[name] = value
                 found.lines[name] = at.line + 1
-                found.written |= _written([(name, item, value)])
-            return _joined([*reversed(merged), found]) if merged else found
+                found.written |= _source_texts([(name, item, value)])
+            return _merge_objects([*reversed(merged), found]) if merged else found
         if tag.endswith((":int", ":float", ":bool", ":null")):
             return self._scalar(node, tag)
         if tag.endswith((":str", ":timestamp")):
@@ -181,7 +181,7 @@ class _YamlReader:
         return value
 
 
-def _joined(blocks: Iterable[Block]) -> Block:
+def _merge_objects(blocks: Iterable[Block]) -> Block:
     """Merge several parsed objects into one. If they share a key, the last object's value is used."""
     joined = Block()
     for block in blocks:
@@ -193,7 +193,7 @@ def _joined(blocks: Iterable[Block]) -> Block:
     return joined
 
 
-def _written(members: Iterable[tuple[str | int, Any, object]]) -> dict[str | int, str]:
+def _source_texts(members: Iterable[tuple[str | int, Any, object]]) -> dict[str | int, str]:
     """Map the key of each number or boolean with an unusual spelling, such as `010` or `on`, to its source text.
 
     `members` holds the (key, YAML node, parsed value) of each member of a mapping or list.
@@ -290,10 +290,10 @@ def _value(text: str, name: str, suffix: str) -> object:
         return read(text)
     except (MalformedJson, ValueError, RecursionError) as error:
         reason = " ".join(str(error).split()) or "nested too deeply"
-        raise ConfigError(f"{name}: not valid {title}: {reason}{suspicion(text, title)}") from error
+        raise ConfigError(f"{name}: not valid {title}: {reason}{syntax_hint(text, title)}") from error
 
 
-def suspicion(text: str, title: str) -> str:
+def syntax_hint(text: str, title: str) -> str:
     """Return a hint to append to a syntax error if the text has copy-and-paste damage, such as curly quotes.
 
     `title` is the name of the text's format, such as "YAML". Return "" if no damage is found.

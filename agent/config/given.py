@@ -12,7 +12,7 @@ from agent.config.keys import KEYS, Key
 from agent.config.unsupported import unsupported_message
 from agent.config.values import PORT_OFF, RawDefinition
 from agent.parsing.notices import is_lenient, reject_or_warn
-from agent.parsing.strict_json import MalformedJson, lenient, missing_unit, parse_duration_s
+from agent.parsing.strict_json import MalformedJson, missing_unit, parse_duration_s, to_lenient
 from mesh.errors import ConfigError
 
 _SECTIONS = frozenset(key[:end] for key in KEYS for end in range(len(key)) if key[end] == ".")
@@ -26,7 +26,7 @@ _WANTED = {
 }  # fmt: skip
 
 
-class Given(msgspec.Struct):
+class RawSettings(msgspec.Struct):
     """The settings read so far from configuration files and flags.
 
     They are stored by dotted key, such as `ports.http`, each with the file or flag that last set it. If
@@ -65,7 +65,7 @@ class Given(msgspec.Struct):
 
         A scalar replaces the earlier value, a list is appended to it, and a map is merged with it.
         """
-        value = _typed(KEYS[key], given, origin)
+        value = _convert_value(KEYS[key], given, origin)
         earlier = self.values.get(key)
         if isinstance(earlier, tuple) and isinstance(value, tuple):
             value = earlier + value
@@ -129,7 +129,7 @@ def kind_of(value: object) -> str:
     return "a date"  # only TOML has dates
 
 
-def _typed(key: Key, value: object, origin: Origin | str) -> object:
+def _convert_value(key: Key, value: object, origin: Origin | str) -> object:
     """Convert a configured value to the type that `key` declares, and check its range.
 
     Raises ConfigError if the value is invalid. The message starts with `origin`, the file or flag that set it.
@@ -144,9 +144,9 @@ def _typed(key: Key, value: object, origin: Origin | str) -> object:
         case "text" | "address" | "addresses", str():
             return value
         case "boolean", bool():
-            return _allowed(key, value, origin)
+            return _check_allowed(key, value, origin)
         case "integer", int() if not isinstance(value, bool):
-            return _allowed(key, _in_range(key, value, origin), origin)
+            return _check_allowed(key, _in_range(key, value, origin), origin)
         case "port", int() if not isinstance(value, bool):
             return _in_range(key, PORT_OFF if value < 1 and key.low < 1 else value, origin)
         case "number", int() | float() if not isinstance(value, bool):
@@ -160,7 +160,7 @@ def _typed(key: Key, value: object, origin: Origin | str) -> object:
         case "text_map", dict() if all(isinstance(item, str) for item in value.values()):
             return value
         case "duration_map", dict():
-            return {name: _typed(Key("duration", ""), item, f"{origin}.{name}") for name, item in value.items()}
+            return {name: _convert_value(Key("duration", ""), item, f"{origin}.{name}") for name, item in value.items()}
         case "definition" | "definitions", dict():
             return (_definition(value, origin),)
         case "definition" | "definitions", list() if key.kind == "definitions" or _are_blocks(value):
@@ -198,10 +198,10 @@ def _definition(body: object, origin: Origin | str, index: int | None = None) ->
     assert isinstance(origin, Origin), "no flag sets a definition"
     if index is not None:
         origin = Origin(origin.document, (*origin.keys, index))
-    return RawDefinition(source=origin, body=lenient(body), is_lenient=is_lenient())
+    return RawDefinition(source=origin, body=to_lenient(body), is_lenient=is_lenient())
 
 
-def _allowed(key: Key, value: object, origin: Origin | str) -> object:
+def _check_allowed(key: Key, value: object, origin: Origin | str) -> object:
     if key.only is not None and value != key.only:
         raise ConfigError(f"{origin}: only {str(key.only).lower()} is supported; set that value or remove the key")
     return value

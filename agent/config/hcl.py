@@ -86,7 +86,7 @@ class _Scanner:
             if kind == "text":
                 value = value[1:-1]
             elif kind == "quote":
-                kind, (value, position) = "text", self._quoted(position, line)
+                kind, (value, position) = "text", self._read_string(position, line)
             elif kind == "heredoc":
                 kind, (value, position) = "text", self._heredoc(match, line)
             found.append(_Token(kind, value, line))
@@ -104,14 +104,14 @@ class _Scanner:
         if self._left < 0:
             raise TooManyTokens(f"more than {self._tokens_max} tokens at line {line}")
 
-    def _quoted(self, begin: int, line: int) -> tuple[str, int]:
+    def _read_string(self, begin: int, line: int) -> tuple[str, int]:
         """Return the string that starts at `begin`, and its end offset. A `${...}` in it may contain quotes."""
         depth = 0
         for mark in _IN_QUOTES.finditer(self._text, begin):
             if mark[0] == "\n":
                 break
             if mark[0] == '"' and not depth:
-                return _ESCAPE.sub(lambda match: _unescaped(match, line), self._text[begin : mark.start()]), mark.end()
+                return _ESCAPE.sub(lambda match: _unescape(match, line), self._text[begin : mark.start()]), mark.end()
             self._count(1, line)
             if mark[0] == "${":
                 depth += 1
@@ -136,7 +136,7 @@ class _Scanner:
         _fail(f"<<{anchor} without its closing {anchor}", line)
 
 
-def _unescaped(match: re.Match[str], line: int) -> str:
+def _unescape(match: re.Match[str], line: int) -> str:
     simple, byte, short, long, octal, wrong = match.groups()
     if simple:
         return _SIMPLE[simple]
@@ -152,7 +152,7 @@ class _Parser:
         self._next = 0
         self._repeated: set[int] = set()  # the IDs of the lists that are known to hold only blocks
 
-    def _take(self) -> _Token:
+    def _next_token(self) -> _Token:
         token = self._tokens[self._next]
         if token.kind:  # never advance past the end token
             self._next += 1
@@ -165,7 +165,7 @@ class _Parser:
         """Parse keys and values up to the bracket `closing`, or up to the end of the file if `closing` is empty."""
         found = Block()
         while True:
-            token = self._take()
+            token = self._next_token()
             if token.kind == "sign" and token.value == "," and found:
                 continue
             if (token.value == closing and token.kind == "sign") or (not token.kind and not closing):
@@ -177,8 +177,8 @@ class _Parser:
     def _member(self, found: Block, key: _Token, depth: int) -> None:
         labels: list[_Token] = []
         while self._peek().kind in ("name", "text"):
-            labels.append(self._take())
-        token = self._take()
+            labels.append(self._next_token())
+        token = self._next_token()
         if token.value == "=" and token.kind == "sign" and not labels:
             value, is_block = self._value(depth + 1), False
         elif token.value == "{" and token.kind == "sign":
@@ -202,7 +202,7 @@ class _Parser:
         self._repeated.add(id(blocks))
 
     def _value(self, depth: int) -> object:
-        token = self._take()
+        token = self._next_token()
         if token.kind == "text":
             return token.value
         if token.kind == "number":
@@ -224,10 +224,10 @@ class _Parser:
             items.append(self._value(depth))
             token = self._peek()
             if token.kind == "sign" and token.value == ",":
-                self._take()
+                self._next_token()
             elif token.value != "]":
                 _fail(f"in a list , or ] was expected, not {token.value}", token.line)
-        self._take()
+        self._next_token()
         return items
 
 

@@ -18,7 +18,7 @@ from agent.config.advertise import advertised_address
 from agent.config.audit import audit_files
 from agent.config.checks import check, ip_address
 from agent.config.documents import ENDINGS, FORMATS, read_file, read_text, suffix_of
-from agent.config.given import Given, is_list_flag
+from agent.config.given import RawSettings, is_list_flag
 from agent.config.interfaces import InterfaceAddress, interface_addresses
 from agent.config.keys import KEYS
 from agent.config.sockaddr import expand
@@ -35,7 +35,7 @@ from agent.config.values import (
 )
 from agent.logs.targets import SYSLOG_FACILITIES
 from agent.net.addresses import join_address, split_address
-from agent.parsing.notices import about, notice, reject_or_warn
+from agent.parsing.notices import notice, prefix_warnings, reject_or_warn
 from mesh.ca.settings import canonical, read_settings
 from mesh.dns.records import parse_address
 from mesh.errors import ConfigError, Refused
@@ -72,7 +72,7 @@ def load(
     `flags` maps names from `agent.config.FLAGS` (with dashes or underscores) to values, or to None if unset.
     `find_address` supplies the default advertise address. Raises ConfigError naming the file or flag, and the key.
     """
-    given = Given()
+    given = RawSettings()
     lists = {name: value for name, value in flags.items() if is_list_flag(name)}
     given.read_flags(lists)
     _read_files(given, paths, format_name)
@@ -85,11 +85,11 @@ def load(
 def key_problems(paths: Sequence[Path]) -> list[str]:
     """Return a message for every unsupported or invalid key in the files. Raise ConfigError for an unreadable file."""
     problems: list[str] = []
-    _read_files(Given(problems=problems), paths, "")
+    _read_files(RawSettings(problems=problems), paths, "")
     return problems
 
 
-def _read_files(given: Given, paths: Sequence[Path], format_name: str) -> None:
+def _read_files(given: RawSettings, paths: Sequence[Path], format_name: str) -> None:
     for path in paths:
         for file in _files_of(path, format_name) if path.is_dir() else (path,):
             given.read_document(read_file(file, format_name))
@@ -108,7 +108,7 @@ def _files_of(directory: Path, format_name: str) -> list[Path]:
 
 
 def _build(
-    given: Given, find_address: Callable[[], str], find_interfaces: Callable[[], Sequence[InterfaceAddress]]
+    given: RawSettings, find_address: Callable[[], str], find_interfaces: Callable[[], Sequence[InterfaceAddress]]
 ) -> AgentConfig:
     _expand_templates(given, find_interfaces)
     inherit_defaults(given)
@@ -139,11 +139,11 @@ def _build(
     for pool in ("lan", "wan"):
         sections.setdefault(f"gossip_{pool}", {}).update(_admission(given, pool))
     for section, inner in sections.items():
-        changes[section] = _with(given, section, getattr(base, section), inner)
-    changes |= _derived(given)
+        changes[section] = _with_value(given, section, getattr(base, section), inner)
+    changes |= _derived_fields(given)
     changes["node_name"] = str(values.get("node_name", "")).strip() or base.node_name
     config = msgspec.structs.replace(base, **changes)
-    config = _settled(given, config)
+    config = _with_dependent_settings(given, config)
     check(given, config)
     if not config.advertise_address:
         bind = ipaddress.ip_address(config.bind_address)
@@ -152,19 +152,19 @@ def _build(
     return config
 
 
-def _expand_templates(given: Given, find_interfaces: Callable[[], Sequence[InterfaceAddress]]) -> None:
+def _expand_templates(given: RawSettings, find_interfaces: Callable[[], Sequence[InterfaceAddress]]) -> None:
     """Expand the go-sockaddr templates in all address values, in place."""
     values = given.values
     for key, value in values.items():
         kind = KEYS[key].kind
         try:
-            with about(given.origins.get(key, key)):
+            with prefix_warnings(given.origins.get(key, key)):
                 if kind == "address":
                     values[key] = _without_brackets(expand(str(value), find_interfaces))
                 elif kind == "addresses":
                     values[key] = tuple(map(_without_brackets, expand(str(value), find_interfaces).split()))
                 elif key in _TEMPLATED_LISTS and isinstance(value, tuple):
-                    values[key] = tuple(part for text in value for part in _parts(text, find_interfaces))
+                    values[key] = tuple(part for text in value for part in _template_parts(text, find_interfaces))
         except ConfigError as error:
             raise given.error(key, str(error)) from None
 
@@ -174,7 +174,7 @@ def _without_brackets(text: str) -> str:
     return "::" if text == "[::]" else text
 
 
-def _parts(text: str, find_interfaces: Callable[[], Sequence[InterfaceAddress]]) -> Sequence[str]:
+def _template_parts(text: str, find_interfaces: Callable[[], Sequence[InterfaceAddress]]) -> Sequence[str]:
     """Expand the go-sockaddr templates in `text` and split the result into addresses at whitespace.
 
     If `text` contains no template, return it unchanged as the only item.
@@ -182,7 +182,7 @@ def _parts(text: str, find_interfaces: Callable[[], Sequence[InterfaceAddress]])
     return expand(text, find_interfaces).split() if "{{" in text else (text,)
 
 
-def _admission(given: Given, pool: str) -> dict[str, object]:
+def _admission(given: RawSettings, pool: str) -> dict[str, object]:
     """Return a gossip pool's settings for allowed networks and unencrypted traffic."""
     values = given.values
     return {
@@ -192,7 +192,7 @@ def _admission(given: Given, pool: str) -> dict[str, object]:
     }
 
 
-def _networks(given: Given, key: str) -> tuple[IpNetwork, ...]:
+def _networks(given: RawSettings, key: str) -> tuple[IpNetwork, ...]:
     try:
         texts = cast(Sequence[str], given.values.get(key, ()))
         return tuple(ipaddress.ip_network(text.strip(), strict=False) for text in texts)
@@ -200,7 +200,7 @@ def _networks(given: Given, key: str) -> tuple[IpNetwork, ...]:
         raise given.error(key, f"{error}; use CIDR notation, such as 10.0.0.0/8") from None
 
 
-def _with(given: Given, section: str, value: object, changes: Mapping[str, object]) -> object:
+def _with_value(given: RawSettings, section: str, value: object, changes: Mapping[str, object]) -> object:
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.replace(value, **changes)
     assert isinstance(value, GossipConfig)
@@ -211,7 +211,7 @@ def _with(given: Given, section: str, value: object, changes: Mapping[str, objec
         raise given.error(key, str(error)) from None
 
 
-def _derived(given: Given) -> dict[str, object]:
+def _derived_fields(given: RawSettings) -> dict[str, object]:
     """Return the AgentConfig fields whose configured values need parsing or normalizing, by field name.
 
     Examples are the log level, the gossip key and lists of networks. Raises ConfigError for an invalid value.
@@ -258,7 +258,7 @@ def _derived(given: Given) -> dict[str, object]:
     return changes
 
 
-def _ca(given: Given) -> tuple[CaConfig, str]:
+def _ca(given: RawSettings) -> tuple[CaConfig, str]:
     """Return the service CA's initial configuration and the cluster ID, both from the `connect` section.
 
     The cluster ID is "" if it is not configured. Raises ConfigError if the settings are invalid.
@@ -286,7 +286,7 @@ def _definitions(value: object) -> tuple[RawDefinition, ...]:
     return cast(tuple[RawDefinition, ...], value or ())
 
 
-def _recursors(given: Given, texts: Sequence[str]) -> tuple[str, ...]:
+def _recursors(given: RawSettings, texts: Sequence[str]) -> tuple[str, ...]:
     """Return the recursors as unique `ip:port` strings. Host names are rejected, since they would need a resolver."""
     addresses = []
     for text in texts:
@@ -300,7 +300,7 @@ def _recursors(given: Given, texts: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(addresses))
 
 
-def _gossip_key(given: Given, text: str) -> bytes:
+def _gossip_key(given: RawSettings, text: str) -> bytes:
     if not text:  # often a Secret or variable that was never filled in
         notice(str(given.error("encrypt", "is empty, so gossip is not encrypted; generate a key with `mesh keygen`")))
     try:
@@ -313,7 +313,7 @@ def _gossip_key(given: Given, text: str) -> bytes:
     return key
 
 
-def _content_path(given: Given, text: str) -> str:
+def _content_path(given: RawSettings, text: str) -> str:
     """Validate the web UI's path and return it with a leading and a trailing slash."""
     inner = text.strip("/")
     if not re.fullmatch("[A-Za-z0-9_-]+(/[A-Za-z0-9_-]+)*", inner) or re.match("v[0-9]+(/|$)", inner):
@@ -322,7 +322,7 @@ def _content_path(given: Given, text: str) -> str:
     return f"/{inner}/"
 
 
-def _settled(given: Given, config: AgentConfig) -> AgentConfig:
+def _with_dependent_settings(given: RawSettings, config: AgentConfig) -> AgentConfig:
     """Return a copy of `config` with the settings that depend on other settings filled in.
 
     For example, a server does not leave the cluster on SIGTERM by default, and Raft's timeouts are multiplied by

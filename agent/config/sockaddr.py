@@ -138,7 +138,7 @@ def _usable(interfaces: Interfaces, *, private: bool) -> Interfaces:
     return _sort(found, "default,type,size")
 
 
-def _named(interfaces: Interfaces, name: str) -> Interfaces:
+def _interface_addresses(interfaces: Interfaces, name: str) -> Interfaces:
     """Return the routable addresses of the interfaces that match `name`, a name or a pattern such as `ens.*`.
 
     Loopback, link-local and similar addresses are omitted. A plain name must match exactly. This differs from
@@ -149,7 +149,7 @@ def _named(interfaces: Interfaces, name: str) -> Interfaces:
     return _sort([one for one in fitting if _is_forwardable(one)], "type,size")
 
 
-def _holds(one: InterfaceAddress, what: str, value: str) -> bool:
+def _matches_selector(one: InterfaceAddress, what: str, value: str) -> bool:
     """Return True if the interface address `one` matches a go-sockaddr selector, such as `"name" "eth0"`.
 
     `what` is the attribute to test (name, network, flags ...), and `value` is the wanted value. `value` may list
@@ -209,7 +209,7 @@ def _attributes(interfaces: Interfaces, attribute: str) -> list[str]:
     return [read(one) for one in interfaces]
 
 
-def _joined(interfaces: Interfaces) -> str:
+def _join_addresses(interfaces: Interfaces) -> str:
     return " ".join(_attributes(interfaces, "address"))
 
 
@@ -220,19 +220,19 @@ def _first(interfaces: Interfaces, attribute: str = "address") -> str:
 _SOURCES: Mapping[str, Callable[..., Value]] = {
     "GetAllInterfaces": lambda all_: all_,
     "GetDefaultInterfaces": lambda all_: [one for one in all_ if one.is_default],
-    "GetInterfaceIP": lambda all_, name: _first(_named(all_, name)),
-    "GetInterfaceIPs": lambda all_, name: _joined(_named(all_, name)),
+    "GetInterfaceIP": lambda all_, name: _first(_interface_addresses(all_, name)),
+    "GetInterfaceIPs": lambda all_, name: _join_addresses(_interface_addresses(all_, name)),
     "GetPrivateIP": lambda all_: _first(_usable(all_, private=True)),
-    "GetPrivateIPs": lambda all_: _joined(_usable(all_, private=True)),
+    "GetPrivateIPs": lambda all_: _join_addresses(_usable(all_, private=True)),
     "GetPrivateInterfaces": lambda all_: _usable(all_, private=True),
     "GetPublicIP": lambda all_: _first(_usable(all_, private=False)),
-    "GetPublicIPs": lambda all_: _joined(_usable(all_, private=False)),
+    "GetPublicIPs": lambda all_: _join_addresses(_usable(all_, private=False)),
     "GetPublicInterfaces": lambda all_: _usable(all_, private=False),
 }
 _FILTERS: Mapping[str, Callable[..., Value]] = {
     "attr": _first,
-    "exclude": lambda given, what, value: [one for one in given if not _holds(one, what, value)],
-    "include": lambda given, what, value: [one for one in given if _holds(one, what, value)],
+    "exclude": lambda given, what, value: [one for one in given if not _matches_selector(one, what, value)],
+    "include": lambda given, what, value: [one for one in given if _matches_selector(one, what, value)],
     "join": lambda given, attribute, separator: separator.join(_attributes(given, attribute)),
     "limit": lambda given, count: given[: max(0, int(count))],
     "offset": lambda given, count: given[int(count) :],

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from agent.config.given import Given
+from agent.config.given import RawSettings
 from agent.config.keys import KEYS, OLD_TLS_NAMES
 from agent.config.values import PORT_OFF, RpcTls, TlsListener
 from agent.parsing.notices import reject_or_warn
@@ -32,7 +32,7 @@ _DEFAULTS, _GRPC, _HTTPS, _RPC = "tls.defaults.", "tls.grpc.", "tls.https.", "tl
 _CHECKS = ("verify_incoming", "verify_outgoing", "verify_server_hostname")
 
 
-def inherit_defaults(given: Given) -> None:
+def inherit_defaults(given: RawSettings) -> None:
     """Copy `tls.defaults` and the legacy top-level TLS keys into the unset keys of each listener.
 
     Agents get their RPC certificates automatically. The defaults therefore apply to `internal_rpc` only if a `verify_*`
@@ -56,7 +56,7 @@ def inherit_defaults(given: Given) -> None:
         del given.values[key]
 
 
-def _defaults_serve_xds(given: Given) -> bool:
+def _defaults_serve_xds(given: RawSettings) -> bool:
     """Return whether `ports.grpc_tls` is set, and `tls.defaults` is a complete configuration for that port."""
     values = {name: given.values.get(_DEFAULTS + name) for name in TlsListener.__struct_fields__}
     if given.values.get("ports.grpc_tls", PORT_OFF) == PORT_OFF or not (values["cert_file"] and values["key_file"]):
@@ -70,12 +70,12 @@ def _defaults_serve_xds(given: Given) -> bool:
     return True
 
 
-def _inherit(given: Given, key: str, own: str) -> None:
+def _inherit(given: RawSettings, key: str, own: str) -> None:
     if own in KEYS and own not in given.values:
         given.values[own], given.origins[own] = given.values[key], given.origins[key]
 
 
-def check_rpc(given: Given, files: RpcTls) -> None:
+def check_rpc(given: RawSettings, files: RpcTls) -> None:
     """Raise ConfigError if the `tls.internal_rpc` settings are inconsistent. The files are not read here."""
     has_authority = files.ca_file or files.ca_path
     for check in _CHECKS:
@@ -94,7 +94,7 @@ def openssl_ciphers(suites: str) -> str:
     return ":".join(CIPHER_SUITES[name] for name in names)
 
 
-def check_https(given: Given, listener: TlsListener, section: str = "tls.https") -> None:
+def check_https(given: RawSettings, listener: TlsListener, section: str = "tls.https") -> None:
     """Raise ConfigError if the settings in `section` are invalid. The files are not read here."""
     if listener.tls_min_version not in TLS_VERSIONS:
         text = f"{listener.tls_min_version!r} is not one of {', '.join(TLS_VERSIONS)}"
@@ -111,7 +111,7 @@ def check_https(given: Given, listener: TlsListener, section: str = "tls.https")
         raise given.error(f"{section}.verify_incoming", f"needs {section}.ca_file or ca_path to verify clients")
 
 
-def check_grpc(given: Given, listener: TlsListener) -> None:
+def check_grpc(given: RawSettings, listener: TlsListener) -> None:
     """Raise ConfigError if the `tls.grpc` settings are invalid, or would have no effect without a certificate."""
     check_https(given, listener, "tls.grpc")
     if listener != TlsListener() and not (listener.cert_file and listener.key_file):

@@ -9,7 +9,7 @@ from agent.state.guard import Guard
 from mesh.acl.agents import ANY_NODE
 from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import NotFound, PermissionDenied
-from mesh.gateways.certificates import entry_key, missing
+from mesh.gateways.certificates import entry_key, missing_problem
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.gateways.key_access import KeyUse, refers_to, require_key_permission
 from mesh.model.catalog import Service
@@ -45,7 +45,7 @@ class KeyRequests:
         use = require_key_permission(await self._guard.rights(call.asker, call), proxy, call.ref)
         entry, entries = self._store.config.with_key(*entry_key(call.ref)), self._store.config.rows.copy()
         if entry is None:
-            raise NotFound(missing(call.ref).message)
+            raise NotFound(missing_problem(call.ref).message)
         # Compiling thousands of routes for the first time would delay Raft's heartbeats.
         is_used = partial(self._refers_to, entries, proxy, call.ref, use)
         if not await trio.to_thread.run_sync(is_used, limiter=self._one_at_a_time):

@@ -14,7 +14,7 @@ from agent.state.follow import follow
 from agent.system.backoff import Backoff
 from mesh.ca.key_pairs import matching_key_pem
 from mesh.errors import ConfigError, MeshError, NotFound, PermissionDenied, Refused, UnknownToken
-from mesh.gateways.certificates import entry_key, material_in, missing, unusable_ca, unusable_certificate
+from mesh.gateways.certificates import entry_key, material_in, missing_problem, unusable_ca, unusable_certificate
 from mesh.gateways.key_access import FileKeyRule
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import GetConfigEntry, IndexedResult
@@ -93,7 +93,7 @@ class Resolver:
     async def _resolve(self, entry: ConfigEntry | None) -> None:
         ref = self._use.ref
         if entry is None:
-            self._set(Credential(problem=missing(ref).message))
+            self._set(Credential(problem=missing_problem(ref).message))
         elif entry.kind == "file-system-certificate":
             paths = FileCertificate.of(entry)
             await self._follow_files(

@@ -122,7 +122,7 @@ class Credentials:
     def _refresh(self, proxy_id: str) -> bool:
         """Collect the results of a proxy's resolvers, and log new problems. Return whether anything changed."""
         proxy = self._proxies[proxy_id]
-        credentials, warnings = _merged(proxy.resolvers), tuple(dict.fromkeys(self._warnings(proxy)))
+        credentials, warnings = _merge_results(proxy.resolvers), tuple(dict.fromkeys(self._warnings(proxy)))
         if (credentials, warnings) == (proxy.credentials, proxy.warnings):
             return False
         known = {*proxy.warnings, *(one.problem for one in proxy.credentials.values()), ""}
@@ -153,7 +153,7 @@ async def _run_in(scope: trio.CancelScope, resolver: Resolver) -> None:
         await resolver.run()
 
 
-def _merged(resolvers: Mapping[Use, Resolver]) -> dict[CredentialRef, Credential]:
+def _merge_results(resolvers: Mapping[Use, Resolver]) -> dict[CredentialRef, Credential]:
     """Return one result for each reference. If it is used in both ways, both must have loaded and be usable."""
     loading = {use.ref for use, resolver in resolvers.items() if resolver.credential is None}
     found: dict[CredentialRef, Credential] = {}

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.errors import ConfigError
 from mesh.model.destinations import split_label
 from mesh.names import fold
@@ -57,28 +57,28 @@ def describe(
     """
     chosen = [one for one in served if service in ("", one.item.sidecar.service, one.item.sidecar.proxy_id)]
     if towards:
-        calling = (one._replace(targets=tuple(_to(towards, one.targets))) for one in chosen)
+        calling = (one._replace(targets=tuple(_targets_to(towards, one.targets))) for one in chosen)
         chosen = [one for one in calling if one.targets]
     sidecars = {item.sidecar.proxy_id: item.sidecar for item, _, _ in chosen}
     endpoints: list[EndpointDescription] = []
     for item, _, targets in chosen:
         for target in targets:
             room = ENDPOINTS_DESCRIBED_MAX - len(endpoints)
-            endpoints.extend(_endpoint(item, target, endpoint, now) for endpoint in target.endpoints[:room])
+            endpoints.extend(_describe_endpoint(item, target, endpoint, now) for endpoint in target.endpoints[:room])
     return Description(
         pid=pid,
         version=version,
         refused=refused,
-        listeners=tuple(_listener(item, metrics) for item, metrics, _ in chosen),
+        listeners=tuple(_describe_listener(item, metrics) for item, metrics, _ in chosen),
         routes=tuple(route for item, _, _ in chosen for route in _routes(item)),
-        targets=tuple(_target(item, target) for item, _, targets in chosen for target in targets),
+        targets=tuple(_describe_target(item, target) for item, _, targets in chosen for target in targets),
         endpoints=tuple(endpoints),
         certificates=tuple(row for sidecar in sidecars.values() for row in _certificates(sidecar)),
         problems=problems,
     )
 
 
-def _to(service: str, targets: Iterable[PooledTarget]) -> Iterator[PooledTarget]:
+def _targets_to(service: str, targets: Iterable[PooledTarget]) -> Iterator[PooledTarget]:
     name = fold(split_label(service)[0])  # the target `api@dc2` has the service `api`
     return (one for one in targets if fold(one.config.service) == name)
 
@@ -117,7 +117,7 @@ def _default_target(item: ServedListener) -> str:
     return "local_app" if isinstance(listener, InboundListener) else listener.target.name
 
 
-def _listener(item: ServedListener, metrics: ListenerMetrics) -> ListenerDescription:
+def _describe_listener(item: ServedListener, metrics: ListenerMetrics) -> ListenerDescription:
     listener = item.listener
     inbound = listener if isinstance(listener, InboundListener) else None
     if isinstance(listener, InboundListener):
@@ -196,7 +196,7 @@ def _policies(config: TargetConfig) -> Iterator[str]:
         yield "HTTP/2" if config.http2 == "always" else "HTTP/2 where the endpoint supports it"
 
 
-def _target(item: ServedListener, target: PooledTarget) -> TargetDescription:
+def _describe_target(item: ServedListener, target: PooledTarget) -> TargetDescription:
     endpoints, breaker, config, metrics = target.endpoints, target.breaker, target.config, target.metrics
     failed = metrics.retries + metrics.unserved
     return TargetDescription(
@@ -235,7 +235,9 @@ def _state(endpoint: PooledEndpoint) -> str:
     return "healthy"
 
 
-def _endpoint(item: ServedListener, target: PooledTarget, endpoint: PooledEndpoint, now: float) -> EndpointDescription:
+def _describe_endpoint(
+    item: ServedListener, target: PooledTarget, endpoint: PooledEndpoint, now: float
+) -> EndpointDescription:
     record = endpoint.record
     connections, idle, waiting = endpoint.counts
     return EndpointDescription(
@@ -267,15 +269,15 @@ def _certificates(sidecar: SidecarConfig) -> Iterator[CertificateDescription]:
             yield _certificate(sidecar, "root", certificate)
     terminated = [chain.tls for listener in sidecar.gateway for chain in listener.chains if chain.tls is not None]
     for pem in dict.fromkeys([one.chain_pem for tls in terminated for one in tls.certificates]):
-        yield from _supplied(sidecar, "server", pem)[:1]
+        yield from _describe_supplied_certificates(sidecar, "server", pem)[:1]
     for pem in dict.fromkeys([one.ca_pem for tls in terminated for one in tls.client_cas]):
-        yield from _supplied(sidecar, "client-ca", pem)
+        yield from _describe_supplied_certificates(sidecar, "client-ca", pem)
 
 
-def _supplied(sidecar: SidecarConfig, kind: str, pem: str) -> list[CertificateDescription]:
+def _describe_supplied_certificates(sidecar: SidecarConfig, kind: str, pem: str) -> list[CertificateDescription]:
     """Describe certificates from outside the mesh. Malformed ones are among the worker's problems instead."""
     try:
-        with parsing("malformed", ConfigError):
+        with converting_errors("malformed", ConfigError):
             return [_certificate(sidecar, kind, one) for one in x509.load_pem_x509_certificates(pem.encode())]
     except ConfigError:
         return []

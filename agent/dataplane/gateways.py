@@ -46,9 +46,9 @@ class Gateways:
         """Return `served`, which replaces `former`, with the invalid parts of its filter chains disabled."""
         keys = (item.service_key for item in former if isinstance(item.listener, ChainListener))
         before = {key: self._chains.pop(key) for key in keys}
-        return tuple([self._servable(item, before) for item in served])
+        return tuple([self._served_listener(item, before) for item in served])
 
-    def _servable(self, item: ServedListener, before: Mapping[AcceptorKey, ServableChain]) -> ServedListener:
+    def _served_listener(self, item: ServedListener, before: Mapping[AcceptorKey, ServableChain]) -> ServedListener:
         listener = item.listener
         if not isinstance(listener, ChainListener):
             return item

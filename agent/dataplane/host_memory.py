@@ -48,7 +48,7 @@ class HostMemory:
         """Open the memory. `place`, the directory of the workers' sockets, identifies the workers that share it."""
         self.counts: HostCounts | None = None
         self._descriptor = -1
-        _tidy(folder)
+        _remove_stale_files(folder)
         digest = hashlib.sha256(os.fsencode(place.resolve())).hexdigest()[:16]
         self._path = folder / f"mesh-{os.getuid()}-{digest}"
         try:
@@ -78,14 +78,14 @@ class HostMemory:
             os.truncate(self._descriptor, _BYTES)
             for column in range(WORKERS_MAX):
                 if _lock(self._descriptor, column):
-                    if self._is_there():
+                    if self._file_exists():
                         return column
                     break  # the last worker has just removed it
             os.close(self._descriptor)
             self._descriptor = -1
         raise OSError(errno.EBUSY, "too many proxy workers are using the shared memory file for per-host limits")
 
-    def _is_there(self) -> bool:
+    def _file_exists(self) -> bool:
         try:
             return os.path.samestat(os.stat(self._path), os.fstat(self._descriptor))
         except FileNotFoundError:
@@ -110,14 +110,14 @@ class HostMemory:
         if self._descriptor >= 0:
             own = -1 if self.counts is None else self.counts.column
             others = [column for column in range(WORKERS_MAX) if column != own]
-            if own >= 0 and all(_lock(self._descriptor, column) for column in others) and self._is_there():
+            if own >= 0 and all(_lock(self._descriptor, column) for column in others) and self._file_exists():
                 self._path.unlink(missing_ok=True)
             os.close(self._descriptor)  # also releases every lock
             self._descriptor = -1
         self.counts = None
 
 
-def _tidy(folder: Path) -> None:
+def _remove_stale_files(folder: Path) -> None:
     """Remove the files that were left behind when all workers of an agent were killed."""
     for path in folder.glob(f"mesh-{os.getuid()}-*"):
         with contextlib.suppress(OSError):

@@ -26,7 +26,7 @@ def resident_bytes() -> int:
         return 0
 
 
-def _trimmer() -> Callable[[int], int] | None:
+def _load_malloc_trim() -> Callable[[int], int] | None:
     """Return glibc's malloc_trim(3), or None with another C library."""
     trim: Callable[[int], int] | None = getattr(ctypes.PyDLL(None), "malloc_trim", None)
     return trim
@@ -36,7 +36,7 @@ class FreedMemory:
     """A trimmer of the process's heap. Call `give_back` periodically."""
 
     def __init__(self) -> None:
-        self._trim = _trimmer()
+        self._trim = _load_malloc_trim()
         self._least = resident_bytes()
         self._pause = 0
         self._left = 0

@@ -22,7 +22,7 @@ from agent.dataplane.io.resolver import Names, is_ip
 from agent.dataplane.telemetry.access_log import AccessLogs, log_context
 from agent.dataplane.telemetry.collection import examples_of, samples_of
 from agent.dataplane.telemetry.metrics import Example, ListenerMetrics, Sample
-from agent.dataplane.telemetry.signals import counted
+from agent.dataplane.telemetry.signals import count_calls
 from agent.dataplane.telemetry.taps import Taps
 from agent.dataplane.telemetry.tracing import Tracer
 from agent.dataplane.tls.identities import Identities
@@ -211,7 +211,7 @@ class Tables:
         """
         deferred = {usage_key(item) for item in served if is_on_demand(item)} if departing else set()
         if departing and self.usage.directory:
-            deferred |= _released(former, served, set(self.usage.directory.values()))
+            deferred |= _released_services(former, served, set(self.usage.directory.values()))
         for item in former if deferred else ():
             acceptor = departing.get(item.service_key)
             if acceptor is not None and acceptor.accepted and not is_on_demand(item) and usage_key(item) in deferred:
@@ -356,14 +356,16 @@ class Tables:
     @property
     def open_connections(self) -> int:
         """The number of accepted connections, including those of earlier configurations."""
-        return self._unselected() + sum(len(acceptor.accepted) for acceptor in self._all_acceptors())
+        return self._unselected_connections() + sum(len(acceptor.accepted) for acceptor in self._all_acceptors())
 
     @property
     def open_inbound(self) -> int:
         """The number of accepted connections to local applications."""
-        return self._unselected() + sum(len(one.accepted) for one in self._all_acceptors() if one.stats.inbound)
+        return self._unselected_connections() + sum(
+            len(one.accepted) for one in self._all_acceptors() if one.stats.inbound
+        )
 
-    def _unselected(self) -> int:
+    def _unselected_connections(self) -> int:
         return sum(selector.metrics.active for selector in self._selectors.values()) + self._gateways.pending
 
     @property
@@ -442,7 +444,7 @@ class Tables:
 
     def counted(self) -> tuple[Counted, ...]:
         """Return the counters since the worker started, by caller and destination."""
-        return tuple(counted(self._acceptors.values()))
+        return tuple(count_calls(self._acceptors.values()))
 
     def examples(self) -> dict[str, Example]:
         """Return the exemplars of the latency histograms."""
@@ -455,7 +457,7 @@ class Tables:
         yield "mesh_access_log_dropped", {}, self._logs.dropped
 
 
-def _released(
+def _released_services(
     former: tuple[ServedListener, ...], served: tuple[ServedListener, ...], listed: set[str]
 ) -> set[ServiceKey]:
     """Return the services of the directory that sidecars had listeners for, and can still demand."""

@@ -45,8 +45,8 @@ from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit
 from agent.dataplane.tables import Tables
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_environment
 from agent.logs.lines import TextFormatter
-from agent.net.spare_descriptors import WORKER_SPARES, spares_held
-from agent.system.garbage import survivors_spared
+from agent.net.spare_descriptors import WORKER_SPARES, hold_spares
+from agent.system.garbage import shorten_gc_pauses
 from mesh.errors import ConfigError, MeshError
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -93,7 +93,7 @@ class Worker:
             nursery.start_soon(self._share_counts)
             nursery.start_soon(self._flush_logs)
             nursery.start_soon(self._announce_demand)
-            nursery.start_soon(self._give_back_memory)
+            nursery.start_soon(self._release_memory)
             if self._exit_with_agent:
                 nursery.start_soon(self._watch_agent)
             nursery.start_soon(self._watch_socket, path, made)
@@ -159,7 +159,7 @@ class Worker:
             finally:
                 self._sending.release()
 
-    async def _give_back_memory(self) -> None:
+    async def _release_memory(self) -> None:
         freed = FreedMemory()
         while True:
             await trio.sleep(MEMORY_INTERVAL_S)
@@ -283,7 +283,7 @@ def main(arguments: list[str]) -> int:
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs every batch of telemetry
     raise_descriptor_limit()
     try:
-        with survivors_spared(), spares_held(WORKER_SPARES):
+        with shorten_gc_pauses(), hold_spares(WORKER_SPARES):
             trio.run(lambda: _run(control, forked, exit_with_agent=exit_with_agent))
     except ConfigError as error:
         print(error, file=sys.stderr)

@@ -70,7 +70,7 @@ def read_grants(fields: Fields, policies: Sequence[AclPolicy], on: str, *, is_lo
         variables = Fields(inner.raw("TemplateVariables"), ("Name",), where="TemplateVariables")
         templated.append(read_template(inner.text("TemplateName"), variables.text("Name"), inner.texts("Datacenters")))
     return Grants(
-        linked(fields.items("Policies"), policies, "policy", "Policies"),
+        linked_ids(fields.items("Policies"), policies, "policy", "Policies"),
         tuple(dict.fromkeys(services)),
         tuple(dict.fromkeys(nodes)),
         tuple(dict.fromkeys(templated)),
@@ -91,7 +91,7 @@ def read_template(template_name: str, name: str, datacenters: tuple[str, ...] = 
     return TemplatedPolicy(template_name, name if template.takes_name else "", datacenters)
 
 
-def linked(items: Sequence[object], rows: Sequence[_Named], what: str, where: str) -> tuple[str, ...]:
+def linked_ids(items: Sequence[object], rows: Sequence[_Named], what: str, where: str) -> tuple[str, ...]:
     """Return the IDs of the policies or roles that `items` refer to, each by an `ID` or a `Name` field.
 
     `rows` is the list of all existing policies or roles. `what` ("policy" or "role") and `where` (the JSON field)

@@ -36,7 +36,7 @@ _SECRET_CHARS_MAX: Final = 256
 _Linked = TypeVar("_Linked", AclPolicy, AclRole)
 
 
-class Known(NamedTuple):
+class ExistingObjects(NamedTuple):
     """The objects that an imported one can refer to: policies and roles by ID, and auth methods by folded name.
 
     With `assumes_links`, a missing policy or role is added when it is referred to, and a missing auth method is
@@ -49,7 +49,7 @@ class Known(NamedTuple):
     assumes_links: bool = False
 
 
-def read_imported(kind: AclKind, body: object, known: Known) -> AclRow:
+def read_imported(kind: AclKind, body: object, known: ExistingObjects) -> AclRow:
     """Parse one object. Raises MalformedJson, InvalidRequest or Refused."""
     match kind:
         case "policy":
@@ -57,7 +57,7 @@ def read_imported(kind: AclKind, body: object, known: Known) -> AclRow:
             return read_policy(fields, _id(fields, "ID"))
         case "role":
             fields = Fields(body, ROLE_FIELDS)
-            policies = [*_linked(fields, "Policies", known.policies, AclPolicy, known)]
+            policies = [*_linked_objects(fields, "Policies", known.policies, AclPolicy, known)]
             return read_role(fields, _id(fields, "ID"), policies)
         case "auth-method":
             fields = Fields(body, METHOD_FIELDS)
@@ -84,8 +84,8 @@ def _id(fields: Fields, name: str) -> str:
     return text
 
 
-def _linked(
-    fields: Fields, name: str, rows: dict[str, _Linked], row_type: type[_Linked], known: Known
+def _linked_objects(
+    fields: Fields, name: str, rows: dict[str, _Linked], row_type: type[_Linked], known: ExistingObjects
 ) -> Iterator[_Linked]:
     """Yield the existing objects that the list `name` refers to. The caller's parser rejects the other links."""
     for item in fields.items(name):
@@ -98,14 +98,14 @@ def _linked(
             yield rows[wanted]
 
 
-def _method(name: str, known: Known) -> AclAuthMethod | None:
+def _method(name: str, known: ExistingObjects) -> AclAuthMethod | None:
     method = known.methods.get(fold(name))
     if name and method is None and not known.assumes_links:
         raise Refused(f'cannot find auth method with name "{name}"', code=Code.AUTH_METHOD_NOT_FOUND)
     return method
 
 
-def _binding_rule(fields: Fields, known: Known) -> AclBindingRule:
+def _binding_rule(fields: Fields, known: ExistingObjects) -> AclBindingRule:
     rule = read_binding_rule(fields, _id(fields, "ID"))
     if method := _method(rule.auth_method, known):
         try:
@@ -116,7 +116,7 @@ def _binding_rule(fields: Fields, known: Known) -> AclBindingRule:
     return rule
 
 
-def _token(fields: Fields, known: Known) -> AclToken:
+def _token(fields: Fields, known: ExistingObjects) -> AclToken:
     accessor, secret = fields.text("AccessorID"), fields.text("SecretID")
     if (accessor, secret) != (ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET):
         _id(fields, "AccessorID")
@@ -142,6 +142,6 @@ def _token(fields: Fields, known: Known) -> AclToken:
     )
     if expires and not token.expires_at_s and not expires.startswith("0001-"):  # Go's zero time means never
         raise Refused("ExpirationTime is before 1970")
-    policies = [*_linked(fields, "Policies", known.policies, AclPolicy, known)]
-    roles = [*_linked(fields, "Roles", known.roles, AclRole, known)]
+    policies = [*_linked_objects(fields, "Policies", known.policies, AclPolicy, known)]
+    roles = [*_linked_objects(fields, "Roles", known.roles, AclRole, known)]
     return read_changed_token(fields, Links(policies, roles), token, now_s=0.0)

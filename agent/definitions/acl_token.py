@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.definitions.acl import GRANT_FIELDS, linked, read_grants
+from agent.definitions.acl import GRANT_FIELDS, linked_ids, read_grants
 from agent.definitions.fields import reject_tenancy
 from agent.parsing.strict_json import Fields, MalformedJson
 from mesh.errors import Refused
@@ -60,7 +60,7 @@ def read_new_token(fields: Fields, links: Links, *, accessor: str, secret: str, 
         created_at_s=now_s,
         expires_at_s=expires_at_s,
     )
-    return _granted(fields, token, links)
+    return _with_grants(fields, token, links)
 
 
 def read_changed_token(fields: Fields, links: Links, old: AclToken, *, now_s: float) -> AclToken:
@@ -79,15 +79,15 @@ def read_changed_token(fields: Fields, links: Links, old: AclToken, *, now_s: fl
     expires_at_s = _end(fields, now_s)
     if expires_at_s and abs(expires_at_s - old.expires_at_s) > _APART_S:
         raise Refused(f"Cannot change expiration time of {old.accessor}")
-    return _granted(fields, old, links)
+    return _with_grants(fields, old, links)
 
 
-def _granted(fields: Fields, token: AclToken, links: Links) -> AclToken:
+def _with_grants(fields: Fields, token: AclToken, links: Links) -> AclToken:
     return replace(
         token,
         description=fields.text("Description"),
         grants=read_grants(fields, links.policies, "token", is_local=token.is_local),
-        roles=linked(fields.items("Roles"), links.roles, "role", "Roles"),
+        roles=linked_ids(fields.items("Roles"), links.roles, "role", "Roles"),
     )
 
 

@@ -5,7 +5,7 @@ from typing import Literal, cast, get_args
 
 import msgspec
 
-from agent.definitions.fields import holds_something, reject_tenancy
+from agent.definitions.fields import is_non_empty, reject_tenancy
 from agent.net.addresses import split_address
 from agent.parsing.notices import is_lenient, notice
 from agent.parsing.strict_json import Fields
@@ -51,7 +51,7 @@ def check_definition(body: object, *, is_named: bool = True) -> CheckDefinition:
         check = _check(fields)
     except InvalidRequest as error:
         raise InvalidRequest(f"Invalid check: {error}") from None
-    return msgspec.structs.replace(check, check_id=_unreserved(check.check_id or check.name))
+    return msgspec.structs.replace(check, check_id=_unreserved_id(check.check_id or check.name))
 
 
 def is_reserved_id(check_id: str) -> bool:
@@ -59,7 +59,7 @@ def is_reserved_id(check_id: str) -> bool:
     return is_reserved_check(check_id) or fold(check_id) == NODE_DRAINING_ID
 
 
-def _unreserved(check_id: str) -> str:
+def _unreserved_id(check_id: str) -> str:
     """Return the ID under which to register a check. Raise InvalidRequest if `check_id` is reserved for Mesh's use.
 
     In lenient mode (for files that an earlier release accepted), a reserved ID gets a prefix and a warning instead.
@@ -75,11 +75,11 @@ def _unreserved(check_id: str) -> str:
 def embedded_checks(fields: Fields, service: Service) -> tuple[CheckDefinition, ...]:
     """Parse a service's `Check` and `Checks` and assign their IDs. Raises MalformedJson or InvalidRequest."""
     bodies = fields.items("Checks")
-    if holds_something(fields.raw("Check")):
+    if is_non_empty(fields.raw("Check")):
         bodies = [fields.raw("Check"), *bodies]
     if len(bodies) > CHECKS_MAX:
         raise InvalidRequest(f"Invalid check: more than {CHECKS_MAX} checks, which is the limit for one service")
-    return identified(tuple(_embedded_check(body) for body in bodies), service)
+    return with_default_ids(tuple(_embedded_check(body) for body in bodies), service)
 
 
 def _embedded_check(body: object) -> CheckDefinition:
@@ -92,7 +92,7 @@ def _embedded_check(body: object) -> CheckDefinition:
         raise InvalidRequest(f"Invalid check: {error}") from None
 
 
-def identified(checks: tuple[CheckDefinition, ...], service: Service) -> tuple[CheckDefinition, ...]:
+def with_default_ids(checks: tuple[CheckDefinition, ...], service: Service) -> tuple[CheckDefinition, ...]:
     """Bind the checks to the service, and fill in Consul's default IDs and names."""
     result: list[CheckDefinition] = []
     for number, check in enumerate(checks, 1):
@@ -100,7 +100,7 @@ def identified(checks: tuple[CheckDefinition, ...], service: Service) -> tuple[C
         result.append(
             msgspec.structs.replace(
                 check,
-                check_id=_unreserved(check.check_id or generated),
+                check_id=_unreserved_id(check.check_id or generated),
                 name=check.name or f"Service '{service.service}' check",
                 service_id=service.service_id,
             )

@@ -9,8 +9,8 @@ from contextlib import nullcontext
 from agent.definitions.certificate_check import check_certificate
 from agent.definitions.entry_decoder import EntryDecoder, go_kind
 from agent.definitions.entry_normal import normalize
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, EntrySchema, Kept, Named, Object, schema_of
-from agent.parsing.notices import collected, is_lenient, notice, reject_or_warn
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, EntrySchema, KeepZero, Named, Object, schema_of
+from agent.parsing.notices import collect_warnings, is_lenient, notice, reject_or_warn
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Code, ConfigError, InvalidRequest, Refused
 from mesh.filters.ext_authz.consul import check_extensions
@@ -90,7 +90,7 @@ def checked_config_entry(body: object) -> ConfigEntry:
         check_extensions(entry)
         for problem in (*long_lists(entry), *not_followed(entry), *gateway_entry_problems(entry)):
             reject_or_warn(Refused(problem))
-        for text in (*without_effect(entry), *_about_tokens(entry)):
+        for text in (*without_effect(entry), *_jwt_provider_warnings(entry)):
             notice(text)
     except ConfigError as error:
         raise Refused(str(error)) from error
@@ -99,8 +99,8 @@ def checked_config_entry(body: object) -> ConfigEntry:
 
 def entry_notices(entry: ConfigEntry) -> list[str]:
     """Return the warnings about the parts of a stored config entry that have no effect."""
-    with collected(lenient=True) as invalid:
-        return [*without_effect(entry), *_about_tokens(entry), *invalid]
+    with collect_warnings(lenient=True) as invalid:
+        return [*without_effect(entry), *_jwt_provider_warnings(entry), *invalid]
 
 
 _REMOTE = "JSONWebKeySet.Remote"
@@ -111,7 +111,7 @@ _IDLE_OF_PROVIDERS: Mapping[str, str] = {
 }
 
 
-def _about_tokens(entry: ConfigEntry) -> Iterator[str]:
+def _jwt_provider_warnings(entry: ConfigEntry) -> Iterator[str]:
     """Validate a jwt-provider config entry, and yield warnings about unusable keys and fields without effect.
 
     Do nothing for config entries of other kinds.
@@ -176,7 +176,7 @@ def _kind_schema(kind: str, fields: Object) -> Schema:
 
 
 def _schema(schema: EntrySchema) -> Schema:
-    if isinstance(schema, Always | Kept):
+    if isinstance(schema, Always | KeepZero):
         return _schema(schema.shape)
     if isinstance(schema, str):
         return _LEAVES[schema]

@@ -9,10 +9,10 @@ import math
 from collections.abc import Mapping
 from functools import cache
 
-from agent.definitions.entry_shapes import Always, EntrySchema, Kept, Named, Object
+from agent.definitions.entry_shapes import Always, EntrySchema, KeepZero, Named, Object
 from agent.parsing.notices import reject_or_warn
 from agent.parsing.strict_json import Block, MalformedJson, UnknownField, is_zero_value, missing_unit, text_as_written
-from mesh.errors import listed
+from mesh.errors import format_problems
 from mesh.model.duration import format_duration, parse_duration_ns
 from mesh.traffic.rule_checks import quoted
 
@@ -57,7 +57,7 @@ class EntryDecoder:
         result: dict[str, object] = {}
         for name, schema in fields.items():
             value = self._value(schema, given.get(name), f"{where}.{name}" if where else name)
-            marked = isinstance(schema, Always) or (isinstance(schema, Kept) and value is not None)
+            marked = isinstance(schema, Always) or (isinstance(schema, KeepZero) and value is not None)
             if marked or not _is_empty(schema, value):
                 result[name] = value
         self._unknown += [(f"{where}.{key}" if where else key, key, tuple(fields)) for key in unknown]
@@ -73,16 +73,16 @@ class EntryDecoder:
             if value is None:
                 return _zero(schema)
             return self._value(schema.shape, value, where)
-        if isinstance(schema, Kept):
+        if isinstance(schema, KeepZero):
             schema = schema.shape
         if value is None or schema == "any":
             return value
         if not isinstance(schema, list) and schema not in ("texts", "integers"):
-            value = _alone(value)
+            value = _unwrap_single(value)
         if isinstance(schema, str):
             return self._leaf(schema, value, where)
         if isinstance(schema, list):
-            return [self._member(schema[0], item, f"{where}[{index}]") for index, item in enumerate(_listed(value))]
+            return [self._member(schema[0], item, f"{where}[{index}]") for index, item in enumerate(_as_list(value))]
         if value == [] and isinstance(schema, Named):
             return {}
         if not isinstance(value, dict):
@@ -98,10 +98,10 @@ class EntryDecoder:
     def _leaf(self, kind: str, value: object, where: str) -> object:
         if kind in ("texts", "integers"):
             one = kind.removesuffix("s")
-            for index in range(len(_listed(value)) if one == "text" else 0):
+            for index in range(len(_as_list(value)) if one == "text" else 0):
                 self._check_written(value, index, f"{where}[{index}]")
-            return [self._leaf(one, item, f"{where}[{index}]") for index, item in enumerate(_listed(value))]
-        value = _alone(value)
+            return [self._leaf(one, item, f"{where}[{index}]") for index, item in enumerate(_as_list(value))]
+        value = _unwrap_single(value)
         if kind in ("text_map", "map"):
             if value == []:
                 return {}
@@ -197,7 +197,7 @@ class UnknownKeys(UnknownField):
         _path, given, known = unknown[0]
         super().__init__(given, known)
         paths = (path for path, _given, _known in unknown)
-        self.args = (listed([f"invalid config key {quoted(path)}{_enterprise(path)}" for path in paths]),)
+        self.args = (format_problems([f"invalid config key {quoted(path)}{_enterprise(path)}" for path in paths]),)
 
 
 def _enterprise(path: str) -> str:
@@ -211,7 +211,7 @@ def _spellings(names: tuple[str, ...]) -> Mapping[str, str]:
 
 
 def _is_text(schema: EntrySchema) -> bool:
-    return (schema.shape if isinstance(schema, Always | Kept) else schema) == "text"
+    return (schema.shape if isinstance(schema, Always | KeepZero) else schema) == "text"
 
 
 def _is_empty(schema: EntrySchema, value: object) -> bool:
@@ -238,7 +238,7 @@ def _zero(field: Always) -> object:
     return None
 
 
-def _alone(value: object) -> object:
+def _unwrap_single(value: object) -> object:
     """Return the only item of a one-item list, or any other value unchanged.
 
     HCL does not distinguish a list of one object from a single block.
@@ -246,7 +246,7 @@ def _alone(value: object) -> object:
     return value[0] if isinstance(value, list) and len(value) == 1 else value
 
 
-def _listed(value: object) -> list[object]:
+def _as_list(value: object) -> list[object]:
     """Wrap a single value in a list. An empty object becomes an empty list."""
     if isinstance(value, list):
         return value

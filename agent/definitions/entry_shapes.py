@@ -4,7 +4,7 @@ A leaf is a type name. An object is a mapping of its fields, and a list of objec
 map of objects with user-defined keys is `Named`, and a `map` is free-form. Durations are stored as Consul's Go client
 expects: a `timeout` is a string, and a `duration` is nanoseconds.
 
-Empty fields are omitted from an entry unless they are marked `Always` or `Kept`, as in Consul's responses.
+Empty fields are omitted from an entry unless they are marked `Always` or `KeepZero`, as in Consul's responses.
 """
 
 from collections.abc import Iterator, Mapping
@@ -15,7 +15,7 @@ from mesh.traffic.entries import defaults, gateways, routing, security
 from mesh.traffic.entries.schema import LEAVES, Field, Settings, fields_of
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTrafficEntry
 
-EntrySchema = Union[str, "Named", "Always", "Kept", Mapping[str, "EntrySchema"], list[Mapping[str, "EntrySchema"]]]
+EntrySchema = Union[str, "Named", "Always", "KeepZero", Mapping[str, "EntrySchema"], list[Mapping[str, "EntrySchema"]]]
 Object = Mapping[str, EntrySchema]
 
 
@@ -32,7 +32,7 @@ class Always(NamedTuple):
     or_null: bool = False  # an unset object is null instead of an object of zero values
 
 
-class Kept(NamedTuple):
+class KeepZero(NamedTuple):
     """A leaf whose zero value is meaningful, so it is kept if it was set explicitly."""
 
     shape: str
@@ -70,7 +70,7 @@ def _field_schema(field: Field) -> EntrySchema:
     schema: EntrySchema
     if field.inner is None:
         leaf = LEAVES[field.form][0]
-        schema = Kept(leaf) if field.empty is None and leaf != "any" else leaf
+        schema = KeepZero(leaf) if field.empty is None and leaf != "any" else leaf
     else:
         inner = schema_of(field.inner)
         schema = [inner] if field.form is tuple else Named(inner) if field.form is dict else inner

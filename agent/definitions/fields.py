@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 
 from agent.parsing.strict_json import Fields
-from mesh.errors import InvalidRequest, listed
+from mesh.errors import InvalidRequest, format_problems
 from mesh.model.catalog import Locality, ServiceAddress, ServicePort
 from mesh.model.ports import PORT_PROTOCOLS
 
@@ -17,21 +17,21 @@ def reject_unsupported(fields: Fields, names: Iterable[str], what: str) -> None:
     client sends empty objects for unset fields.
     """
     for name in names:
-        if holds_something(fields.raw(name)):
+        if is_non_empty(fields.raw(name)):
             raise InvalidRequest(f"{name} of a {what} is not supported yet")
 
 
-def holds_something(value: object) -> bool:
+def is_non_empty(value: object) -> bool:
     """Return True if a JSON value is neither null, false, 0 nor empty. An object must contain such a value."""
     if isinstance(value, dict):
-        return any(holds_something(inner) for inner in value.values())
+        return any(is_non_empty(inner) for inner in value.values())
     return bool(value)
 
 
 def require_none(problems: Sequence[str]) -> None:
     """Raise InvalidRequest listing the problems, if there are any."""
     if problems:
-        raise InvalidRequest(f"Validation failed: {listed(problems)}")
+        raise InvalidRequest(f"Validation failed: {format_problems(problems)}")
 
 
 def reject_tenancy(fields: Fields) -> None:

@@ -18,7 +18,7 @@ def keys_named(value: object, text: str) -> Keys:
     keys: Keys = ()
     for token in _NAMED.finditer(text):
         if token[1] is None:
-            found = next((way for way in _below(value) if _fits(*way, token[0])), None)
+            found = next((way for way in _nested_values(value) if _names_field(*way, token[0])), None)
         else:
             place = int(token[1])
             found = ((place,), value[place]) if isinstance(value, list) and place < len(value) else None
@@ -27,7 +27,7 @@ def keys_named(value: object, text: str) -> Keys:
     return keys
 
 
-def _below(value: object) -> Iterator[tuple[Keys, object]]:
+def _nested_values(value: object) -> Iterator[tuple[Keys, object]]:
     """Yield the path and value of everything nested in `value`, breadth first."""
     level: list[tuple[Keys, object]] = [((), value)]
     while level:
@@ -41,7 +41,7 @@ def _members(value: object) -> Iterable[tuple[str | int, object]]:
     return enumerate(value) if isinstance(value, list) else ()
 
 
-def _fits(keys: Keys, value: object, name: str) -> bool:
+def _names_field(keys: Keys, value: object, name: str) -> bool:
     """Return True if `name`, a word from an error message, refers to the field that has the path `keys`.
 
     It does if it equals the field's `value`, its key or the singular of its key. Keys match regardless of case and

@@ -18,7 +18,7 @@ from agent.definitions.service import (
     with_default_addresses,
 )
 from agent.definitions.sidecar import sidecar_definition
-from agent.parsing.notices import about, notice, reject_or_warn
+from agent.parsing.notices import notice, prefix_warnings, reject_or_warn
 from agent.parsing.strict_json import Fields, MalformedJson, UnknownField, snake_case
 from mesh.errors import ConfigError, InvalidRequest, Refused
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
@@ -79,12 +79,12 @@ def _with_proxy(service: Service) -> Service:
 
 def configured_services(raw: Iterable[RawDefinition]) -> tuple[ServiceDefinition, ...]:
     """Parse the services in configuration files. Raises ConfigError naming the file and entry."""
-    return tuple(configured(each, service_definition) for each in raw)
+    return tuple(parse_configured(each, service_definition) for each in raw)
 
 
 def configured_checks(raw: Iterable[RawDefinition]) -> tuple[CheckDefinition, ...]:
     """Parse the checks in configuration files. Raises ConfigError naming the file and entry."""
-    return tuple(configured(each, partial(check_definition, is_named=False)) for each in raw)
+    return tuple(parse_configured(each, partial(check_definition, is_named=False)) for each in raw)
 
 
 def check_definitions(config: AgentConfig) -> None:
@@ -116,15 +116,15 @@ def _reject_duplicates(what: str, ids: Iterable[str], raw: Iterable[RawDefinitio
 
 def configured_entries(raw: Iterable[RawDefinition]) -> tuple[ConfigEntry, ...]:
     """Parse `config_entries.bootstrap`. Raises ConfigError naming the file and entry."""
-    return tuple(configured(each, checked_config_entry) for each in raw)
+    return tuple(parse_configured(each, checked_config_entry) for each in raw)
 
 
-def configured(raw: RawDefinition, read: Callable[[object], DefinitionT]) -> DefinitionT:
+def parse_configured(raw: RawDefinition, read: Callable[[object], DefinitionT]) -> DefinitionT:
     """Parse a definition from a configuration file by calling the function `read`, and return the result.
 
     Raises ConfigError if the definition is invalid. Errors and warnings name the file and the entry.
     """
-    with about(raw.source, lenient=raw.is_lenient):
+    with prefix_warnings(raw.source, lenient=raw.is_lenient):
         return _read(raw, read)
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from agent.config.documents import read_yaml, suspicion
+from agent.config.documents import read_yaml, syntax_hint
 from agent.definitions.access_faults import controls_access
 from agent.definitions.config_entry import checked_config_entry
 from agent.definitions.manifest_text import (
@@ -23,7 +23,7 @@ from agent.definitions.manifest_text import (
     yaml_root,
 )
 from agent.definitions.named_fields import keys_named
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from agent.parsing.saved_text import InvalidEncoding, saved_text
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX, JsonSyntaxError, MalformedJson, decode, has_more_values
 from agent.parsing.yaml_limits import AliasBudget, MisplacedYaml, TooManyValues, item_marks
@@ -38,7 +38,7 @@ from mesh.resources.expansion import added_destinations
 from mesh.resources.foreign import converter_advice
 from mesh.resources.gateway_api.gateway_schemas import CLUSTER_SCOPED, NAMESPACE
 from mesh.resources.gateway_api.parents import stored_spec, with_defaults
-from mesh.resources.istio.admission import admitted
+from mesh.resources.istio.admission import stored_form
 from mesh.resources.istio.authorization_manifest import DRY_RUN_NOTE, is_dry_run, manifest_faults, namespace_warnings
 from mesh.resources.kinds import MESH_SETTINGS, Kind, kind_of
 from mesh.resources.kubernetes import skip_reason
@@ -192,7 +192,7 @@ class _Reader:
     def _add_documents(self, count: int) -> None:
         self._count += count
         if self._count > DOCUMENTS_MAX:
-            raise _too_many()
+            raise _too_many_error()
 
     def _read_piece(self, piece: _Piece, *, may_be_list: bool) -> None:
         self._aliases.refill(len(piece.source))
@@ -233,7 +233,7 @@ class _Reader:
         self.faults.append(Fault(piece.file, piece.line + max(line, 1), max(column, 1), subject, text, is_access))
 
     def _reject_at(self, piece: _Piece, keys: Keys, subject: str, text: str) -> None:
-        line, column = _place(piece.source, keys)
+        line, column = _position_of(piece.source, keys)
         self._reject(piece, line, column, subject, f"{path_of(keys)}: {text}" if keys else text, path_of(keys))
 
     def _document(self, piece: _Piece) -> None:
@@ -242,13 +242,13 @@ class _Reader:
             hint = "; use `mesh config write` for HCL" if piece.file.endswith(".hcl") else ""
             self._reject_at(piece, (), "", f"a resource must be an object{hint}")
         elif not has_tls_material(value) and (reason := skip_reason(value)):
-            line, column = _place(piece.source, ("kind",))
+            line, column = _position_of(piece.source, ("kind",))
             subject = f"{value['kind']} {_member(value.get('metadata'), 'name')}".strip()
             self.skipped.append(Fault(piece.file, piece.line + line, column, subject, f"skipped: {reason}"))
         elif value.get("kind") == "List" or (str(value.get("kind")).endswith("List") and "items" in value):
             self._list(piece, value.get("items") or [])
         elif advice := converter_advice(value, piece.source):
-            line, column = _place(piece.source, ("kind",))
+            line, column = _position_of(piece.source, ("kind",))
             self._reject(piece, line, column, _member(value, "kind"), advice)
         elif template := template_in_parsed(piece.source, controls_access=controls_access(value, piece.source, "")):
             self._reject(piece, template.line, template.column, "", template.problem)
@@ -276,14 +276,14 @@ class _Reader:
         elif "apiVersion" not in value and "kind" not in value:
             self._resource(piece, MESH_SETTINGS, Document(MESH_CONFIG, "mesh", source=piece.source), value, ())
         else:
-            self._dialect(piece, value)
+            self._read_resource(piece, value)
 
     def _consul_resource(self, piece: _Piece, value: dict[str, object]) -> None:
         try:
             entry, notes = consul_crds.applied_entry(value, self._namespace)
         except ConfigError as error:
             subject = f"{value.get('kind')} {_member(value.get('metadata'), 'name')}".strip()
-            self._reject(piece, *_place(piece.source, _keys_in(error.path, value, ())), subject, str(error))
+            self._reject(piece, *_position_of(piece.source, _keys_in(error.path, value, ())), subject, str(error))
             return
         source = with_namespace(piece.source, value, None, self._namespace) if self._namespace else ""
         self._config_entry(piece, entry, notes, source)
@@ -294,15 +294,15 @@ class _Reader:
             self._accept(piece, Accepted(ConfigEntry(kind, name or SINGLETON_NAMES.get(kind, "")), source=source))
             return
         try:
-            with collected(lenient=False) as notes:
+            with collect_warnings(lenient=False) as notes:
                 entry = checked_config_entry(value)
         except (MeshError, MalformedJson) as error:
-            line, column = _place(piece.source, keys_named(piece.value, str(error)))
+            line, column = _position_of(piece.source, keys_named(piece.value, str(error)))
             self._reject(piece, line, column, f"{kind} {name}".strip(), str(error))
             return
         self._accept(piece, Accepted(entry, (*more_notes, *notes), source=source))
 
-    def _dialect(self, piece: _Piece, value: dict[str, object]) -> None:
+    def _read_resource(self, piece: _Piece, value: dict[str, object]) -> None:
         kind = kind_of(str(value.get("apiVersion", "")), str(value.get("kind", "")))
         metadata = value.get("metadata")
         given = metadata if isinstance(metadata, dict) else {}
@@ -348,13 +348,13 @@ class _Reader:
             if is_dry_run(value):
                 document = msgspec.structs.replace(document, dry_run=True, notes=(DRY_RUN_NOTE,))
         if not self._names_only:
-            document = self._annotated(piece, document, given.get("annotations"))
+            document = self._with_annotations(piece, document, given.get("annotations"))
         if kind.name == NAMESPACE:
             self._resource(piece, kind, document, {"labels": given.get("labels")}, ("metadata",))
         else:
             self._resource(piece, kind, document, with_defaults(kind.name, value.get("spec") or {}), ("spec",))
 
-    def _annotated(self, piece: _Piece, document: Document, annotations: object) -> Document:
+    def _with_annotations(self, piece: _Piece, document: Document, annotations: object) -> Document:
         """Return the resource with the annotations that take effect, and with notes about the others."""
         found = read_annotations(document.kind, annotations)
         for fault in found.faults:
@@ -365,7 +365,7 @@ class _Reader:
             notes=(*document.notes, *map(str, found.notes)),
         )
 
-    def _reviewed(self, piece: _Piece, document: Document) -> Document | None:
+    def _with_review_notes(self, piece: _Piece, document: Document) -> Document | None:
         """Return the resource with the notes of its kind's further checks, or None if those find an error."""
         caveats = review(document)
         errors = [one for one in caveats if one.level == "error"]
@@ -399,13 +399,13 @@ class _Reader:
             self._added += added_destinations(document)
             services = tuple(fold(one.name) for one in translate(document).services)
         except ConfigError as error:
-            line, column = _place(piece.source, _keys_in(error.path, validated.value, at))
+            line, column = _position_of(piece.source, _keys_in(error.path, validated.value, at))
             self._reject(piece, line, column, subject, str(error), error.path)
             return
         require_few_added(self._added)  # raises, which aborts all documents
-        if (reviewed := self._reviewed(piece, document)) is None:
+        if (reviewed := self._with_review_notes(piece, document)) is None:
             return
-        document = admitted(msgspec.structs.replace(reviewed, spec=stored_spec(kind.name, reviewed.spec)))
+        document = stored_form(msgspec.structs.replace(reviewed, spec=stored_spec(kind.name, reviewed.spec)))
         warnings = namespace_warnings(document) if kind.name == "AuthorizationPolicy" else ()
         notes = (*document.notes, *warnings)
         self._accept(piece, Accepted(entry_of(document), notes, source=document.source, services=services))
@@ -420,7 +420,7 @@ class _Reader:
         )
 
 
-def _too_many() -> ConfigError:
+def _too_many_error() -> ConfigError:
     return ConfigError(f"the input has more than {DOCUMENTS_MAX} documents: apply them in self-contained parts")
 
 
@@ -485,7 +485,7 @@ def _separators(text: str) -> list[tuple[int, int]]:
         while at >= 0:
             starts.append(at + 1)
             if len(starts) > _MARKERS_MAX:
-                raise _too_many()
+                raise _too_many_error()
             at = text.find(marker, at + 1)
     return [found.span() for at in sorted(starts) if (found := _SEPARATOR.match(text, at))]
 
@@ -517,7 +517,9 @@ def _value(source: str, aliases: AliasBudget) -> object:
         tab = _TAB.search(source)
         if tab is not None and fault is None:
             raise misplaced_at(source, tab.start(1), "a tab in the indentation; YAML requires spaces") from None
-        raise fault or MisplacedYaml(f"{error.problem}{suspicion(source, 'YAML')}", error.line, error.column) from None
+        raise fault or MisplacedYaml(
+            f"{error.problem}{syntax_hint(source, 'YAML')}", error.line, error.column
+        ) from None
 
 
 def _node(source: str, keys: Keys) -> "tuple[yaml.Node, yaml.Node] | None":
@@ -532,7 +534,7 @@ def _node(source: str, keys: Keys) -> "tuple[yaml.Node, yaml.Node] | None":
 _root = lru_cache(maxsize=1)(yaml_root)  # a document may have a thousand faults
 
 
-def _place(source: str, keys: Keys) -> tuple[int, int]:
+def _position_of(source: str, keys: Keys) -> tuple[int, int]:
     """Return the line and column, both counted from 1, of the key path `keys` in the YAML document `source`."""
     found = _node(source, keys)
     if found is None:

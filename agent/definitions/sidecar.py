@@ -2,7 +2,7 @@
 
 import msgspec
 
-from agent.definitions.check import embedded_checks, identified
+from agent.definitions.check import embedded_checks, with_default_ids
 from agent.definitions.fields import require_none
 from agent.definitions.service import (
     SERVICE_FIELDS,
@@ -85,4 +85,4 @@ def with_sidecar_port(
         CheckDefinition(name=SIDECAR_LISTENING_NAME, tcp=address, interval_s=SIDECAR_CHECK_INTERVAL_S),
         CheckDefinition(name=f"Connect Sidecar Aliasing {parent.service_id}", alias_service=parent.service_id),
     )
-    return ServiceDefinition(service, identified(definitions, service))
+    return ServiceDefinition(service, with_default_ids(definitions, service))

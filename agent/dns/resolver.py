@@ -12,7 +12,7 @@ from agent.dns.recursors import Recursors
 from agent.logs.repeats import RepeatedLog
 from agent.state.backend import Backend
 from agent.state.read_cache import ReadCache
-from agent.state.steps import carry_out, read_anywhere, with_captured
+from agent.state.steps import read_anywhere, run_steps, with_captured
 from mesh.dns.message import (
     MESSAGE_BYTES_MAX,
     SERVFAIL,
@@ -124,7 +124,7 @@ class Resolver:
                 query = steps.send(known.value)
         except StopIteration as done:
             reply = cast(Reply | None, done.value)
-            return None if reply is None else self._encoded(question, reply)
+            return None if reply is None else self._encode_reply(question, reply)
         except Exception:
             return None  # `answer` hits the same error and logs it
         return None
@@ -136,9 +136,9 @@ class Resolver:
         """
         try:
             with trio.fail_after(ANSWER_S):
-                reply = await carry_out(self._steps(question), self._reader(question))
+                reply = await run_steps(self._steps(question), self._reader(question))
                 if reply is not None:
-                    return self._encoded(question, reply)
+                    return self._encode_reply(question, reply)
                 forwarded = await self._recursors.forward(question.message, tcp=question.tcp)
                 if forwarded is not None:
                     return forwarded
@@ -183,7 +183,7 @@ class Resolver:
             question.query, question.client, self._rng, unix_s=self._unix_time_s(), items_max=items_max
         )
 
-    def _encoded(self, question: Question, reply: Reply) -> bytes:
+    def _encode_reply(self, question: Question, reply: Reply) -> bytes:
         settings = self._settings
         return encode_reply(
             question.query,

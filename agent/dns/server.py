@@ -108,9 +108,9 @@ class DnsServer:
                 except OSError as error:  # a transient ICMP error for an earlier response, or out of memory
                     self._drop("receive", error.strerror or "receiving failed")
                     break
-                self._take(message, _UdpClient(client, _from_same_address(ancillary)), nursery)
+                self._handle_datagram(message, _UdpClient(client, _from_same_address(ancillary)), nursery)
 
-    def _take(self, message: bytes, client: _UdpClient, nursery: trio.Nursery) -> None:
+    def _handle_datagram(self, message: bytes, client: _UdpClient, nursery: trio.Nursery) -> None:
         begun = trio.current_time()
         try:
             question = self._resolver.question(message, client.address[0], tcp=False)

@@ -26,9 +26,9 @@ class ImportDemand:
         self._wanted: dict[tuple[str, str], bool] = {}  # true if a watcher has registered since the last report
         self._grown = trio.Event()
         for registry in registries:
-            registry.on_import = self._note
+            registry.on_import = self._mark_wanted
 
-    def _note(self, datacenter: str, service: str) -> None:
+    def _mark_wanted(self, datacenter: str, service: str) -> None:
         if (datacenter, service) not in self._wanted:
             self._grown.set()
         self._wanted[datacenter, service] = True

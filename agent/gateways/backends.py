@@ -40,7 +40,7 @@ class Backends:
 
     def begin(self) -> EffectiveConfig:
         """Return the configuration from which to resolve the targets for the next `follow`."""
-        self._config, self._late_at_start = self._cluster.chains.config, self._waiting()
+        self._config, self._late_at_start = self._cluster.chains.config, self._waiting_backends()
         return self._config
 
     async def follow(self, targets: Mapping[str, Resolved], inlined: frozenset[str]) -> None:
@@ -63,7 +63,7 @@ class Backends:
         for name in inlined - self._inlined:
             self._cluster.follow(self._prefix + _INLINED + name, scope_queries((service_scope(name),)))
         self._inlined = inlined
-        late, self.late = self.late, self._waiting()
+        late, self.late = self.late, self._waiting_backends()
         if self._cluster.chains.config is not self._config:  # what has arrived meanwhile is not in these targets
             self.late |= self._late_at_start | (changed - former.keys())
         if self.late_since is None and not self.late <= late:
@@ -81,6 +81,6 @@ class Backends:
         for name in names:
             self._cluster.follow(self._prefix + name, ())
 
-    def _waiting(self) -> set[str]:
+    def _waiting_backends(self) -> set[str]:
         users = (user.removeprefix(self._prefix) for user in self._cluster.waiting() if user.startswith(self._prefix))
         return {user.removeprefix(_INLINED) for user in users}

@@ -40,7 +40,7 @@ ADOPTING = Report(
 )
 
 
-def serving(wanted: Wanted, open_sockets: Collection[ListenerKey], closed: Mapping[ListenerKey, str]) -> Report:
+def serving_report(wanted: Wanted, open_sockets: Collection[ListenerKey], closed: Mapping[ListenerKey, str]) -> Report:
     """Return the report of a gateway that runs. `closed` has the cause for each socket that it cannot open.
 
     A problem makes the check a warning, which keeps the instance in DNS results. Without any socket it is critical.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import trio
 
-from agent.gateways.health import ADOPTING, STARTING, GatewayCheck, Report, serving, without_token
+from agent.gateways.health import ADOPTING, STARTING, GatewayCheck, Report, serving_report, without_token
 from agent.gateways.source import GatewayHost, Registration, Source, Waiting, Wanted
 from agent.sidecars.delivery import RETRY_S_MAX, Delivery
 from agent.sidecars.departures import INBOUND_S
@@ -188,7 +188,7 @@ class GatewayInstance:
             *self._isolation.undialed(proxy_id),
             *wanted.warnings,
         )
-        report = serving(wanted._replace(warnings=warnings), open_sockets, closed)
+        report = serving_report(wanted._replace(warnings=warnings), open_sockets, closed)
         if self._external.status(proxy_id).streams:  # a stream can outlast a deregistration, which clears the mark
             self._external.owners.mark_served(proxy_id)
         # Envoy serves without a stream, but not before its first one.

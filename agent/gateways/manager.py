@@ -50,7 +50,7 @@ class GatewayManager:
             backend,
             host.facts.datacenter,
             host.rng,
-            on_news=lambda _query, users: self._changed(*{user.partition(" ")[0] for user in users}),
+            on_news=lambda _query, users: self._on_change(*{user.partition(" ")[0] for user in users}),
             on_entries=lambda _outdated: self._inputs_changed(),
             scoped=scoped,
             batch_moves=True,  # a gateway may have thousands of backends
@@ -100,45 +100,45 @@ class GatewayManager:
             host.state.subscribe(lambda: self._stale.set()),
             host.external.owners.subscribe(lambda _service: self._stale.set()),
             host.leaves.subscribe(lambda service, _leaf: self._leaf_changed(service)),
-            host.leaves.subscribe_roots(lambda _roots: self._changed(*self._instances)),
-            host.credentials.subscribe(lambda _proxy_ids: self._changed(*self._instances)),
-            *([host.tokens.changes.add(lambda: self._changed(*self._instances))] if host.tokens else ()),
-            host.intention_default.subscribe(lambda: self._changed(*self._instances)),
-            host.key_sets.subscribe(lambda _source: self._changed(*self._instances)),
+            host.leaves.subscribe_roots(lambda _roots: self._on_change(*self._instances)),
+            host.credentials.subscribe(lambda _proxy_ids: self._on_change(*self._instances)),
+            *([host.tokens.changes.add(lambda: self._on_change(*self._instances))] if host.tokens else ()),
+            host.intention_default.subscribe(lambda: self._on_change(*self._instances)),
+            host.key_sets.subscribe(lambda _source: self._on_change(*self._instances)),
         ]
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cluster.run)
                 task_status.started()
-                await self._reconcile_for_ever(nursery, set(host.workers.stored_groups()))
+                await self._reconcile_forever(nursery, set(host.workers.stored_groups()))
         finally:
             for unsubscribe in unsubscribes:
                 unsubscribe()
             self._cluster.forget()
 
-    def _changed(self, *groups: str) -> None:
+    def _on_change(self, *groups: str) -> None:
         for group in groups:
             if group in self._instances:
                 self._instances[group].changed()
 
     def _inputs_changed(self) -> None:
-        self._changed(*self._instances)
+        self._on_change(*self._instances)
         self._stale.set()  # `proxy-defaults` decide whether a gateway is managed
 
     def _servers_changed(self) -> None:
-        self._changed(*(group for group, one in self._registered.items() if one.service.kind == MESH_GATEWAY_KIND))
+        self._on_change(*(group for group, one in self._registered.items() if one.service.kind == MESH_GATEWAY_KIND))
 
     def _leaf_changed(self, service: str) -> None:
         for group, (gateway, *_) in self._registered.items():
             if gateway.service == service or gateway.kind == TERMINATING_KIND:
-                self._changed(group)
+                self._on_change(group)
 
-    async def _reconcile_for_ever(self, nursery: trio.Nursery, stored: set[str]) -> None:
+    async def _reconcile_forever(self, nursery: trio.Nursery, stored: set[str]) -> None:
         while True:
             self._stale = trio.Event()
-            self._look_at_services()
+            self._scan_services()
             self._cluster.follow_entries(wanted=bool(self._registered))
-            wanted = self._wanted(stored)
+            wanted = self._wanted_gateways(stored)
             for group, instance in self._instances.items():
                 instance.update(wanted.get(group))
             for group, registration in wanted.items():
@@ -148,12 +148,12 @@ class GatewayManager:
                 await self._unstarted.pop(group).withdraw()
             for group in stored - wanted.keys():
                 self._dismissed.add(group)
-                nursery.start_soon(self._dismiss, group)
+                nursery.start_soon(self._drain_removed, group)
             stored.clear()
             with trio.move_on_after(MODE_CHECK_S if wanted else math.inf):  # nothing reports a change of the ACL mode
                 await self._stale.wait()
 
-    def _wanted(self, stored: Collection[str]) -> dict[str, Registration]:
+    def _wanted_gateways(self, stored: Collection[str]) -> dict[str, Registration]:
         """Return the gateways that this agent configures, for its workers or for Envoy."""
         wanted = {}
         for group, one in self._registered.items():
@@ -168,7 +168,7 @@ class GatewayManager:
             return is_managed(service) and (group in stored or group in self._instances)
         return is_managed(service) and is_managed(as_proxy(service, self._cluster.chains.config))
 
-    def _look_at_services(self) -> None:
+    def _scan_services(self) -> None:
         changed = self._registrations.look()
         self._cluster.locate(changed)
         for former, _ in changed:
@@ -183,7 +183,7 @@ class GatewayManager:
         are_enforced = self._host.acls_enforced()
         if changed or are_enforced != self._are_acls_enforced:
             self._are_acls_enforced = are_enforced
-            self._changed(*self._instances)  # any service may have taken or released a port
+            self._on_change(*self._instances)  # any service may have taken or released a port
 
     async def _start(self, group: str, registration: Registration, nursery: trio.Nursery, *, is_stored: bool) -> None:
         host, service_id = self._host, registration.service.service_id
@@ -227,7 +227,7 @@ class GatewayManager:
             self._host.workers.remove(supervisor)
             self._stale.set()
 
-    async def _dismiss(self, group: str) -> None:
+    async def _drain_removed(self, group: str) -> None:
         """Drain the workers of a gateway that was removed while the agent was down."""
         try:
             supervisor = self._host.workers.add(group, "(removed)")

@@ -228,7 +228,7 @@ class EdgeSource(GatewaySource):
             return Waiting(until=trio.current_time() + DENIAL_CHECK_S)
         entitlement = self._entitlement(registration)
         remotes = cluster.value(REMOTE_CLUSTERS, ())
-        needs = await _computed(config, partial(self._renderer.needs, config, service, entitlement, remotes))
+        needs = await _compute(config, partial(self._renderer.needs, config, service, entitlement, remotes))
         if (needs.has_wildcard, needs.has_mesh_callers) != (self._has_wildcard, self._has_mesh_callers):
             self._has_wildcard, self._has_mesh_callers = needs.has_wildcard, needs.has_mesh_callers
             return Waiting(until=trio.current_time())
@@ -255,7 +255,7 @@ class EdgeSource(GatewaySource):
             intentions=cluster.value(ListIntentions(), ()) if needs.has_mesh_callers else (),
         )
         former = served.get(service.service_id)
-        result = await _computed(config, partial(self._renderer.render, inputs, former))
+        result = await _compute(config, partial(self._renderer.render, inputs, former))
         self._follow_keys(result.key_sources)
         proxy = without_waiting(result.config, former, self._backends.late)
         if not is_run_by_nomad(service):  # its registered address is the host's; its bootstrap has /ready
@@ -267,7 +267,7 @@ class EdgeSource(GatewaySource):
         return Wanted(
             {proxy.proxy_id: proxy} if proxy.gateway or registration.is_external else {},  # Envoy waits for one
             (*result.problems, *_expiry_problems(result.members, expired)),
-            (*result.warnings, *failed, *_other_kinds(service, config), *filter(None, warnings), *others),
+            (*result.warnings, *failed, *_other_kind_warnings(service, config), *filter(None, warnings), *others),
             result.members,
         )
 
@@ -341,7 +341,7 @@ class EdgeSource(GatewaySource):
         return Waiting(until=self._loading_until) if now < self._loading_until else None
 
 
-def _other_kinds(service: Service, config: EffectiveConfig) -> Iterator[str]:
+def _other_kind_warnings(service: Service, config: EffectiveConfig) -> Iterator[str]:
     """Yield a warning for a config entry that has the gateway's name, but configures another kind of gateway."""
     for kind in EDGE_KINDS:
         if kind != service.kind and (kind, fold(service.service)) in config.entries:
@@ -357,7 +357,7 @@ def _expiry_problems(
                 yield member.problem("CertificateExpired", expired[reference])
 
 
-async def _computed(config: EffectiveConfig, compute: Callable[[], ResultT]) -> ResultT:
+async def _compute(config: EffectiveConfig, compute: Callable[[], ResultT]) -> ResultT:
     """Return the result of a computation whose duration depends on the size of `config`."""
     if len(config.documents) + len(config.entries) <= INLINE_ENTRIES_MAX:
         return compute()

@@ -12,7 +12,7 @@ from functools import partial
 
 import trio
 
-from agent.gossip.streams import BrokenOff, GossipStreams
+from agent.gossip.streams import GossipStreams, TruncatedStream
 from agent.logs.repeats import RepeatedLog
 from agent.net.addresses import join_address
 from agent.net.endpoints import bind_sockets, resolve
@@ -23,7 +23,7 @@ from mesh.errors import ConfigError, ProtocolError, Unreachable
 from mesh.gossip.admission import AdmissionRule, admit_all
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent, MemberEvent, NameConflicted, QueryReceived
-from mesh.gossip.internal_queries import KeepKeys, keep_nowhere
+from mesh.gossip.internal_queries import KeepKeys, skip_saving
 from mesh.gossip.keyring import NONCE_BYTES, Keyring
 from mesh.gossip.lamport import Clocks
 from mesh.gossip.members import Member
@@ -96,7 +96,7 @@ class GossipDriver:
         on_event: Callable[[GossipEvent], None],
         admit: AdmissionRule = admit_all,
         retention: RetentionRule = keep_as_configured,
-        keep_keys: KeepKeys = keep_nowhere,
+        keep_keys: KeepKeys = skip_saving,
     ) -> None:
         for label, host in (("bind", bind[0]), ("advertise", advertise[0])):
             try:
@@ -478,7 +478,9 @@ class GossipDriver:
                 endpoint, self._node.push_pull_request(join=join), self._config.stream_timeout_s
             )
         except (Unreachable, ProtocolError) as error:
-            is_another_port = isinstance(error, BrokenOff) or (isinstance(error, WireError) and error.reason == "type")
+            is_another_port = isinstance(error, TruncatedStream) or (
+                isinstance(error, WireError) and error.reason == "type"
+            )
             return f"{error}; is {endpoint[1]} its gossip port?" if join and is_another_port else str(error)
         if isinstance(reply, StreamError):
             return f"the peer refused: {reply.text}"

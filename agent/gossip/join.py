@@ -29,7 +29,7 @@ def without_own(addresses: Sequence[str], own: Sequence[tuple[str, int]], *, def
     return tuple(address for address in addresses if split_address(address, default_port=default_port) not in own)
 
 
-def pauses(interval_s: float) -> Iterator[float]:
+def retry_delays(interval_s: float) -> Iterator[float]:
     """Yield the delays in seconds between join attempts: 1, 2, 4 and so on, capped at `interval_s`.
 
     The first delays are short because agents often start at the same time.
@@ -71,7 +71,7 @@ async def retry_join(
     if not addresses:
         return
     # With an attempt limit, `interval_s` determines the total time, so skip the short initial delays.
-    waits = itertools.repeat(interval_s) if attempts_max else pauses(interval_s)
+    waits = itertools.repeat(interval_s) if attempts_max else retry_delays(interval_s)
     for attempts, wait_s in enumerate(waits, start=1):
         try:
             count = await gossip.join(addresses)
@@ -140,7 +140,7 @@ class LastRun:
 
         User events that the agent missed while it was down are replayed.
         """
-        waits, peers = pauses(interval_s), self.peers
+        waits, peers = retry_delays(interval_s), self.peers
         while peers and len(self._gossip.members()) < 2:
             try:
                 await self._gossip.join(peers, ignore_history=False)
@@ -222,7 +222,7 @@ class Joining:
         self._interval_s = interval_s
         self._attempts_max = attempts_max
         self._key_suffix = key_suffix
-        self._is_nobody_else = False
+        self._has_no_peers = False
         self._looking = trio.CancelScope()
 
     async def start(self, nursery: trio.Nursery) -> None:
@@ -233,10 +233,10 @@ class Joining:
         """
         await join_at_start(self._gossip, self._at_start, key=f"start_join{self._key_suffix}")
         self._at_start = ()
-        nursery.start_soon(self._look)
+        nursery.start_soon(self._attempt_join)
         nursery.start_soon(self._last_run.run)
 
-    async def _look(self) -> None:
+    async def _attempt_join(self) -> None:
         with self._looking:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._retry)
@@ -249,12 +249,12 @@ class Joining:
     @property
     def is_done(self) -> bool:
         """True if joining is complete: this agent knows another member, or `retry_join` names no other agent."""
-        return not self._again or self._is_nobody_else or len(self._gossip.members()) > 1
+        return not self._again or self._has_no_peers or len(self._gossip.members()) > 1
 
     @property
     def may_find_others(self) -> bool:
         """True if this agent knows no other member yet, but has join addresses or saved peers to try."""
-        is_looking = self._again and not self._is_nobody_else
+        is_looking = self._again and not self._has_no_peers
         return bool(is_looking or self._at_start or self._last_run.peers) and len(self._gossip.members()) < 2
 
     @property
@@ -262,8 +262,8 @@ class Joining:
         """True if this agent knows no other member and has no address to try."""
         return len(self._gossip.members()) < 2 and not self.may_find_others
 
-    def _note_nobody_else(self) -> None:
-        self._is_nobody_else = True
+    def _record_no_peers(self) -> None:
+        self._has_no_peers = True
 
     async def _retry(self) -> None:
         await retry_join(
@@ -272,7 +272,7 @@ class Joining:
             interval_s=self._interval_s,
             attempts_max=self._attempts_max,
             key=f"retry_join{self._key_suffix}",
-            on_nobody_else=self._note_nobody_else,
+            on_nobody_else=self._record_no_peers,
         )
 
     def forget(self) -> None:

@@ -9,7 +9,7 @@ from agent.gossip.driver import GossipDriver
 from agent.net.addresses import join_address
 from mesh.errors import MeshError
 from mesh.gossip.events import GossipEvent, NameConflicted
-from mesh.gossip.internal_queries import holders
+from mesh.gossip.internal_queries import count_name_votes
 
 _LOG = logging.getLogger("mesh.agent")
 
@@ -55,7 +55,7 @@ class NameConflicts:
         own = self._gossip.local_member()
         others = sum(member.status == "alive" for member in self._gossip.members()) - 1
         found = await self._gossip.query("_serf_conflict", own.name.encode())
-        places = holders(found.answers.values())
+        places = count_name_votes(found.answers.values())
         mean_us = places[(own.address, own.port)]
         if not others or mean_us > places.total() // 2:
             self._lost_until = -math.inf

@@ -20,7 +20,7 @@ _READ_BYTES = 65_536
 _INLINE_PARSE_BYTES = 256 * 1024
 
 
-class BrokenOff(Unreachable):
+class TruncatedStream(Unreachable):
     """The peer accepted the connection but closed it before a complete message arrived."""
 
 
@@ -52,7 +52,7 @@ class GossipStreams:
         except trio.TooSlowError as error:
             raise Unreachable(f"no answer within {timeout_s:g} s") from error
         except trio.BrokenResourceError as error:
-            raise BrokenOff(f"the connection broke: {reason_of(error.__cause__ or error)}") from error
+            raise TruncatedStream(f"the connection broke: {reason_of(error.__cause__ or error)}") from error
         except OSError as error:
             raise Unreachable(os.strerror(error.errno) if error.errno else str(error)) from error
 
@@ -68,7 +68,7 @@ class GossipStreams:
             while True:
                 data = await stream.receive_some(_READ_BYTES)
                 if not data:
-                    raise BrokenOff("the peer closed the connection before its message was complete")
+                    raise TruncatedStream("the peer closed the connection before its message was complete")
                 held += len(data)
                 self.buffered_bytes += len(data)
                 if self.buffered_bytes > STREAM_BUFFER_BYTES_MAX:

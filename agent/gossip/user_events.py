@@ -114,9 +114,9 @@ class UserEvents:
         if not isinstance(event, UserEventReceived) or not event.name.startswith(_SERF_PREFIX):
             return
         try:
-            received = _decoded(event)
+            received = _decode_event(event)
             with limited_patterns():  # an older agent fires events without this limit
-                wanted = self._is_meant(received)
+                wanted = self._matches_filters(received)
         except (WireError, InvalidRequest) as error:
             _LOG.warning("dropped the invalid user event %r: %s", event.name.removeprefix(_SERF_PREFIX), error)
             return
@@ -135,7 +135,7 @@ class UserEvents:
         """Wait until this agent stores another user event, whatever its name."""
         await self._arrived.wait()
 
-    def _is_meant(self, event: UserEvent) -> bool:
+    def _matches_filters(self, event: UserEvent) -> bool:
         if not Pattern(event.node_filter).search(self._node_name):
             return False
         if not event.service_filter:
@@ -147,7 +147,7 @@ class UserEvents:
         )
 
 
-def _decoded(event: UserEventReceived) -> UserEvent:
+def _decode_event(event: UserEventReceived) -> UserEvent:
     fields = Fields("user event", unpack(event.payload))
 
     def text(name: bytes) -> str:

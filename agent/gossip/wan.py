@@ -74,13 +74,13 @@ class WanPool:
         """Run WAN gossip until cancelled. Raises ConfigError if the port cannot be bound."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self.gossip.run)
-            nursery.start_soon(self._invite)
+            nursery.start_soon(self._join_local_servers)
             task_status.started()
 
-    async def _invite(self) -> None:
+    async def _join_local_servers(self) -> None:
         while True:
             self._lan_changed = trio.Event()
-            for address in self._missing():
+            for address in self._missing_servers():
                 try:
                     await self.gossip.join([join_address(address)])
                 except Unreachable as error:
@@ -88,7 +88,7 @@ class WanPool:
             with trio.move_on_after(FLOOD_INTERVAL_S):
                 await self._lan_changed.wait()
 
-    def _missing(self) -> list[Address]:
+    def _missing_servers(self) -> list[Address]:
         """Return the WAN addresses of servers that are alive in the LAN pool but not in the WAN pool."""
         present = {member.name for member in self.gossip.members() if member.status == "alive"}
         missing = []

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from agent.checks.types.commands import running
+from agent.checks.types.commands import start_command
 from agent.gossip.user_events import UserEvent
 from agent.state.backend import Backend
 from mesh.acl.agents import COMMANDS
@@ -128,7 +128,7 @@ class RemoteExecutor:
     async def _run_command(self, command: list[str], job: _Job, own: str, session: str) -> int:
         """Run the command, write its output to the KV store, and return its exit status."""
         wait_s = min(WAIT_S_MAX, max(WAIT_S_MIN, job.wait / 1e9))
-        async with running(command) as process:
+        async with start_command(command) as process:
             assert process.stdout is not None
             is_open = True
             for number in count():

@@ -7,7 +7,7 @@ from urllib.parse import unquote
 from agent.http.errors import error_response
 from agent.http.params import ENTERPRISE_HEADERS, check_cache_control, params_of
 from agent.http.policy import host_allowed, origin_allowed
-from agent.http.rendering import accepts_gzip, moved, not_found
+from agent.http.rendering import accepts_gzip, not_found, redirect_response
 from agent.http.request import ApiRequest, ApiResponse, Route, text_response
 from agent.http.router import Router
 from agent.http.settings import HttpSettings
@@ -115,11 +115,11 @@ def _route(
     Raise InvalidRequest for invalid parameters. Errors from the route's own admission check also propagate.
     """
     if "//" in path and not path.startswith("/v1/kv/"):
-        return moved(path, query)
+        return redirect_response(path, query)
     match = router.match(path)
     if match is None:
         # Redirect `/v1/kv` to `/v1/kv/`.
-        return not_found(path) if router.match(f"{path}/") is None else moved(f"{path}/", query)
+        return not_found(path) if router.match(f"{path}/") is None else redirect_response(f"{path}/", query)
     params = params_of(query, wait_s_default=settings.wait_s_default, wait_s_max=settings.wait_s_max)
     if query or sender.names_enterprise:
         params.refuse_enterprise(sender.headers)

@@ -11,7 +11,7 @@ from typing import Final, Generic, TypeVar
 import httpx
 import msgspec
 
-from agent.net.reasons import why
+from agent.net.reasons import short_reason
 from agent.parsing.error_texts import code_of_response, code_of_text, position_of_response
 from mesh.errors import MeshError, Position, Unreachable
 
@@ -75,7 +75,7 @@ class _Base(Generic[_Http]):
         try:
             yield
         except httpx.HTTPError as error:
-            reason = "timed out" if isinstance(error, httpx.TimeoutException) else why(error)
+            reason = "timed out" if isinstance(error, httpx.TimeoutException) else short_reason(error)
             if self._hint and isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
                 reason = f"{reason}; {self._hint}"
             raise Unreachable(f"cannot reach {self} ({method} {shown_path(path)}): {reason}") from error

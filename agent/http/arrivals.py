@@ -19,7 +19,7 @@ EVENTS_AT_ONCE = 64
 TURN_S = 0.002  # then yield to gossip, Raft and other tasks, even if more requests are ready
 
 
-class Seen(Enum):
+class PollResult(Enum):
     """The result of polling a connection for data: none arrived, all was handled, more may be ready, or it ended."""
 
     NOTHING = "no data was received"
@@ -30,7 +30,7 @@ class Seen(Enum):
 
 Rest: TypeAlias = Coroutine[object, object, None]
 """A coroutine for the part of a request that has to wait."""
-Look: TypeAlias = Callable[[], Seen | Rest]
+Look: TypeAlias = Callable[[], PollResult | Rest]
 """A callback that reads a connection's available data and handles at most one request. It never blocks or raises."""
 
 
@@ -43,7 +43,7 @@ class _Sleeper:
         self.rest: Rest | None = None
 
 
-class Arrivals:
+class IdlePoller:
     """The poller for one server's idle connections. `run` must be running for requests to be detected."""
 
     def __init__(self) -> None:
@@ -67,10 +67,10 @@ class Arrivals:
         await. Return None when the connection has ended.
         """
         self.now = trio.current_time()
-        while (found := look()) is not Seen.NOTHING:  # edge-triggered: earlier data raises no new event
-            if found is Seen.END:
+        while (found := look()) is not PollResult.NOTHING:  # edge-triggered: earlier data raises no new event
+            if found is PollResult.END:
                 return None
-            if not isinstance(found, Seen):
+            if not isinstance(found, PollResult):
                 return found
             await trio.lowlevel.checkpoint()
             self.now = trio.current_time()
@@ -116,20 +116,22 @@ class Arrivals:
             ready.extend(self._epoll.poll(0, EVENTS_AT_ONCE))
             is_busy = len(ready) > 1  # a single client sends nothing until it has read its response
             for _ in range(len(ready)):  # one request per connection, even if it pipelined more
-                self._look(*ready.popleft())
+                self._handle_event(*ready.popleft())
                 if time.perf_counter() > until:
                     return
 
-    def _look(self, descriptor: int, mask: int) -> None:
+    def _handle_event(self, descriptor: int, mask: int) -> None:
         sleeper = self._asleep.get(descriptor)
         if sleeper is None:
             return  # the connection's task is busy and polls again when done
         found = sleeper.look()
-        if found is Seen.END or not isinstance(found, Seen):
+        if found is PollResult.END or not isinstance(found, PollResult):
             del self._asleep[descriptor]
-            sleeper.rest = None if isinstance(found, Seen) else found
+            sleeper.rest = None if isinstance(found, PollResult) else found
             trio.lowlevel.reschedule(sleeper.task)
-        elif found is Seen.SOME or (found is Seen.ALL and mask != select.EPOLLIN):  # the client also hung up
+        elif found is PollResult.SOME or (
+            found is PollResult.ALL and mask != select.EPOLLIN
+        ):  # the client also hung up
             self._ready.append((descriptor, mask))
 
     def close(self) -> None:

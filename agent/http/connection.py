@@ -11,7 +11,7 @@ from typing import IO, Literal
 import trio
 
 from agent.http.admission import Admitted, Sender, admit
-from agent.http.arrivals import Rest, Seen
+from agent.http.arrivals import PollResult, Rest
 from agent.http.client_stream import ClientStream
 from agent.http.deadlines import Deadline
 from agent.http.large_body import LargeBody
@@ -24,7 +24,7 @@ from agent.http.request import JSON_TYPE, ApiRequest, ApiResponse, Reply, Route,
 from agent.http.request_metrics import RequestMetrics
 from agent.http.router import Router
 from agent.http.settings import HttpSettings
-from agent.http.shown import shown, shown_path
+from agent.http.shown import loggable_target, shown_path
 from agent.http.watchers import Watchers
 from agent.logs.repeats import RepeatedLog
 from agent.system.runtime import Runtime
@@ -136,51 +136,51 @@ class HttpConnection:
         self._become_idle(trio.current_time() + self._limits.header_s)
         while not self._codec.must_close:
             self._has_missed = True
-            rest = await arrivals.wait(self._descriptor, self._look)
+            rest = await arrivals.wait(self._descriptor, self._poll)
             if rest is None:
                 return
             await rest
             if self._promised is None:
                 self._become_idle(trio.current_time() + self._limits.idle_s)
 
-    def _look(self) -> Seen | Rest:
+    def _poll(self) -> PollResult | Rest:
         """Read the available data and handle at most one request, without blocking.
 
         Return a coroutine if the request has to wait; the connection's own task must await it. Otherwise return a
-        `Seen` value, which tells the poller whether more data may be ready or the connection has ended.
+        `PollResult` value, which tells the poller whether more data may be ready or the connection has ended.
         """
         try:
             if self._promised is not None:
                 if not self._is_reply_ready:
                     self._has_missed = True
-                    return Seen.NOTHING
+                    return PollResult.NOTHING
                 rest = self._keep_promise(*self._promised)
             else:
                 if not self._events:
                     data = self._stream.receive_now(READ_BYTES)
                     if data is None:
                         self._has_missed = False
-                        return Seen.NOTHING
+                        return PollResult.NOTHING
                     self._receive(data)
                     if not self._events:
-                        return self._outlook()
+                        return self._poll_result()
                 rest = self._handle_next()
         except Exception as error:
             return _raise(error)
         if rest is not None or self._promised is not None:
             self._interruptible = None
-            return Seen.NOTHING if rest is None else rest
+            return PollResult.NOTHING if rest is None else rest
         self._become_idle(self._watchers.arrivals.now + self._limits.idle_s)
-        return self._outlook()
+        return self._poll_result()
 
-    def _outlook(self) -> Seen:
+    def _poll_result(self) -> PollResult:
         if self._codec.must_close or (self._eof and not self._events):
-            return Seen.END
-        return Seen.SOME if self._events or self._has_missed or self._stream.may_have_more else Seen.ALL
+            return PollResult.END
+        return PollResult.SOME if self._events or self._has_missed or self._stream.may_have_more else PollResult.ALL
 
     def _receive(self, data: bytes) -> None:
         """Parse data that arrived while the connection was idle. Empty data means EOF."""
-        self._take(data)
+        self._handle_data(data)
         if not self._events:  # the head is incomplete
             self._interruptible = None
             if self._is_first:
@@ -188,7 +188,7 @@ class HttpConnection:
             elif self._phase == "idle":
                 self._wait_for("head", self._limits.header_s)
 
-    def _take(self, data: bytes) -> None:
+    def _handle_data(self, data: bytes) -> None:
         codec = self._codec
         if not data:
             self._eof = True
@@ -209,7 +209,7 @@ class HttpConnection:
         If the client closes the connection in the middle of a request, the event is Rejected.
         """
         while not self._events:
-            self._take(await self._stream.receive_some(READ_BYTES))
+            self._handle_data(await self._stream.receive_some(READ_BYTES))
         return self._events.popleft()
 
     async def _give_up(self) -> None:
@@ -221,10 +221,10 @@ class HttpConnection:
         self._codec.must_close = True
         if self._phase == "idle":
             with self._watchers.deadlines.watch() as self._deadline:
-                found = self._look()  # a request may have just arrived
-                rest = None if isinstance(found, Seen) else found
+                found = self._poll()  # a request may have just arrived
+                rest = None if isinstance(found, PollResult) else found
                 if self._promised is not None:
-                    rest = await self._watchers.arrivals.wait(self._descriptor, self._look)
+                    rest = await self._watchers.arrivals.wait(self._descriptor, self._poll)
                 if rest is not None:
                     await rest
         if self._deadline.is_overdue:
@@ -448,7 +448,7 @@ class HttpConnection:
         request still expects the response.
         """
         found: list[ApiResponse] = []  # a list, because compiled code assumes that the `with` body always assigns
-        with self._while_client_stays():
+        with self._until_disconnect():
             found.append(await finish(reply, request))
         return found[0] if found else None
 
@@ -457,12 +457,12 @@ class HttpConnection:
         if self._metrics is not None:
             self._metrics.answered(route, took_ms)
         if _LOG.isEnabledFor(logging.DEBUG):
-            url = shown(head.target.decode("ascii", "backslashreplace"))
+            url = loggable_target(head.target.decode("ascii", "backslashreplace"))
             client = self._client_address or "unix socket"
             _LOG.debug("request finished: method=%s url=%s from=%s ms=%.3f", route.method, url, client, took_ms)
 
     @contextmanager
-    def _while_client_stays(self) -> Iterator[trio.CancelScope]:
+    def _until_disconnect(self) -> Iterator[trio.CancelScope]:
         """Open a scope that is cancelled when the client disconnects or `drain` is called."""
         with self._watchers.departures.watch(self._descriptor) as scope:
             self._interruptible = scope
@@ -542,7 +542,7 @@ class HttpConnection:
                 self._wait_for("stream", math.inf)
 
             self._wait_for("stream", math.inf)
-            with self._while_client_stays() as scope:
+            with self._until_disconnect() as scope:
                 try:
                     await stream(send)
                 except (trio.BrokenResourceError, trio.ClosedResourceError):

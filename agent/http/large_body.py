@@ -34,10 +34,10 @@ class LargeBody:
         return await self._forms.result((pretty, compress), lambda: run_sliced(self._render(pretty, compress=compress)))
 
     def _render(self, pretty: bool, *, compress: bool) -> Sliced[bytes]:  # noqa: FBT001
-        data = (yield from self._indented()) if pretty else self.data
-        return (yield from _compressed(data)) if compress else data
+        data = (yield from self._indent()) if pretty else self.data
+        return (yield from _compress(data)) if compress else data
 
-    def _indented(self) -> Sliced[bytes]:
+    def _indent(self) -> Sliced[bytes]:
         if len(self._cuts) < 2:
             return msgspec.json.format(self.data, indent=4) + b"\n"
         out = io.BytesIO()
@@ -49,7 +49,7 @@ class LargeBody:
         return out.getvalue()
 
 
-def enclosed(start: bytes, body: LargeBody, end: bytes) -> Sliced[LargeBody]:
+def wrap_body(start: bytes, body: LargeBody, end: bytes) -> Sliced[LargeBody]:
     """Return `body` between `start` and `end`, copied in steps."""
     out = io.BytesIO()
     out.write(start)
@@ -60,7 +60,7 @@ def enclosed(start: bytes, body: LargeBody, end: bytes) -> Sliced[LargeBody]:
     return LargeBody(out.getvalue())
 
 
-def _compressed(data: bytes) -> Sliced[bytes]:
+def _compress(data: bytes) -> Sliced[bytes]:
     out, compressor = io.BytesIO(), zlib.compressobj(1, zlib.DEFLATED, _GZIP_FORMAT)
     for start in range(0, len(data), _STEP_BYTES):
         out.write(compressor.compress(data[start : start + _STEP_BYTES]))

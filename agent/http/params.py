@@ -98,7 +98,7 @@ class Params:
         text = self.get(name)
         if text == "":
             return None
-        value = _unsigned(text)
+        value = _parse_unsigned(text)
         if value is None:
             raise InvalidRequest(f"Invalid value for ?{name}: {text[:32]!r} is not an unsigned 64-bit number")
         return value
@@ -153,7 +153,7 @@ class Params:
     def index(self) -> int:
         """Return the index to block on, or 0 for a non-blocking read. Raises InvalidRequest."""
         text = self.get("index")
-        index = 0 if text == "" else _unsigned(text)
+        index = 0 if text == "" else _parse_unsigned(text)
         if index is None:
             raise InvalidRequest("Invalid index")
         return index
@@ -223,7 +223,7 @@ def _pairs(query: str) -> list[tuple[str, str]]:
     return parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=PARAMS_MAX)
 
 
-def _unsigned(text: str) -> int | None:
+def _parse_unsigned(text: str) -> int | None:
     if not (text.isascii() and text.isdigit() and len(text) <= 20):
         return None
     value = int(text)

@@ -51,7 +51,7 @@ class Permission(NamedTuple):
         return text if self.without == "refused" else f"{text} (results are filtered)"
 
 
-ANYBODY: Final = Permission()
+PUBLIC: Final = Permission()
 
 
 def by_servers(resource: Resource, access: Access, name: str = "") -> Permission:

@@ -42,12 +42,12 @@ class Rendered:
         if self.compressed:
             headers.append((b"Content-Encoding", b"gzip"))
         if response.headers:
-            headers += encoded(response.headers)
+            headers += encode_headers(response.headers)
         return tuple(headers)
 
 
 @lru_cache(maxsize=256)
-def encoded(headers: tuple[tuple[str, str], ...]) -> Headers:
+def encode_headers(headers: tuple[tuple[str, str], ...]) -> Headers:
     """Encode header names and values as bytes."""
     return tuple([(name.encode(), value.encode()) for name, value in headers])
 
@@ -65,7 +65,7 @@ def compressed(rendered: Rendered) -> Rendered:
     return Rendered(rendered.response, gzip.compress(rendered.body, compresslevel=1, mtime=0), compressed=True)
 
 
-def moved(path: str, query: str) -> ApiResponse:
+def redirect_response(path: str, query: str) -> ApiResponse:
     """Return a 301 redirect to `path` and `query`, with repeated slashes in the path collapsed into one.
 
     The location therefore never starts with `//`, which a client would read as the name of another host.

@@ -4,7 +4,7 @@ import logging
 
 from agent.http.errors import error_response
 from agent.http.request import ApiRequest, ApiResponse, Handler, Reply, text_response
-from agent.http.shown import shown
+from agent.http.shown import loggable_target
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import MeshError
 
@@ -36,6 +36,9 @@ def _failure(error: Exception, request: ApiRequest) -> ApiResponse:
     if isinstance(error, MeshError | MalformedJson):
         return error_response(error)
     _LOG.error(
-        "HTTP API request %s %s failed with an unexpected error", request.method, shown(request.path), exc_info=error
+        "HTTP API request %s %s failed with an unexpected error",
+        request.method,
+        loggable_target(request.path),
+        exc_info=error,
     )
     return text_response("Internal error; see the agent's log for details", status=500)

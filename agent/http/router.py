@@ -111,15 +111,15 @@ class Router:
                 literal = pattern.literal
                 if literal:
                     if path.startswith(literal):
-                        return Match(pattern.routes, {pattern.last: _decoded(path[len(literal) :])})
+                        return Match(pattern.routes, {pattern.last: _decode_parameter(path[len(literal) :])})
                     continue
                 captures = pattern.match(path)
                 if captures is not None:
-                    return Match(pattern.routes, {name: _decoded(text) for name, text in captures.items()})
+                    return Match(pattern.routes, {name: _decode_parameter(text) for name, text in captures.items()})
         return None
 
 
-def _decoded(text: str) -> str:
+def _decode_parameter(text: str) -> str:
     """Percent-decode a path parameter. Control characters are rejected: they are unsafe in names, logs and headers."""
     if "%" not in text and text.isascii() and text.isprintable():
         return text

@@ -236,7 +236,7 @@ class HttpServer:
         client, over_loopback, tls = "", False, None
         try:
             if isinstance(listen, TcpListen):
-                client, over_loopback = _ends(tcp)
+                client, over_loopback = _client_address(tcp)
                 tls = self._tls if listen.tls is not None else None
             self._per_client[client] += 1
             if (
@@ -246,7 +246,7 @@ class HttpServer:
             ):
                 await self._reject(tcp, client, encrypted=tls is not None)
                 return
-            await self._converse(tcp, tls, settings, client, over_loopback=over_loopback)
+            await self._serve_connection(tcp, tls, settings, client, over_loopback=over_loopback)
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, OSError) as error:
             reason = error or type(error).__name__
             self._repeats.log("lost", logging.INFO, "%s: connection lost: %s", client or "client", reason)
@@ -261,7 +261,7 @@ class HttpServer:
             if not self._connections:
                 self._emptied.set()
 
-    async def _converse(
+    async def _serve_connection(
         self,
         tcp: trio.SocketStream,
         tls: ssl.SSLContext | None,
@@ -333,7 +333,7 @@ def _connections_max() -> int:
     return 65536 if soft == resource.RLIM_INFINITY else max(16, soft - min(soft // 2, DESCRIPTORS_KEPT))
 
 
-def _ends(stream: trio.SocketStream) -> tuple[str, bool]:
+def _client_address(stream: trio.SocketStream) -> tuple[str, bool]:
     """Return the client's IP address and whether it is a loopback address. Raises OSError if it has disconnected."""
     address = ip_address(stream.socket.getpeername()[0].partition("%")[0])
     if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
@@ -344,7 +344,11 @@ def _ends(stream: trio.SocketStream) -> tuple[str, bool]:
 def _is_from_this_host(listen: TcpListen | UnixListen, stream: trio.SocketStream) -> bool:
     try:
         sock = stream.socket
-        return isinstance(listen, UnixListen) or _ends(stream)[1] or sock.getpeername()[0] == sock.getsockname()[0]
+        return (
+            isinstance(listen, UnixListen)
+            or _client_address(stream)[1]
+            or sock.getpeername()[0] == sock.getsockname()[0]
+        )
     except OSError:  # the client has disconnected
         return False
 
@@ -377,7 +381,7 @@ async def _listen_unix(listen: UnixListen) -> BatchListener:
     try:
         await _remove_stale(listen)
         sock.bind(str(listen.path))
-        _give(listen)
+        _set_socket_owner(listen)
         sock.listen(BACKLOG)
     except (OSError, ConfigError, LookupError) as error:
         sock.close()
@@ -388,7 +392,7 @@ async def _listen_unix(listen: UnixListen) -> BatchListener:
     return BatchListener(sock)
 
 
-def _give(listen: UnixListen) -> None:
+def _set_socket_owner(listen: UnixListen) -> None:
     """Set the socket file's mode and owner. Raises OSError, or LookupError for an unknown user or group."""
     listen.path.chmod(listen.mode)
     user, group = (int(name) if name.isdigit() else name or None for name in (listen.user, listen.group))

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from agent.http.answer_heads import ResponseHeadEncoder
 from agent.http.messages import ApiResponse
 from agent.http.params import WAIT_S_DEFAULT, WAIT_S_MAX
-from agent.http.rendering import encoded
+from agent.http.rendering import encode_headers
 from mesh.http.head import Headers, RequestHead
 
 Audit: TypeAlias = Callable[[RequestHead, str, str, ApiResponse], None]
@@ -74,7 +74,7 @@ class HttpSettings:
         headers += self.response_headers
         if self.translate_addresses:
             headers.append(("X-Consul-Translate-Addresses", "true"))
-        return encoded(tuple(headers))
+        return encode_headers(tuple(headers))
 
     def may_write(self, client_address: str) -> bool:
         """Return whether the setting `allow_write_http_from` permits write requests from this client IP address.

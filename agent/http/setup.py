@@ -40,7 +40,7 @@ def http_settings(
     )
 
 
-def listens(config: AgentConfig, https: ssl.SSLContext | None = None) -> tuple[TcpListen | UnixListen, ...]:
+def listen_addresses(config: AgentConfig, https: ssl.SSLContext | None = None) -> tuple[TcpListen | UnixListen, ...]:
     """Return the addresses to serve the API on. Raises ConfigError if `https` is None and a TLS file is unusable."""
     found: list[TcpListen | UnixListen] = []
     for host, port in config.client_binds("http"):

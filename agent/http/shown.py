@@ -19,7 +19,7 @@ _WITH_CREDENTIALS: Final = re.compile("/+(?:v1/+)?(?:acl|query|agent/+token)/", 
 _WITH_VERIFIED_IDS: Final = ("/v1/acl/", "/v1/operator/join-tokens/")
 
 
-def shown(target: str, *, succeeded: bool = False) -> str:
+def loggable_target(target: str, *, succeeded: bool = False) -> str:
     """Return a request's path and query string for logging, with secrets redacted.
 
     A UUID that may be a secret is shortened to its first eight digits. Set `succeeded` to true if the response status
@@ -34,4 +34,4 @@ def shown(target: str, *, succeeded: bool = False) -> str:
 
 def shown_path(path: bytes) -> str:
     """Decode a raw request path and return it for logging, with secrets redacted."""
-    return shown(path.decode("utf-8", "backslashreplace"))
+    return loggable_target(path.decode("utf-8", "backslashreplace"))

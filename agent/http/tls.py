@@ -75,7 +75,7 @@ def _without_certificate(files: TlsListener, section: str) -> ssl.SSLContext:
         raise ConfigError(f"{section}.tls_cipher_suites: OpenSSL supports none of these ciphers: {error}") from error
     if files.verify_incoming:
         context.verify_mode = ssl.CERT_REQUIRED
-        for path in _authorities(files, section):
+        for path in _ca_files(files, section):
             try:
                 context.load_verify_locations(path)
             except (OSError, ssl.SSLError) as error:
@@ -83,7 +83,7 @@ def _without_certificate(files: TlsListener, section: str) -> ssl.SSLContext:
     return context
 
 
-def _authorities(files: TlsListener, section: str) -> list[Path]:
+def _ca_files(files: TlsListener, section: str) -> list[Path]:
     """Return the CA files to trust: `ca_file` if set, otherwise every file under `ca_path`, as in Consul."""
     if files.ca_file:
         return [Path(files.ca_file)]

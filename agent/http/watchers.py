@@ -2,7 +2,7 @@
 
 import trio
 
-from agent.http.arrivals import Arrivals
+from agent.http.arrivals import IdlePoller
 from agent.http.deadlines import Deadlines
 from agent.http.departures import Departures
 
@@ -11,7 +11,7 @@ class Watchers:
     """A server's watchers for new requests, deadlines and disconnects. Call `run`, then `close`."""
 
     def __init__(self) -> None:
-        self.arrivals = Arrivals()
+        self.arrivals = IdlePoller()
         self.deadlines = Deadlines()
         self.departures = Departures()
 

@@ -30,7 +30,7 @@ async def fetch_keys(source: KeySource) -> str:
             source.url, timeout_s=source.timeout_s, trusted=source.trusted, trusted_path=source.trusted_path
         )
 
-    data = await in_time(fetch, str(source), source.timeout_s)
+    data = await run_with_timeout(fetch, str(source), source.timeout_s)
     try:
         read_keys(data)
         return data.decode()
@@ -38,7 +38,7 @@ async def fetch_keys(source: KeySource) -> str:
         raise Unreachable(f"{source} returned an invalid JWKS: {error}") from None
 
 
-async def in_time(ask: Callable[[], T], address: str, timeout_s: float) -> T:
+async def run_with_timeout(ask: Callable[[], T], address: str, timeout_s: float) -> T:
     """Run the blocking function `ask` in a thread and return its result.
 
     Raises Unreachable, naming `address`, if the function has not returned one second after `timeout_s` has elapsed.
@@ -47,18 +47,18 @@ async def in_time(ask: Callable[[], T], address: str, timeout_s: float) -> T:
         with trio.fail_after(timeout_s + _MORE_S):
             return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
     except trio.TooSlowError:
-        raise _too_slow(address, timeout_s) from None
+        raise _timeout_error(address, timeout_s) from None
 
 
 def _from_file(path: str) -> bytes:
     try:
         with Path(path).open("rb") as file:
-            return _limited(file.read(JWKS_BYTES_MAX + 1), path)
+            return _check_size(file.read(JWKS_BYTES_MAX + 1), path)
     except OSError as error:
         raise Unreachable(f"{path} cannot be read: {error.strerror}") from None
 
 
-def _limited(data: bytes, address: str) -> bytes:
+def _check_size(data: bytes, address: str) -> bytes:
     if len(data) > JWKS_BYTES_MAX:
         raise Unreachable(f"{address} returned more than {JWKS_BYTES_MAX // 1024} KiB; check the address")
     return data
@@ -81,7 +81,7 @@ def request_url(
     content = None if body is None else json.dumps(body).encode()
     ends_at = time.monotonic() + timeout_s
     try:
-        verify = _trusted(url, trusted, trusted_path)
+        verify = _tls_context(url, trusted, trusted_path)
         with (
             httpx.Client(verify=verify, follow_redirects=False, trust_env=False, timeout=timeout_s) as client,
             client.stream("GET" if content is None else "POST", url, headers=headers, content=content) as response,
@@ -93,23 +93,23 @@ def request_url(
                 raise Unreachable(f"{url} returned HTTP {response.status_code}")
             data = b""
             for part in response.iter_raw():
-                data = _limited(data + part, url)
+                data = _check_size(data + part, url)
                 if time.monotonic() > ends_at:
-                    raise _too_slow(url, timeout_s)
+                    raise _timeout_error(url, timeout_s)
             return data
     except httpx.TimeoutException:
-        raise _too_slow(url, timeout_s) from None
+        raise _timeout_error(url, timeout_s) from None
     except httpx.HTTPError as error:
         raise Unreachable(f"the request to {url} failed: {error or type(error).__name__}") from None
     except (httpx.InvalidURL, ValueError) as error:
         raise Unreachable(f"the request to {url} failed: {error}") from None
 
 
-def _too_slow(address: str, timeout_s: float) -> Unreachable:
+def _timeout_error(address: str, timeout_s: float) -> Unreachable:
     return Unreachable(f"{address} did not respond within {timeout_s:g} s")
 
 
-def _trusted(url: str, trusted: str, trusted_path: str) -> ssl.SSLContext:
+def _tls_context(url: str, trusted: str, trusted_path: str) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=trusted_path or None, cadata=trusted or None)
     except (ssl.SSLError, OSError, ValueError) as error:

@@ -22,7 +22,7 @@ KEPT_MAX = 200  # key sets stored on disk; only unused ones are evicted
 HURRIED_S = 10.0  # minimum interval between early refreshes, which any caller can trigger with an unknown key ID
 
 
-class _Kept(msgspec.Struct):
+class _StoredKeys(msgspec.Struct):
     source: KeySource
     keys: str
 
@@ -94,23 +94,23 @@ class KeySets:
                 try:
                     keys = await fetch_keys(source)
                 except Unreachable as error:
-                    self._failed(source, str(error))
+                    self._record_failure(source, str(error))
                     pause_s = backoff.fail()
                 else:
                     backoff.reset()
-                    await self._take(source, keys)
+                    await self._store_keys(source, keys)
                     pause_s = with_jitter(source.refresh_s, self._rng)
                 with trio.move_on_after(pause_s):
                     await self._hurried.wait()
                     await trio.sleep_until(requested_at + HURRIED_S)
 
-    def _failed(self, source: KeySource, reason: str) -> None:
+    def _record_failure(self, source: KeySource, reason: str) -> None:
         if self._problems.get(source) != reason:
             self._problems[source] = reason
             meanwhile = "the cached keys stay in use" if source in self._keys else "JWTs from this issuer are rejected"
             _LOG.warning("cannot fetch a JWKS: %s; meanwhile %s", reason, meanwhile)
 
-    async def _take(self, source: KeySource, keys: str) -> None:
+    async def _store_keys(self, source: KeySource, keys: str) -> None:
         if self._problems.pop(source, None) is not None:
             _LOG.info("fetching the JWKS from %s works again", source)
         if keys != self._keys.get(source):
@@ -124,7 +124,7 @@ class KeySets:
         for source in tuple(self._keys):
             if len(self._keys) > KEPT_MAX and source not in self._wanted:
                 del self._keys[source]
-        data = msgspec.json.encode([_Kept(source, keys) for source, keys in self._keys.items()])
+        data = msgspec.json.encode([_StoredKeys(source, keys) for source, keys in self._keys.items()])
         try:
             await trio.to_thread.run_sync(replace_file, self._path, data)
         except OSError as error:
@@ -144,7 +144,7 @@ class KeySets:
             return
         try:
             data = await trio.to_thread.run_sync(self._path.read_bytes)
-            kept = msgspec.json.decode(data, type=list[_Kept])
+            kept = msgspec.json.decode(data, type=list[_StoredKeys])
         except FileNotFoundError:
             return
         except (OSError, msgspec.MsgspecError) as error:

@@ -85,12 +85,14 @@ class KubeClient:
 
     async def create(self, kind: Kind, namespace: str, body: Json) -> Json:
         """Create an object and return it. `body` needs no `apiVersion` and `kind`."""
-        return _json(await self.request("POST", kind.path(namespace), body=_typed(kind, body)))
+        return _json(await self.request("POST", kind.path(namespace), body=_with_type_meta(kind, body)))
 
     async def apply(self, kind: Kind, key: Key, body: Json) -> Json:
         """Create or update an object with server-side apply, which leaves the fields of other managers alone."""
         params = {"fieldManager": FIELD_MANAGER, "force": "true"}
-        return _json(await self.request("PATCH", kind.path(*key), params, _typed(kind, body), "apply-patch+yaml"))
+        return _json(
+            await self.request("PATCH", kind.path(*key), params, _with_type_meta(kind, body), "apply-patch+yaml")
+        )
 
     async def patch(self, kind: Kind, key: Key, body: Json, subresource: str = "") -> Json:
         """Send a JSON merge patch. If it has `metadata.resourceVersion`, a concurrent change makes it fail with 409."""
@@ -164,7 +166,7 @@ def _retry_after_s(response: httpx.Response) -> float | None:
     return float(given) if given.isdecimal() and (response.status_code == 429 or response.is_server_error) else None
 
 
-def _typed(kind: Kind, body: Json) -> Json:
+def _with_type_meta(kind: Kind, body: Json) -> Json:
     return {"apiVersion": kind.api_version, "kind": kind.name, **body}
 
 
@@ -183,7 +185,7 @@ def _message(body: bytes) -> str:
 async def open_kube_client(kubeconfig: Path | None = None) -> AsyncIterator[KubeClient]:
     """Yield a client for the current context of a kubeconfig file, or else for this pod's cluster."""
     try:
-        url, context, token = _from_kubeconfig(kubeconfig) if kubeconfig else _in_cluster()
+        url, context, token = _from_kubeconfig(kubeconfig) if kubeconfig else _in_cluster_config()
     except (OSError, yaml.YAMLError, LookupError, TypeError, ValueError) as error:
         source = kubeconfig or "the pod's service account (outside a pod, pass -kubeconfig)"
         raise ConfigError(f"cannot load Kubernetes credentials from {source}: {error!r}") from error
@@ -192,10 +194,10 @@ async def open_kube_client(kubeconfig: Path | None = None) -> AsyncIterator[Kube
         yield KubeClient(http, token)
 
 
-def _in_cluster() -> tuple[str, ssl.SSLContext, TokenFile | None]:
+def _in_cluster_config() -> tuple[str, ssl.SSLContext, TokenFile | None]:
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], os.environ["KUBERNETES_SERVICE_PORT"]
     url = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
-    return url, _trusting((SERVICE_ACCOUNT / "ca.crt").read_bytes()), TokenFile(SERVICE_ACCOUNT / "token")
+    return url, _tls_context((SERVICE_ACCOUNT / "ca.crt").read_bytes()), TokenFile(SERVICE_ACCOUNT / "token")
 
 
 def _from_kubeconfig(path: Path) -> tuple[str, ssl.SSLContext, TokenFile | None]:
@@ -211,7 +213,7 @@ def _from_kubeconfig(path: Path) -> tuple[str, ssl.SSLContext, TokenFile | None]
 
     current = named("context", config["current-context"])
     cluster, user = named("cluster", current["cluster"]), named("user", current["user"])
-    context = _trusting(content(cluster, "certificate-authority"))
+    context = _tls_context(content(cluster, "certificate-authority"))
     if "tokenFile" in user:
         return cluster["server"], context, TokenFile(path.parent / user["tokenFile"])
     if not user.keys() & {"client-certificate", "client-certificate-data"}:
@@ -222,7 +224,7 @@ def _from_kubeconfig(path: Path) -> tuple[str, ssl.SSLContext, TokenFile | None]
     return cluster["server"], context, None
 
 
-def _trusting(authorities: bytes) -> ssl.SSLContext:
+def _tls_context(authorities: bytes) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=authorities.decode())
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CAs of older clusters have no key identifiers
     return context

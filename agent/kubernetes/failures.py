@@ -3,9 +3,9 @@
 import httpx
 import trio
 
-from agent.net.reasons import why
+from agent.net.reasons import short_reason
 
 
 def failure_reason(error: Exception) -> str:
     """Return the cause of a failed request. httpx's own message is empty for a TLS error or a timeout."""
-    return "timed out" if isinstance(error, httpx.TimeoutException | trio.TooSlowError) else why(error)
+    return "timed out" if isinstance(error, httpx.TimeoutException | trio.TooSlowError) else short_reason(error)

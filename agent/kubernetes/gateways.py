@@ -110,7 +110,7 @@ class Provisioner:
                 return await self._provision(gateway, spec, sets)
         except ConfigError as error:
             reason, message = "Invalid", str(error)
-        except _InTheWay as error:
+        except _NameConflict as error:
             reason, message = "NoResources", str(error)
         except ApiError as error:
             if error.status not in (400, 403, 422):
@@ -130,7 +130,7 @@ class Provisioner:
         if not ports:
             raise ConfigError("no listener has a supported protocol, so the Gateway's Service would have no port")
         wanted = render_objects(metadata, spec, ports, context.config, self._ca_pem)
-        found = {kind: await self._existing(kind, key, metadata) for kind in wanted}
+        found = {kind: await self._existing_object(kind, key, metadata) for kind in wanted}
         applied = self._applied.setdefault(metadata.uid, {})
         for kind, body in wanted.items():
             former = found[kind]
@@ -145,11 +145,11 @@ class Provisioner:
         assert isinstance(deployment, Deployment)
         return exposure_of(spec, service, deployment)
 
-    async def _existing(self, kind: Kind, key: Key, gateway: Metadata) -> Object | None:
-        """Return the Gateway's object, or None. Raise _InTheWay if an object of that name is not the Gateway's."""
+    async def _existing_object(self, kind: Kind, key: Key, gateway: Metadata) -> Object | None:
+        """Return the Gateway's object, or None. Raise _NameConflict if an object of that name is not the Gateway's."""
         found = self._owned[kind].objects.get(key) or await self._context.kube.get(kind, key, _TYPES[kind])
         if found is not None and not _is_owned(found, gateway):
-            raise _InTheWay(f"the {kind.name} {key} does not belong to this Gateway; rename one of them")
+            raise _NameConflict(f"the {kind.name} {key} does not belong to this Gateway; rename one of them")
         return found
 
     async def _remove(self, gateway: Metadata) -> None:
@@ -160,7 +160,7 @@ class Provisioner:
                 await self._context.kube.delete(kind, found.key, found.metadata.uid)
 
 
-class _InTheWay(Exception):
+class _NameConflict(Exception):
     """An object that has the name of one of a Gateway's, and another owner or none."""
 
 

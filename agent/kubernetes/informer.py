@@ -136,7 +136,7 @@ class Informer(Generic[ObjectT]):
         while True:
             body = await self._client.request("GET", self.kind.path(), params, accept=self._accept("List"))
             page = decoded_to_depth(body, _Page)
-            found.update((one.key, one) for one in map(self._decoded, page.items or ()) if one is not None)
+            found.update((one.key, one) for one in map(self._decode_object, page.items or ()) if one is not None)
             if not page.metadata.next_page:
                 break
             params["continue"] = page.metadata.next_page
@@ -170,11 +170,11 @@ class Informer(Generic[ObjectT]):
         named = decoded_to_depth(event.object, Object)
         if event.type == "DELETED":
             self._store(named.key, None)
-        elif event.type != "BOOKMARK" and (found := self._decoded(event.object)) is not None:
+        elif event.type != "BOOKMARK" and (found := self._decode_object(event.object)) is not None:
             self._store(named.key, found)
         self._version = named.metadata.resource_version
 
-    def _decoded(self, raw: msgspec.Raw) -> ObjectT | None:
+    def _decode_object(self, raw: msgspec.Raw) -> ObjectT | None:
         """Decode an object. One that has an unexpected shape keeps its previous version, and stops no other."""
         try:
             found = decoded_to_depth(raw, self._as_type)

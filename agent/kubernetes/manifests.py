@@ -54,7 +54,7 @@ def load_injector(namespace: str, image: str, ca_file: Path | None, url: str) ->
     if image and ca_file:
         config, ca_pem = ControllerConfig(namespace=namespace, url=f"https://mesh-controller.{namespace}.svc"), ""
     else:
-        config, ca_pem = _installed(namespace)
+        config, ca_pem = _installed_settings(namespace)
     if url and not url.startswith("https://"):
         raise ConfigError("-controller-url must start with https://")
     if ca_file:
@@ -67,7 +67,7 @@ def load_injector(namespace: str, image: str, ca_file: Path | None, url: str) ->
     return Injector(config, ca_pem, replaces=True)
 
 
-def _installed(namespace: str) -> tuple[ControllerConfig, str]:
+def _installed_settings(namespace: str) -> tuple[ControllerConfig, str]:
     """Read the chart's settings with kubectl, which supports every kind of credential in a kubeconfig file."""
     command = ("kubectl", "get", "configmap", "mesh-controller", f"--namespace={namespace}", "--output=json")
     try:

@@ -10,7 +10,7 @@ from agent.http.request import ApiRequest, ApiResponse, Route, json_response
 from agent.kubernetes.client import ApiError
 from agent.kubernetes.context import Context
 from mesh.errors import ConfigError, InvalidRequest, Unreachable
-from mesh.kubernetes.injection.admission import Request, Review, admitted, rejected
+from mesh.kubernetes.injection.admission import Request, Review, admit_response, reject_response
 from mesh.kubernetes.injection.pod import Injection, Injector
 from mesh.kubernetes.kinds import NAMESPACE, Key
 from mesh.kubernetes.objects import Object
@@ -38,9 +38,9 @@ class Webhook:
         except (msgspec.DecodeError, ConfigError, RecursionError) as error:
             raise InvalidRequest(f"the body is not an AdmissionReview for a pod: {error}") from error
         try:
-            return json_response(admitted(request, await self._injection(request)))
+            return json_response(admit_response(request, await self._injection(request)))
         except (ConfigError, ApiError, Unreachable, OSError, RecursionError) as error:
-            return json_response(rejected(request, f"cannot add Mesh's sidecar: {error}"))
+            return json_response(reject_response(request, f"cannot add Mesh's sidecar: {error}"))
 
     async def _injection(self, request: Request) -> Injection:
         config, key = self._context.config, Key("", request.namespace)

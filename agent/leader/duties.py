@@ -14,7 +14,7 @@ from agent.ca.duties import CertificateAuthority
 from agent.leader.catalog import CatalogReconciler
 from agent.leader.intention_default import IntentionDefaultKeeper
 from agent.leader.session_keeper import SessionKeeper
-from agent.leader.token_copies import TokenCopies
+from agent.leader.token_copies import AclReplicator
 from agent.leader.tokens import TokenKeeper
 from agent.leader.voters import VoterReconciler
 from agent.raft.driver import RaftDriver
@@ -53,7 +53,7 @@ class LeaderDuties:
         authority: CertificateAuthority,
         sessions: SessionKeeper,
         tokens: TokenKeeper,
-        copies: TokenCopies,
+        copies: AclReplicator,
         virtual_network: str = VIRTUAL_NETWORK,
         autopilot: AutopilotConfig,
         write_entries: Callable[[], Awaitable[None]],
@@ -123,9 +123,9 @@ class LeaderDuties:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._end_with_term, term, nursery.cancel_scope)
             nursery.start_soon(self._end_with_restore, nursery.cancel_scope)
-            await self._retrying("committing the first entry of the term", self._raft.barrier)
-            nursery.start_soon(self._retrying, "writing autopilot's settings", self._begin_autopilot)
-            nursery.start_soon(self._retrying, "writing the bootstrap config entries", self._write_entries)
+            await self._retry_until_done("committing the first entry of the term", self._raft.barrier)
+            nursery.start_soon(self._retry_until_done, "writing autopilot's settings", self._begin_autopilot)
+            nursery.start_soon(self._retry_until_done, "writing the bootstrap config entries", self._write_entries)
             nursery.start_soon(self._voters.run)
             nursery.start_soon(self._catalog.run)
             nursery.start_soon(self._reap_tombstones)
@@ -133,7 +133,7 @@ class LeaderDuties:
             nursery.start_soon(self._tokens.run)
             nursery.start_soon(self._copies.run)
             nursery.start_soon(self._writes.coordinates.run, self._writes.commit)
-            nursery.start_soon(self._retrying, "assigning virtual IPs to services", self._begin_virtual_ips)
+            nursery.start_soon(self._retry_until_done, "assigning virtual IPs to services", self._begin_virtual_ips)
             if self._intention_default is not None:
                 # Before the CA exists, because agents trust the policy from then on.
                 await self._intention_default.settle()
@@ -141,10 +141,10 @@ class LeaderDuties:
             for step in self._first:
                 await step()
             await self._tokens.begun()  # the ACL mode must also be set before the CA exists
-            await self._retrying("initialising the certificate authority", self._authority.ensure_root)
+            await self._retry_until_done("initialising the certificate authority", self._authority.ensure_root)
             self._has_root = True
             nursery.start_soon(self._authority.tend)
-            nursery.start_soon(self._retrying, "creating the agent CA", self._begin_agent_tls)
+            nursery.start_soon(self._retry_until_done, "creating the agent CA", self._begin_agent_tls)
             for task in self._added:
                 nursery.start_soon(task)
         self._has_root = False
@@ -179,7 +179,7 @@ class LeaderDuties:
             _LOG.warning(text, former, self._virtual_network)
         await self._writes.commit(VirtualIpsBegin(self._virtual_network))
 
-    async def _retrying(self, what: str, action: Callable[[], Awaitable[object]]) -> None:
+    async def _retry_until_done(self, what: str, action: Callable[[], Awaitable[object]]) -> None:
         """Retry `action` every second until it succeeds or is cancelled. `what` is its description for log messages."""
         while True:
             try:

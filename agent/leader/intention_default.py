@@ -51,7 +51,7 @@ class IntentionDefaultKeeper:
 
         Gives up with a warning if a server's version is too old to store the policy.
         """
-        while (wanted := await self._wanted()) != self._store.intention_default:
+        while (wanted := await self._wanted_default()) != self._store.intention_default:
             try:
                 await self._commit(IntentionDefaultSet(wanted))
             except TooNew as error:
@@ -68,7 +68,7 @@ class IntentionDefaultKeeper:
             with trio.move_on_after(POLL_S):
                 await self._servers.changed()
 
-    async def _wanted(self) -> IntentionAction:
+    async def _wanted_default(self) -> IntentionAction:
         stored = self._store.intention_default
         peers = [self._servers.get(node_id) for node_id in self._peers()]
         settings = [self._own, *(peer.intention_policy for peer in peers if peer is not None)]

@@ -10,12 +10,12 @@ from urllib.parse import quote, urlsplit
 import trio
 from msgspec.structs import replace
 
-from agent.jwks.fetch import fetch_keys, in_time, request_url
+from agent.jwks.fetch import fetch_keys, request_url, run_with_timeout
 from agent.rpc.calls import LoginCall, LogoutCall
 from mesh.acl.logins import (
     Identity,
     JwtMethod,
-    bound,
+    bound_grants,
     check_audience,
     check_times,
     jwt_identity,
@@ -78,7 +78,9 @@ class Logins:
                 f"{method.name} in {self._primary}, or with TokenLocality `local`"
             )
         try:
-            who = await (self._by_jwt if method.kind == "jwt" else self._by_kubernetes)(method, call.bearer)
+            identity = await (self._verify_jwt if method.kind == "jwt" else self._review_service_account)(
+                method, call.bearer
+            )
         except InvalidJwt as error:
             raise PermissionDenied(
                 f"Permission denied: auth method {method.name} rejected the token: {error}"
@@ -87,9 +89,9 @@ class Logins:
             raise PermissionDenied(f"Permission denied: auth method {method.name} failed: {error}") from None
         table = self._store.acl  # read again: authentication may have taken seconds
         rules = [one for _, one in table.of_kind("binding-rule") if isinstance(one, AclBindingRule)]
-        found = bound(
+        found = bound_grants(
             [one for one in rules if one.auth_method == method.name],
-            who,
+            identity,
             policies=[one for _, one in table.of_kind("policy") if isinstance(one, AclPolicy)],
             roles=[one for _, one in table.of_kind("role") if isinstance(one, AclRole)],
             datacenter=self._datacenter,
@@ -131,16 +133,16 @@ class Logins:
 
     # -- jwt
 
-    async def _by_jwt(self, method: AclAuthMethod, bearer: str) -> Identity:
+    async def _verify_jwt(self, method: AclAuthMethod, bearer: str) -> Identity:
         config, now_s = jwt_method(method), self._unix_time_s()
         keys = await self._keys_of(config, older_s=REFETCH_S)
         try:
-            token = verify(bearer.encode(), config.rule, _only(keys, config), now_s)
+            token = verify(bearer.encode(), config.rule, _restrict_keys(keys, config), now_s)
         except InvalidJwt as error:
             if error.code != Code.JWT_UNKNOWN_KEY or config.public_keys:
                 raise
             keys = await self._keys_of(config, older_s=UNKNOWN_KEY_AGAIN_S)
-            token = verify(bearer.encode(), config.rule, _only(keys, config), now_s)
+            token = verify(bearer.encode(), config.rule, _restrict_keys(keys, config), now_s)
         check_audience(config, token.claims)
         check_times(config, token.claims, now_s)
         return jwt_identity(config, token.claims)
@@ -158,7 +160,7 @@ class Logins:
         if keys and trio.current_time() - at < older_s:
             return keys
         try:
-            key_source = source if config.jwks_url else await discovered(source)
+            key_source = source if config.jwks_url else await discover_issuer(source)
             found = read_keys(await fetch_keys(key_source))
         except Unreachable:
             if keys:
@@ -169,7 +171,7 @@ class Logins:
 
     # -- kubernetes
 
-    async def _by_kubernetes(self, method: AclAuthMethod, bearer: str) -> Identity:
+    async def _review_service_account(self, method: AclAuthMethod, bearer: str) -> Identity:
         config = method_config(method)
         host, own = kubernetes_url(config), config.text("ServiceAccountJWT")
 
@@ -196,27 +198,27 @@ class Logins:
             annotations = dict(ask(path).table("metadata").text_map("annotations"))
             return service_account(namespace, annotations.get(_SERVICE_NAME) or name, user.text("uid"))
 
-        return await in_time(review, host, 2 * TIMEOUT_S)
+        return await run_with_timeout(review, host, 2 * TIMEOUT_S)
 
 
 def _is(row: object, name: str) -> bool:
     return isinstance(row, AclAuthMethod) and row.name == name
 
 
-def _only(keys: tuple[Key, ...], config: JwtMethod) -> tuple[Key, ...]:
+def _restrict_keys(keys: tuple[Key, ...], config: JwtMethod) -> tuple[Key, ...]:
     """Return copies of the JWT public keys that permit only the signature algorithms that the auth method allows."""
     return tuple(
         replace(key, algorithms=tuple(one for one in key.algorithms if one in config.algorithms)) for key in keys
     )
 
 
-async def discovered(source: KeySource) -> KeySource:
+async def discover_issuer(source: KeySource) -> KeySource:
     """Fetch the OIDC discovery document of the issuer at `source.url`, and return `source` with the JWKS URL from it.
 
     Raises Unreachable if that fails, or if the JWKS URL is on another host. Such a URL must be configured explicitly.
     """
     url = f"{source.url.rstrip('/')}/.well-known/openid-configuration"
-    data = await in_time(
+    data = await run_with_timeout(
         lambda: request_url(url, timeout_s=source.timeout_s, trusted=source.trusted), url, source.timeout_s
     )
     try:

@@ -42,7 +42,7 @@ UNKNOWN_MAX = 4096  # size of the cache of secrets that the primary does not kno
 _SILENT = "it has not responded yet"
 
 
-class TokenCopies:
+class AclReplicator:
     """A secondary datacenter's ACL replication task, which runs on the leader.
 
     It also forwards ACL writes, logins and token lookups to the primary datacenter.
@@ -108,7 +108,7 @@ class TokenCopies:
             except MeshError as error:
                 if not self._problem:
                     backoff.reset()
-                self._note(str(error))
+                self._record_attempt(str(error))
                 await backoff.sleep()
 
     async def _take_over(self) -> None:
@@ -128,7 +128,7 @@ class TokenCopies:
             updates = await self._primary().ask(AclNewsCall(known, copying.after, at_once=not has_received))
             has_received = True
             updates = updates or AclUpdates(known)
-            updates = replace(updates, source=self._storable(updates.source))
+            updates = replace(updates, source=self._storable_position(updates.source))
             offered = _primary_of(replace(updates.source, datacenter=self.name))
             await self.pause.require_none(offered, partial(self._require_continuous, known, offered, updates.source))
             table = self._store.acl
@@ -137,9 +137,9 @@ class TokenCopies:
                 await self._writes.commit(command)
             if copying.after is None:
                 self.pause.clear()
-            self._note("")
+            self._record_attempt("")
 
-    def _storable(self, source: AclSource) -> AclSource:
+    def _storable_position(self, source: AclSource) -> AclSource:
         """Return the position with the primary's name, which an earlier release omits, if all servers can store it."""
         if knows(self._store.formats, "AclSource.restore_id"):
             return replace(source, datacenter=self.name)
@@ -162,7 +162,7 @@ class TokenCopies:
         table = self._store.acl
         return await in_thread(partial(planned_changes, dict(table.rows), set(table.copies), listed))
 
-    def _note(self, problem: str) -> None:
+    def _record_attempt(self, problem: str) -> None:
         now_s = self._unix_time_s()
         if not problem:
             if self._problem:
@@ -180,7 +180,7 @@ class TokenCopies:
         self._has_tried.set()
         self.pause.note_attempt()
 
-    async def _arrived(self, index: int) -> bool:
+    async def _wait_for_replication(self, index: int) -> bool:
         """Wait up to 5 s for ACL replication to reach the primary's Raft index `index`. Return True if it has."""
         until = trio.current_time() + ARRIVAL_S
         while self._store.acl.source.index < index and trio.current_time() < until:
@@ -222,7 +222,9 @@ class TokenCopies:
             raise UnknownToken
         if token.is_local:
             raise only_in(self.name)
-        if not await self._arrived(token.modify_index):  # without a replica, its deletion would go unnoticed
+        if not await self._wait_for_replication(
+            token.modify_index
+        ):  # without a replica, its deletion would go unnoticed
             raise UnknownToken(f"ACL not found: the token is still replicating from datacenter {self.name}; try again")
         return token
 
@@ -245,9 +247,9 @@ class TokenCopies:
         """
         await self._require_contact()
         primary = self._primary().on_behalf(call.asker.token or "")
-        result = await primary.apply(await self._whole(call.command, primary))
+        result = await primary.apply(await self._forwardable_command(call.command, primary))
         if isinstance(result, Applied) and result.ok:
-            await self._arrived(result.index)
+            await self._wait_for_replication(result.index)
         return result
 
     async def login(self, call: LoginCall) -> AclToken:
@@ -260,7 +262,7 @@ class TokenCopies:
         if not any(isinstance(one, AclAuthMethod) and one.token_locality == "global" for one in found):
             raise UnknownToken(f'ACL not found: auth method "{call.method}" not found', code=Code.AUTH_METHOD_NOT_FOUND)
         token = await self._primary().ask(call)
-        await self._arrived(token.modify_index)
+        await self._wait_for_replication(token.modify_index)
         return token
 
     async def logout(self, call: LogoutCall) -> bool:
@@ -275,7 +277,7 @@ class TokenCopies:
             await self._watches.wait((ACL,), until=until)
         return is_done
 
-    async def _whole(self, command: Command, primary: Datacenter) -> Command:
+    async def _forwardable_command(self, command: Command, primary: Datacenter) -> Command:
         """Return an ACL write command in the form in which it can be forwarded to the primary datacenter.
 
         Raises Refused if the command links a policy or role that exists only in this datacenter. A token's missing

@@ -35,7 +35,7 @@ def first_mode(config: Acl) -> AclMode:
     return AclMode("deny" if config.enabled else "off", config.default_policy, is_of_file=True)
 
 
-def dated(command: AclSet, now_s: float) -> AclSet:
+def with_expiration(command: AclSet, now_s: float) -> AclSet:
     """Return the ACL write command with the new token's TTL converted to absolute creation and expiry times.
 
     A command that writes no token with a TTL is returned unchanged.
@@ -93,7 +93,7 @@ class TokenKeeper:
             try:
                 due = list(self._due())
                 if not due or due == last:  # do not immediately repeat commands that were just rejected
-                    wait_s = LOOK_INTERVAL_S if due else self._next_look_s()
+                    wait_s = LOOK_INTERVAL_S if due else self._next_expiry_check_s()
                     last = []
                     self._has_begun.set()
                     await self._watches.wait((ACL,), until=trio.current_time() + wait_s)
@@ -183,7 +183,7 @@ class TokenKeeper:
             raise Refused(f"Invalid bootstrap reset index (specified {text[:32]!r}, reset index: {since})")
         _LOG.warning("ACL bootstrap was reset: %s contained the reset index %s", path, since)
 
-    def _next_look_s(self) -> float:
+    def _next_expiry_check_s(self) -> float:
         """Return the seconds to wait before checking for expired ACL tokens: until the next expiry, but at most 30."""
         left_s = self._store.acl.next_end() - self._unix_time_s()
         return min(max(SETTLE_INTERVAL_S if self._is_time_certain() else RETRY_INTERVAL_S, left_s), LOOK_INTERVAL_S)

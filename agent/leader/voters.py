@@ -362,7 +362,7 @@ class VoterReconciler:
             case ListServers():
                 pass
             case RemoveServer(node_id, address):
-                await self._raft.remove_server(self._named(node_id, address))
+                await self._raft.remove_server(self._find_server(node_id, address))
             case TransferLeadership(node_id):
                 if self._is_replica(node_id):
                     raise Refused(f"cannot transfer leadership to {self._name(node_id)}, a read replica: name a voter")
@@ -374,7 +374,7 @@ class VoterReconciler:
                 assert_never(action)
         return self.report()
 
-    def _named(self, node_id: str, address: str) -> str:
+    def _find_server(self, node_id: str, address: str) -> str:
         rows = self.report().servers
         for server in rows:
             if (server.node_id == node_id) if node_id else (server.address == address):

@@ -137,10 +137,10 @@ class LineWriter:
                 if self._dropped:
                     lines.append(self._notice(f"{self._dropped} log lines were dropped: the reader was too slow"))
                     self._dropped = 0
-            self._hand_over(lines)
+            self._write_lines(lines)
         self._target.close()
 
-    def _hand_over(self, lines: list[str]) -> None:
+    def _write_lines(self, lines: list[str]) -> None:
         if self._problem:
             lines.insert(0, self._notice(f"log lines may be missing here: {self._problem}"))
         try:

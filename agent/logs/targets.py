@@ -59,7 +59,7 @@ class Stream:
 
     def write(self, lines: Sequence[str]) -> None:
         """Write the lines to the file descriptor. May block. Raises OSError on failure."""
-        _write_all(self._descriptor, b"".join(map(_encoded, lines)))
+        _write_all(self._descriptor, b"".join(map(_encode_line, lines)))
 
     def close(self) -> None:
         """Do nothing: the descriptor stays open for its owner."""
@@ -104,7 +104,7 @@ class RotatedFile:
                     self._rotate()
                 except OSError as error:
                     problem = error  # do not lose the lines: write them to the current file
-            pending += _encoded(line)
+            pending += _encode_line(line)
         self._append(pending)
         if problem is not None:
             raise problem
@@ -171,10 +171,10 @@ class Syslog:
         """Send each line to the syslog daemon as one message, connecting first if needed. Raises OSError on failure."""
         try:
             if self._socket is None:
-                self._socket = _connected()
+                self._socket = _open_socket()
             is_stream = self._socket.type == socket.SOCK_STREAM
             for line in lines:
-                data = _encoded(line)[: SYSLOG_BYTES_MAX - 1]
+                data = _encode_line(line)[: SYSLOG_BYTES_MAX - 1]
                 self._socket.sendall(data.replace(b"\0", b"") + b"\0" if is_stream else data)
         except OSError:
             self.close()
@@ -187,7 +187,7 @@ class Syslog:
             self._socket = None
 
 
-def _connected() -> socket.socket:
+def _open_socket() -> socket.socket:
     reason = OSError("no syslog socket was found; check that a syslog daemon is running")
     for path in _SYSLOG_PATHS:
         for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
@@ -210,6 +210,6 @@ def _write_all(descriptor: int, data: bytes | bytearray) -> None:
         view = view[os.write(descriptor, view) :]
 
 
-def _encoded(line: str) -> bytes:
+def _encode_line(line: str) -> bytes:
     """Encode a line as UTF-8 with a trailing newline, escaping characters that cannot be encoded."""
     return f"{line}\n".encode("utf-8", "backslashreplace")

@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 import yaml
 
-from agent.config.documents import VALUES_MAX, read_yaml, suspicion
+from agent.config.documents import VALUES_MAX, read_yaml, syntax_hint
 from agent.definitions.manifest_text import node_at, template_in_parsed, template_in_unparsed, yaml_root
 from agent.definitions.resources import TEXT_BYTES_MAX, read_resources, split_documents
 from agent.parsing.saved_text import saved_text
 from agent.parsing.strict_json import MalformedJson, decode
 from agent.parsing.yaml_limits import AliasBudget, MisplacedYaml
 from mesh.errors import ConfigError
-from mesh.migrate.conversion import Conversion, Field, Loss, Manifest, Place
+from mesh.migrate.conversion import Conversion, Field, InputPosition, Loss, Manifest
 from mesh.resources.schema import Keys, path_of
 
 Converter = Callable[[Sequence[Field]], Conversion]
@@ -65,9 +65,9 @@ class _Source:
         # libyaml rejects the escaped surrogates of JSON. The replacement keeps every position.
         return yaml_root(self._text.replace("\\ud", "\\u0").replace("\\uD", "\\u0"))
 
-    def locate(self, keys: Keys) -> Place:
+    def locate(self, keys: Keys) -> InputPosition:
         line = 0 if self._root is None else node_at(self._root, keys)[0].start_mark.line
-        return Place(self._file, self._lines_before + line + 1, path_of(keys))
+        return InputPosition(self._file, self._lines_before + line + 1, path_of(keys))
 
 
 def _documents(file: str, data: bytes, losses: list[Loss]) -> Iterator[Field]:
@@ -81,7 +81,7 @@ def _documents(file: str, data: bytes, losses: list[Loss]) -> Iterator[Field]:
     for source, lines_before in split_documents(text):
         aliases.refill(len(source))
         try:
-            value = _parsed(source, aliases, lines_before)
+            value = _parse_text(source, aliases, lines_before)
         except MisplacedYaml as error:
             losses.append(Loss(file, lines_before + max(error.line, 1), "", error.problem, "error"))
             continue
@@ -95,7 +95,7 @@ def _documents(file: str, data: bytes, losses: list[Loss]) -> Iterator[Field]:
                 losses.append(Loss(*one.place, "a resource must be an object", "error"))
 
 
-def _parsed(source: str, aliases: AliasBudget, lines_before: int) -> object:
+def _parse_text(source: str, aliases: AliasBudget, lines_before: int) -> object:
     """Parse JSON or YAML. A local tag, such as CloudFormation's `!Ref x`, becomes `{"!Ref": "x"}`."""
     try:
         if source.lstrip()[:1] in ("{", "["):
@@ -105,7 +105,7 @@ def _parsed(source: str, aliases: AliasBudget, lines_before: int) -> object:
     try:
         value = read_yaml(source, aliases=aliases, local_tags=True)
     except MisplacedYaml as error:
-        problem = error.problem + suspicion("\n" * lines_before + source, "YAML")
+        problem = error.problem + syntax_hint("\n" * lines_before + source, "YAML")
         raise template_in_unparsed(source) or MisplacedYaml(problem, error.line, error.column) from None
     if template := template_in_parsed(source, controls_access=False):
         raise template

@@ -97,7 +97,7 @@ class Import:
                 return
             with open_spool(options.kinds) as again:
                 self._read_again(self._source, spool, again)
-                self._compare(again, _deleted(spool, again))
+                self._compare(again, _deleted_objects(spool, again))
 
     def _require_mesh(self) -> None:
         if self._mesh.call("GET", "/v1/acl/mode", accept=(404,)).status_code == 404:
@@ -107,7 +107,7 @@ class Import:
             )
         require_readable(self._mesh)
 
-    def _take(self, spool: Spool, items: Iterator[Item]) -> None:
+    def _spool_items(self, spool: Spool, items: Iterator[Item]) -> None:
         for item in items:
             spool.add(item)
             self._progress("Reading", spool.counts.total(), 0)
@@ -117,20 +117,20 @@ class Import:
         acl_kinds = [kind for kind in spool.kinds if kind in ACL_KINDS]
         is_same = all(_is_unchanged(consul, first, kind) for kind in acl_kinds)
         for kind in spool.kinds:
-            self._take(spool, first.items(kind) if is_same and kind in acl_kinds else read_items(consul, kind))
+            self._spool_items(spool, first.items(kind) if is_same and kind in acl_kinds else read_items(consul, kind))
 
     def _read(self, spool: Spool) -> _Origin:
         if isinstance(self._source, Path):
             reader = SnapshotReader()
             with open_snapshot(self._source) as records:
-                self._take(spool, reader.items(records))
+                self._spool_items(spool, reader.items(records))
             self._servers = reader.servers
             self.report.left_out, spool.has_dead_links = reader.left_out, True
             return _Origin(reader.datacenter, "", "", [])
         consul = self._source
         permissions = require_readable(consul)
         for kind in spool.kinds:
-            self._take(spool, read_items(consul, kind))
+            self._spool_items(spool, read_items(consul, kind))
         require_same_permissions(consul, permissions, require_readable(consul))
         agent = consul.get("/v1/agent/self", Body)
         self._servers = servers_of(consul)
@@ -205,7 +205,7 @@ class Import:
                 warn(_KEPT_GRANTS)
             if result.outcome in ("rejected", "conflict") and (kind, result.name) in risks:
                 warn(risks[kind, result.name])
-            result = result._replace(name=_shown(spool, kind, result.name))
+            result = result._replace(name=_display_name(spool, kind, result.name))
             tally.add(kind, result, explains=is_comparison)
             if not is_comparison:
                 self._on_result(kind, result)
@@ -220,7 +220,7 @@ class Import:
                     record(kind, Result(item.name, "skipped", item.skip))
                 elif missing is not None:
                     risks.pop((kind, item.name), None)  # no login uses the rules of a rejected auth method
-                    reason = f"it needs the {failed[missing]} {missing[0]} {_shown(spool, *missing)}"
+                    reason = f"it needs the {failed[missing]} {missing[0]} {_display_name(spool, *missing)}"
                     record(kind, Result(item.name, "rejected", reason))
                 elif cause := unsafe.get(item.body.get("AuthMethod", "")):
                     risks.pop((kind, item.name), None)
@@ -263,12 +263,14 @@ def _lost_auth_methods(spool: Spool) -> list[str]:
     return sorted(used.difference(method.name for method in spool.items("auth-method")))
 
 
-def _deleted(first: Spool, second: Spool) -> Iterator[tuple[Kind, str]]:
+def _deleted_objects(first: Spool, second: Spool) -> Iterator[tuple[Kind, str]]:
     """Yield the ACL objects and config entries that only the first read had. Their copies may still grant access."""
     for kind in (one for one in first.kinds if one in (*ACL_KINDS, "entry")):
         remaining = {hash(item.name) for item in second.items(kind)}
         copied = (item for item in first.items(kind) if not (item.skip or item.problem))
-        yield from ((kind, _shown(first, kind, item.name)) for item in copied if hash(item.name) not in remaining)
+        yield from (
+            (kind, _display_name(first, kind, item.name)) for item in copied if hash(item.name) not in remaining
+        )
 
 
 def _merged_scopes(spool: Spool) -> list[str]:
@@ -289,7 +291,7 @@ def _is_unchanged(consul: Cluster, spool: Spool, kind: Kind) -> bool:
     return not list(read_items(consul, kind, subtract)) and difference == 0
 
 
-def _shown(spool: Spool, kind: Kind, name: str) -> str:
+def _display_name(spool: Spool, kind: Kind, name: str) -> str:
     known, name = spool.names.get((kind, name)), shown_name(kind, name)
     return f"{known} ({name})" if known else name
 

@@ -121,7 +121,7 @@ def read_entries(cluster: Cluster, kind: str, missing: set[str] | None = None) -
     names = set()
     if kind not in missing:
         try:
-            for fields in _listed(cluster, f"/v1/config/{kind}"):
+            for fields in _list_objects(cluster, f"/v1/config/{kind}"):
                 item = objects.entry_item(kind, fields)
                 names.add(item.name.lower())
                 yield item
@@ -163,7 +163,7 @@ def _index_of(response: httpx.Response) -> int:
 def read_keys(cluster: Cluster, name: str = "", *, recurse: bool = True) -> Iterator[Item]:
     """Yield the keys that start with `name`, or without `recurse` only that key."""
     try:
-        for fields in _listed(cluster, key_path(name), {"recurse": ""} if recurse else None, empty=404):
+        for fields in _list_objects(cluster, key_path(name), {"recurse": ""} if recurse else None, empty=404):
             item = objects.key_item(fields)
             # Consul's JSON has U+FFFD for each byte that is not UTF-8. No key has the resulting name.
             is_suspect = bool(item.body) and "\ufffd" in item.name
@@ -206,7 +206,7 @@ def read_node(cluster: Cluster, name: str) -> Item | None:
     if response.content.strip() == b"null":
         return None
     found = cluster.decoded(response, Body)
-    checks = _listed(cluster, f"/v1/health/node/{path}")
+    checks = _list_objects(cluster, f"/v1/health/node/{path}")
     return objects.node_item(found["Node"], (found["Services"] or {}).values(), checks)
 
 
@@ -220,7 +220,7 @@ def other_tenants(consul: Cluster) -> list[str]:
     return names
 
 
-def _listed(cluster: Cluster, path: str, params: Params | None = None, *, empty: int = 0) -> Iterator[Body]:
+def _list_objects(cluster: Cluster, path: str, params: Params | None = None, *, empty: int = 0) -> Iterator[Body]:
     """Yield the objects of a list of any length. The status `empty` stands for an empty list."""
     with tempfile.TemporaryFile() as file:
         with cluster.stream("GET", path, None, params, accept=(empty,)) as response:
@@ -239,7 +239,7 @@ def _listed(cluster: Cluster, path: str, params: Params | None = None, *, empty:
 
 
 def _acl_items(cluster: Cluster, kind: Kind, is_wanted: IsWanted) -> Iterator[Item]:
-    for fields in _listed(cluster, f"/v1/acl/{_LISTS[kind]}", empty=ACLS_DISABLED):
+    for fields in _list_objects(cluster, f"/v1/acl/{_LISTS[kind]}", empty=ACLS_DISABLED):
         name = objects.name_of(kind, fields)
         if (kind == "policy" and name in BUILTIN_POLICIES) or not is_wanted(name, fields["ModifyIndex"]):
             continue
@@ -276,15 +276,15 @@ def _entries(cluster: Cluster) -> Iterator[Item]:
 
 
 def _queries(cluster: Cluster) -> Iterator[Item]:
-    for fields in _listed(cluster, "/v1/query"):
+    for fields in _list_objects(cluster, "/v1/query"):
         _require_visible(cluster, fields.get("Token"))
         yield objects.query_item(fields)
 
 
 def _nodes(cluster: Cluster) -> Iterator[Item]:
-    checks = _listed(cluster, "/v1/health/state/any", {"filter": f'CheckID == "{objects.AGENT_CHECK}"'})
+    checks = _list_objects(cluster, "/v1/health/state/any", {"filter": f'CheckID == "{objects.AGENT_CHECK}"'})
     agents = {check["Node"] for check in checks if check["CheckID"] == objects.AGENT_CHECK}
-    for node in _listed(cluster, "/v1/catalog/nodes"):
+    for node in _list_objects(cluster, "/v1/catalog/nodes"):
         item = objects.node_item(node, (), [{"CheckID": objects.AGENT_CHECK}] if node["Node"] in agents else ())
         if found := item if item.skip else read_node(cluster, node["Node"]):
             yield found

@@ -30,18 +30,18 @@ class Listener(NamedTuple):
     @property
     def accepts_ipv4(self) -> bool:
         """True for an IPv4 socket, and for an IPv6 socket on an IPv4-mapped address or on `::` with dual stack."""
-        bound = _unmapped(self.address)
+        bound = _parse_unmapped(self.address)
         return bound.version == 4 or (bound.is_unspecified and not self.is_ipv6_only)
 
     def accepts(self, address: str) -> bool:
         """Return whether the socket accepts connections to `address`, which is an IP address of this host."""
-        bound, wanted = _unmapped(self.address), _unmapped(address)
+        bound, wanted = _parse_unmapped(self.address), _parse_unmapped(address)
         if not bound.is_unspecified:
             return bound.packed == wanted.packed
         return self.accepts_ipv4 if wanted.version == 4 else bound.version == 6
 
 
-def _unmapped(address: str) -> IPv4Address | IPv6Address:
+def _parse_unmapped(address: str) -> IPv4Address | IPv6Address:
     """Parse an IP address, and convert an IPv4-mapped one such as `::ffff:127.0.0.1` to IPv4."""
     parsed = ip_address(address)
     return (parsed.ipv4_mapped or parsed) if isinstance(parsed, IPv6Address) else parsed

@@ -20,7 +20,7 @@ def reason_of(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def why(error: BaseException) -> str:
+def short_reason(error: BaseException) -> str:
     """Return a short reason for an error, unwrapping Trio's exceptions to the underlying OS or TLS error."""
     cause: BaseException | None = None if isinstance(error, MeshError) else error
     while cause is not None:

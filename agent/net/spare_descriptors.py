@@ -24,7 +24,7 @@ _wanted: list[int] = [0]
 
 
 @contextmanager
-def spares_held(count: int) -> Iterator[None]:
+def hold_spares(count: int) -> Iterator[None]:
     """Hold `count` spare descriptors while the context is open."""
     _wanted.append(count)
     refill_spares()

@@ -27,7 +27,7 @@ def _enter(descriptor: int) -> None:
 
 
 @contextlib.contextmanager
-def inside(descriptor: int) -> Iterator[None]:
+def enter_namespace(descriptor: int) -> Iterator[None]:
     """Move the calling thread into a network namespace for a block, which must not await. Raises OSError."""
     own = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -46,7 +46,7 @@ async def call_inside(descriptor: int, function: Callable[[], T], limiter: trio.
     copy = os.dup(descriptor)
 
     def call() -> T:
-        with inside(copy):
+        with enter_namespace(copy):
             return function()
 
     try:
@@ -60,7 +60,7 @@ class Namespace:
 
     def __init__(self, descriptor: int) -> None:
         """Keep a copy of the descriptor. Raises OSError unless it is a network namespace that can be entered."""
-        with inside(descriptor):
+        with enter_namespace(descriptor):
             self.inode = os.fstat(descriptor).st_ino
         self.descriptor = os.dup(descriptor)
 
@@ -69,7 +69,7 @@ class Namespace:
         family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
         created: list[int] = []
         try:
-            with inside(self.descriptor):
+            with enter_namespace(self.descriptor):
                 for _ in range(count):
                     with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
                         sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, SOCKET_MARK)

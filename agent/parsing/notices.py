@@ -20,7 +20,7 @@ _READING: ContextVar[_Reading | None] = ContextVar("_READING", default=None)
 
 
 @contextmanager
-def collected(*, lenient: bool) -> Iterator[list[str]]:
+def collect_warnings(*, lenient: bool) -> Iterator[list[str]]:
     """Yield a list that collects the warnings issued inside the `with` statement.
 
     With `lenient`, `reject_or_warn` adds a warning instead of raising an error.
@@ -47,12 +47,12 @@ def notice(text: str) -> None:
 
 
 @contextmanager
-def about(where: object, *, lenient: bool | None = None) -> Iterator[None]:
+def prefix_warnings(where: object, *, lenient: bool | None = None) -> Iterator[None]:
     """Prefix the warnings issued inside the `with` statement with `where`, such as a file name and line.
 
     If `lenient` is not None, it sets whether `reject_or_warn` warns (True) or raises (False) inside the statement.
     """
-    with collected(lenient=is_lenient() if lenient is None else lenient) as texts:
+    with collect_warnings(lenient=is_lenient() if lenient is None else lenient) as texts:
         yield
     for text in texts:
         notice(f"{where}: {text}")

@@ -57,14 +57,14 @@ class Items(list[object]):
         self.written: dict[str | int, str] = dict(written or {})  # see Block
 
 
-def lenient(value: object) -> object:
+def to_lenient(value: object) -> object:
     """Convert all lists in a configuration value to `Items`, so that a list of one object can stand for the object."""
     if isinstance(value, dict):
-        members = {name: lenient(inner) for name, inner in value.items()}
+        members = {name: to_lenient(inner) for name, inner in value.items()}
         return Block(members, value.lines, value.written) if isinstance(value, Block) else members
     if not isinstance(value, list):
         return value
-    return Items(map(lenient, value), value.written if isinstance(value, Items) else None)
+    return Items(map(to_lenient, value), value.written if isinstance(value, Items) else None)
 
 
 def text_as_written(container: object, key: str | int) -> str:
@@ -210,7 +210,7 @@ def parse_duration_s(value: object) -> float:
     """Convert a JSON duration (a Go duration string or integer nanoseconds) to seconds. Raises MalformedJson."""
     if isinstance(value, str):
         return parse_duration_ns(value) / 1e9 if value else 0.0
-    if not _is_whole(value):
+    if not _is_integral(value):
         raise MalformedJson(
             f'a duration must be a string such as "10s" or integer nanoseconds, not {kind_of_json(value)}'
         )
@@ -224,12 +224,12 @@ def missing_unit(value: object) -> str:
 
     A bare integer means nanoseconds, and no setting has a use for a duration below one millisecond.
     """
-    if not _is_whole(value) or not 1 <= value <= BARE_NUMBER_MAX:
+    if not _is_integral(value) or not 1 <= value <= BARE_NUMBER_MAX:
         return ""
     return f'{value:g} without a unit is nanoseconds; write "{value:g}s" if seconds are meant'
 
 
-def _is_whole(value: object) -> TypeGuard[int | float]:
+def _is_integral(value: object) -> TypeGuard[int | float]:
     """Return whether a JSON value is a number without a fraction (1e3 counts, as in Go)."""
     if isinstance(value, float):
         return value.is_integer()
@@ -353,7 +353,7 @@ class Fields:
         value = self._values.get(name)
         if value is None:
             return default
-        if not _is_whole(value):
+        if not _is_integral(value):
             raise self._mismatch(name, value, "int")
         if not low <= value <= high:
             raise MalformedJson(f"json: number {value} in field {self._where}{name} is outside {low} to {high}")

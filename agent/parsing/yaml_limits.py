@@ -94,7 +94,7 @@ def check_yaml(text: str, values_max: int, aliases: AliasBudget | None = None) -
                 sizes[event.anchor] = (1, len(event.value))
         elif kind is yaml.MappingStartEvent or kind is yaml.SequenceStartEvent:
             if len(parents) > JSON_DEPTH_MAX:
-                raise _too_deep(event)
+                raise _too_deep_error(event)
             parents.append((event.anchor, values, characters, in_mapping, is_key))
             values += 1
             in_mapping, is_key = kind is yaml.MappingStartEvent, False
@@ -105,7 +105,7 @@ def check_yaml(text: str, values_max: int, aliases: AliasBudget | None = None) -
         elif kind is yaml.AliasEvent:
             if event.anchor not in sizes:
                 is_loop = any(parent[0] == event.anchor for parent in parents)
-                raise _too_deep(event) if is_loop else MisplacedYaml.at(event.start_mark, "found undefined alias")
+                raise _too_deep_error(event) if is_loop else MisplacedYaml.at(event.start_mark, "found undefined alias")
             more_values, more_characters = sizes[event.anchor]
             if aliases is not None:
                 aliases.charge(more_values + more_characters // _CHARACTERS_PER_VALUE, event.start_mark)
@@ -137,7 +137,7 @@ def item_marks(text: str, key: str, values_max: int) -> Iterator[tuple["yaml.Mar
             inside, outside = inside + in_items, outside + (not in_items)
             depth += isinstance(event, yaml.CollectionStartEvent)
         if depth > JSON_DEPTH_MAX:
-            raise _too_deep(event)
+            raise _too_deep_error(event)
         if max(inside, outside) > 2 * values_max:  # every value may have a key
             raise TooManyValues.at(event.start_mark, f"more than {values_max} values, the limit of one document")
         if in_items and depth == 2 and start is not None:
@@ -151,5 +151,5 @@ def _events(text: str) -> Iterator[Any]:
         yield from iter(loader.get_event, None)
 
 
-def _too_deep(event: "yaml.Event") -> MisplacedYaml:
+def _too_deep_error(event: "yaml.Event") -> MisplacedYaml:
     return MisplacedYaml.at(event.start_mark, f"nested deeper than {JSON_DEPTH_MAX} levels")

@@ -61,7 +61,7 @@ def is_loopback(host: str) -> bool:
 
 
 @contextlib.contextmanager
-def within(seconds: float) -> Iterator[None]:
+def with_deadline(seconds: float) -> Iterator[None]:
     """Return a context manager with a deadline, which raises Unreachable for that and for network errors."""
     try:
         with trio.fail_after(seconds):
@@ -100,7 +100,7 @@ async def dial(
     async def attempt(target: Target, failed: trio.Event) -> None:
         while True:
             try:
-                with within(HANDSHAKE_S):
+                with with_deadline(HANDSHAKE_S):
                     plain = await _connect(target)
                     opened.append(await _authenticate(plain, peering, secret, is_establishing=is_establishing))
             except MeshError as error:

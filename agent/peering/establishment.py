@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from agent.peering.connection import HANDSHAKE_S, Connection, dial, within
+from agent.peering.connection import HANDSHAKE_S, Connection, dial, with_deadline
 from agent.peering.context import Context
 from agent.rpc.calls import EstablishCall
 from agent.rpc.frames import close_quietly
@@ -15,7 +15,7 @@ from mesh.ca.authority import trust_domain
 from mesh.errors import MeshError, NotLeader, ProtocolError, Refused, Unreachable
 from mesh.model.command import PeeringDelete, PeeringSet
 from mesh.model.peering import Peering, PeeringSecrets
-from mesh.peering.lifecycle import OwnCluster, dialing, redeemed, stored
+from mesh.peering.lifecycle import OwnCluster, peering_from_token, redeem_token, store_command
 from mesh.peering.messages import Accepted, Introduction, Refusal
 from mesh.peering.token import Token, decode_token
 
@@ -41,18 +41,18 @@ async def establish(context: Context, call: EstablishCall) -> None:
     store, own, new_id = context.store, own_cluster(context), context.runtime.new_uuid()
     token = decode_token(call.token, allows_loopback=context.is_on_loopback)
     former = store.peerings.rows.get(call.name)
-    wanted = dialing(store, own, call.name, call.meta, token, new_id=new_id)
+    wanted = peering_from_token(store, own, call.name, call.meta, token, new_id=new_id)
 
     def begin() -> PeeringSet:
         # Local mesh gateways need the addresses before the first connection.
-        peering = dialing(store, own, call.name, call.meta, token, new_id=new_id)
-        return stored(store, replace(peering, peer_id=former.peer_id if former else ""))
+        peering = peering_from_token(store, own, call.name, call.meta, token, new_id=new_id)
+        return store_command(store, replace(peering, peer_id=former.peer_id if former else ""))
 
     def finish() -> PeeringSet:
         if (peering := context.current(wanted)) is None or peering.has_ended:
             raise Refused(f"the peering {call.name!r} was deleted while it was being established")
         peering = replace(peering, peer_id=token.peer_id, state="ESTABLISHING", problem="")
-        return stored(store, peering, PeeringSecrets(stream=introduction.secret))
+        return store_command(store, peering, PeeringSecrets(stream=introduction.secret))
 
     introduction = Introduction(own.datacenter, own.trust_domain, wanted.peering_id, new_secret())
     try:
@@ -78,8 +78,8 @@ def _undo(context: Context, wanted: Peering, former: Peering | None) -> PeeringS
     if former is None:
         return PeeringDelete(peering.name, peering.modify_index)
     if former.has_ended:
-        return stored(context.store, former)
-    return stored(context.store, replace(former, state=peering.state, problem=peering.problem))
+        return store_command(context.store, former)
+    return store_command(context.store, replace(former, state=peering.state, problem=peering.problem))
 
 
 async def _exchange(context: Context, peering: Peering, token: Token, introduction: Introduction) -> None:
@@ -96,7 +96,7 @@ async def _exchange(context: Context, peering: Peering, token: Token, introducti
                     raise
                 await trio.sleep(timing.stagger_s)
         try:
-            with within(2 * HANDSHAKE_S):
+            with with_deadline(2 * HANDSHAKE_S):
                 await connection.send(introduction)
                 if not isinstance(await connection.receive(), Accepted):
                     raise ProtocolError("the peer did not confirm the token")
@@ -109,7 +109,7 @@ async def _exchange(context: Context, peering: Peering, token: Token, introducti
 async def redeem(context: Context, connection: Connection, name: str, secret: str, introduction: Introduction) -> None:
     """Serve a dialer that has proved the secret of a token."""
     try:
-        await context.change(lambda: redeemed(context.store, own_cluster(context), name, secret, introduction))
+        await context.change(lambda: redeem_token(context.store, own_cluster(context), name, secret, introduction))
     except Refused as error:
         _LOG.warning("a cluster could not use the token of the peering %s: %s", name, error)
         await connection.send(Refusal(str(error)))
@@ -117,9 +117,9 @@ async def redeem(context: Context, connection: Connection, name: str, secret: st
         await connection.send(Accepted())
 
 
-def interrupted(context: Context, name: str) -> PeeringSet | None:
+def interruption_command(context: Context, name: str) -> PeeringSet | None:
     """Return the command that reports an establishment that a former leader left unfinished, if this is one."""
     peering = context.store.peerings.rows.get(name)
     if peering is None or peering.state != "ESTABLISHING" or context.store.peerings.secrets[name].stream:
         return None
-    return stored(context.store, replace(peering, state="FAILING", problem=_INTERRUPTED))
+    return store_command(context.store, replace(peering, state="FAILING", problem=_INTERRUPTED))

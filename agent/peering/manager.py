@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.config.checks import meta_problem
 from agent.peering import establishment
-from agent.peering.connection import HANDSHAKE_S, Connection, within
+from agent.peering.connection import HANDSHAKE_S, Connection, with_deadline
 from agent.peering.context import Context
 from agent.peering.peer import Peer
 from agent.peering.port import PeeringPort
@@ -23,7 +23,7 @@ from mesh.errors import InvalidRequest, MeshError, NoLeader, ProtocolError, Refu
 from mesh.model.command import PeeringDelete, PeeringSet
 from mesh.model.peering import Peering, is_peer_name, peering_server_name
 from mesh.peering.exporter import public_addresses, uses_gateways
-from mesh.peering.lifecycle import disabled, stored, with_token
+from mesh.peering.lifecycle import disable_peering, store_command, with_token
 from mesh.peering.messages import ADDRESSES_MAX, VERSION, Greeting, Introduction, Open
 from mesh.peering.token import Remote, Token, encode_token
 from mesh.peering.validation import address_problem
@@ -61,12 +61,12 @@ class PeeringManager:
         """Keep the streams of all peerings open until cancelled. Call this while this server leads."""
         if not self.context.config.peering_enabled:
             for name in list(self.context.store.peerings.rows):
-                await self._retrying(partial(disabled, self.context.store, name))
+                await self._run_with_retries(partial(disable_peering, self.context.store, name))
             return
         try:
             async with trio.open_nursery() as nursery:
                 for name in list(self.context.store.peerings.rows):
-                    await self._retrying(partial(establishment.interrupted, self.context, name))
+                    await self._run_with_retries(partial(establishment.interruption_command, self.context, name))
                 self._nursery, self.port.serve = nursery, self._serve
                 self._reconcile()
                 try:
@@ -129,10 +129,10 @@ class PeeringManager:
                     await peer.wait_closed()
             finally:
                 peer.stop()
-        await self._retrying(delete)
+        await self._run_with_retries(delete)
         self._deleting.discard(peering.peering_id)
 
-    async def _retrying(self, decide: Callable[[], PeeringSet | PeeringDelete | None]) -> None:
+    async def _run_with_retries(self, decide: Callable[[], PeeringSet | PeeringDelete | None]) -> None:
         while True:
             try:
                 await self.context.change(decide)
@@ -143,7 +143,7 @@ class PeeringManager:
 
     async def _serve(self, connection: Connection, peering: Peering, secret: str, request: Greeting) -> None:
         if isinstance(request, Introduction):
-            with within(2 * HANDSHAKE_S):
+            with with_deadline(2 * HANDSHAKE_S):
                 await establishment.redeem(self.context, connection, peering.name, secret, request)
             return
         peer = self._peers.get(peering.name)
@@ -216,7 +216,7 @@ class PeeringManager:
             if peering is None or peering.state == "DELETING":
                 return None
             now_s = context.runtime.unix_time_s()
-            return stored(context.store, replace(peering, state="DELETING", problem="", deleted_at_s=now_s))
+            return store_command(context.store, replace(peering, state="DELETING", problem="", deleted_at_s=now_s))
 
         if not await context.change(mark):
             await context.barrier()  # a deposed leader may not know the peering

@@ -5,7 +5,7 @@ import math
 
 import trio
 
-from agent.peering.connection import HANDSHAKE_S, Connection, dial, within
+from agent.peering.connection import HANDSHAKE_S, Connection, dial, with_deadline
 from agent.peering.context import Context
 from agent.peering.stream import Stream
 from agent.rpc.frames import close_quietly
@@ -115,7 +115,7 @@ class Peer:
         connection = await dial(context.targets(peering), peering, self.secret, stagger_s=context.timing.stagger_s)
         try:
             if not self._streaming.locked():  # the peer may have connected in the meantime
-                with within(HANDSHAKE_S):
+                with with_deadline(HANDSHAKE_S):
                     await connection.send(Open())
                 await self.serve(connection)
         finally:

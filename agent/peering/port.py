@@ -23,7 +23,7 @@ from agent.net.addresses import join_address
 from agent.net.batch_listener import BatchListener
 from agent.net.reasons import reason_of
 from agent.net.shared_port import SharedPort
-from agent.peering.connection import HANDSHAKE_S, Connection, is_loopback, tls_context, within
+from agent.peering.connection import HANDSHAKE_S, Connection, is_loopback, tls_context, with_deadline
 from agent.peering.context import Context
 from agent.raft.leadership import Leadership
 from agent.rpc.frames import close_quietly, receive_exactly, send_all
@@ -142,7 +142,7 @@ class PeeringPort:
             with scope:
                 client = plain.socket.getpeername()[0]
                 self._admit(scope, client)
-                with within(HANDSHAKE_S):
+                with with_deadline(HANDSHAKE_S):
                     received, is_peer = received or await receive_exactly(plain, 1), True
                     if self._shared.number and received != _RELAYED:
                         received, is_peer = await _read_hello(plain, received)
@@ -174,7 +174,7 @@ class PeeringPort:
         context, certificate = self._identity
         tls = TlsStream(plain, context, server_side=True, received=b"" if first == _RELAYED else first)
         connection = Connection(tls, is_loopback(client))
-        with within(HANDSHAKE_S):
+        with with_deadline(HANDSHAKE_S):
             await HANDSHAKES.enter()
             await tls.do_handshake(HANDSHAKES.enter)
             hello = await connection.receive()
@@ -197,7 +197,7 @@ class PeeringPort:
         leader = self._servers.get(self._leadership.leader_id or "")
         if leader is None or not leader.peering_port:
             raise NoLeader("no leader listens for peers")
-        with within(HANDSHAKE_S):
+        with with_deadline(HANDSHAKE_S):
             onward = await trio.open_tcp_stream(leader.address[0], leader.peering_port)
         try:
             await send_all(onward, _RELAYED + received)
@@ -228,7 +228,7 @@ async def _read_hello(plain: trio.SocketStream, received: bytes) -> tuple[bytes,
 async def _copy(source: trio.SocketStream, sink: trio.SocketStream, scope: trio.CancelScope) -> None:
     try:
         while True:
-            with within(RELAY_IDLE_S):
+            with with_deadline(RELAY_IDLE_S):
                 data = await source.receive_some()
             if not data:
                 break

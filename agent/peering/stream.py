@@ -73,10 +73,10 @@ class Stream:
         with self._scope:
             async with trio.open_nursery() as nursery:
                 for task in (self._receive, self._send, self._store):
-                    nursery.start_soon(self._guarded, task)
+                    nursery.start_soon(self._run_guarded, task)
         return self._ending
 
-    async def _guarded(self, task: Callable[[], Awaitable[None]]) -> None:
+    async def _run_guarded(self, task: Callable[[], Awaitable[None]]) -> None:
         try:
             await task()
         except (ProtocolError, LimitExceeded) as error:

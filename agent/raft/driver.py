@@ -145,7 +145,7 @@ class RaftDriver:
         Entries after the snapshot are applied only once a leader reports the commit index. Raises StorageFailed if a
         write fails or stored data is damaged. The caller closes the store.
         """
-        state = await self._blocking(lambda: self._store.load(self._config.trailing_bytes))
+        state = await self._run_blocking(lambda: self._store.load(self._config.trailing_bytes))
         if state.snapshot is not None:
             (await self._read_state(state.snapshot))()
         self._peer = Peer(
@@ -180,9 +180,9 @@ class RaftDriver:
     async def _measure_snapshot(self, peer: Peer, snapshot: SnapshotMeta) -> None:
         # Without a disk the whole log is in memory, so its size must not grow with the state.
         if self._store.is_durable:
-            peer.log.snapshot_size = await self._blocking(lambda: self._store.snapshot_size(snapshot.index))
+            peer.log.snapshot_size = await self._run_blocking(lambda: self._store.snapshot_size(snapshot.index))
 
-    async def _blocking(self, call: Callable[[], Result]) -> Result:
+    async def _run_blocking(self, call: Callable[[], Result]) -> Result:
         if not self._store.is_durable:
             return call()
         return await trio.to_thread.run_sync(call, limiter=self._threads)
@@ -200,7 +200,7 @@ class RaftDriver:
                 peer.handle_timer(now)
                 self._waiters.expire(now)
             ready = peer.take_ready(now, self._pace.count)
-            self._carry_out(peer, ready, nursery)
+            self._execute_ready(peer, ready, nursery)
             if peer.log.has_committed:
                 # More entries are ready than one iteration applies. Yield so that heartbeats and reads can run.
                 await trio.lowlevel.checkpoint()
@@ -208,7 +208,7 @@ class RaftDriver:
             with trio.move_on_at(peer.next_deadline(now)):
                 await self._woken.wait()
 
-    def _carry_out(self, peer: Peer, ready: Ready, nursery: trio.Nursery) -> None:
+    def _execute_ready(self, peer: Peer, ready: Ready, nursery: trio.Nursery) -> None:
         if ready.write is not None:
             self._jobs_in.send_nowait(ready.write)
         if ready.messages:
@@ -290,18 +290,18 @@ class RaftDriver:
                 case Compaction():
                     await self._compact(job)
                 case _LogRead():
-                    await self._read_log(self._started().log)
+                    await self._read_log(self._running_peer().log)
 
     async def _read_log(self, log: RaftLog) -> None:
         # This runs between the other storage jobs, so every entry that the log has offloaded is on disk.
         if log.read_request is not None:
             (reader, first), last = log.read_request, log.offloaded
-            log.provide(reader, await self._blocking(lambda: self._store.read_entries(first, last, _READ_BYTES)))
+            log.provide(reader, await self._run_blocking(lambda: self._store.read_entries(first, last, _READ_BYTES)))
         self._is_reading_log = False
         self._wake()
 
     async def _write(self, write: Write) -> None:
-        installed = await self._blocking(lambda: self._writer.run(lambda: self._store.write(write)))
+        installed = await self._run_blocking(lambda: self._writer.run(lambda: self._store.write(write)))
         if self._peer is None:
             return
         if installed is not None:
@@ -313,14 +313,14 @@ class RaftDriver:
         self._wake()
 
     async def _compact(self, compaction: Compaction) -> None:
-        if not await self._blocking(lambda: self._store.compact(compaction)):
+        if not await self._run_blocking(lambda: self._store.compact(compaction)):
             self._jobs_in.send_nowait(compaction)  # requeue behind any write that arrived meanwhile
             return
         self._is_saving_snapshot = False
         self._wake()
 
     async def _save_snapshot(self, peer: Peer, meta: SnapshotMeta, capture: Callable[[], Iterable[bytes]]) -> None:
-        await self._blocking(lambda: self._store.save_snapshot(meta, capture()))
+        await self._run_blocking(lambda: self._store.save_snapshot(meta, capture()))
         await self._measure_snapshot(peer, meta)
         compaction = peer.compact(meta, trio.current_time())
         self._jobs_in.send_nowait(compaction)
@@ -332,7 +332,7 @@ class RaftDriver:
     async def _read_chunk(self, peer: Peer, wanted: ChunkWanted) -> None:
         size = self._config.chunk_bytes
         try:
-            data, is_last, term = await self._blocking(
+            data, is_last, term = await self._run_blocking(
                 lambda: self._store.read_snapshot(wanted.index, wanted.offset, size)
             )
         except NotFound:
@@ -447,7 +447,7 @@ class RaftDriver:
         """
         servers = tuple(Server(node_id, voters[node_id]) for node_id in sorted(voters))
         campaign_at = trio.current_time() if campaign else None
-        is_new = self._started().bootstrap(Configuration(servers), campaign_at=campaign_at)
+        is_new = self._running_peer().bootstrap(Configuration(servers), campaign_at=campaign_at)
         self._wake()
         return is_new
 
@@ -519,9 +519,9 @@ class RaftDriver:
 
     def has_state(self) -> bool:
         """Return whether this server has ever been part of a cluster."""
-        return self._started().has_state
+        return self._running_peer().has_state
 
-    def _started(self) -> Peer:
+    def _running_peer(self) -> Peer:
         peer = self._peer or self._ended
         assert peer is not None, "the raft driver is not running"
         return peer
@@ -541,4 +541,4 @@ class RaftDriver:
     @property
     def status(self) -> RaftStatus:
         """The current Raft status of this server."""
-        return status_of(self._started(), trio.current_time())
+        return status_of(self._running_peer(), trio.current_time())

@@ -180,7 +180,7 @@ def _snapshot_name(index: int) -> str:
     return f"snapshot-{index:020d}.snap"
 
 
-def _cannot(doing: str, path: Path, error: Exception) -> str:
+def _failure_text(doing: str, path: Path, error: Exception) -> str:
     return f"raft store: cannot {doing} {path}: {error}; {remedy(error)}"
 
 
@@ -206,13 +206,13 @@ class DurableRaftStore:
         folder.sync()
 
     @contextmanager
-    def _failing(self, doing: str, path: Path) -> Iterator[None]:
+    def _convert_errors(self, doing: str, path: Path) -> Iterator[None]:
         if self._failed is not None:
             raise StorageFailed(self._failed)
         try:
             yield
         except DISK_ERRORS as error:
-            self._failed = _cannot(doing, path, error)
+            self._failed = _failure_text(doing, path, error)
             raise StorageFailed(self._failed) from error
         except StorageFailed as error:
             self._failed = str(error)
@@ -225,7 +225,7 @@ class DurableRaftStore:
 
         Raises StorageFailed, naming the entry or file, if data is damaged or missing.
         """
-        with self._lock, self._failing("read", self._path):
+        with self._lock, self._convert_errors("read", self._path):
             for name in self._folder.names():
                 if name.endswith(".tmp"):
                     self._folder.unlink(name)
@@ -249,7 +249,7 @@ class DurableRaftStore:
 
     def read_entries(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
         """Read and verify the stored entries from `first` to `last`, stopping once their data reaches `bytes_max`."""
-        with self._lock, self._failing("read", self._path):
+        with self._lock, self._convert_errors("read", self._path):
             try:
                 return read_batch(self._table, first, last, bytes_max)
             except ProtocolError as error:
@@ -308,7 +308,7 @@ class DurableRaftStore:
             meta = SnapshotMeta(state.snapshot.index, state.snapshot.term, configuration)
             self.save_snapshot(meta, self.snapshot_chunks(meta.index))
         data = encode_configuration(configuration)
-        with self._lock, self._failing("write", self._path):
+        with self._lock, self._convert_errors("write", self._path):
             changed = [
                 Entry(entry.index, entry.term, entry.kind, data)
                 for entry in state.entries
@@ -348,7 +348,7 @@ class DurableRaftStore:
         If the chunks complete a valid snapshot, returns that snapshot's metadata. Returns None in all other cases,
         including a corrupt snapshot.
         """
-        with self._lock, self._failing("write", self._path):
+        with self._lock, self._convert_errors("write", self._path):
             installed: SnapshotMeta | None = None
             state = _state_row(write.hard_state) if write.hard_state is not None else None
             if write.chunks:
@@ -377,7 +377,7 @@ class DurableRaftStore:
 
         After the last batch, old snapshot files are deleted too.
         """
-        with self._lock, self._failing("compact", self._path):
+        with self._lock, self._convert_errors("compact", self._path):
             if not self._table.delete_before(compaction.first_index):
                 return False
             for name in self._snapshot_names()[:-SNAPSHOTS_KEPT]:
@@ -394,14 +394,14 @@ class DurableRaftStore:
     def snapshot_size(self, index: int) -> int:
         """Return the size in bytes of the snapshot at log `index`, which must exist."""
         name = _snapshot_name(index)
-        with self._failing("read", self._folder.path(name)), self._folder.open(name) as file:
+        with self._convert_errors("read", self._folder.path(name)), self._folder.open(name) as file:
             return file.seek(0, os.SEEK_END)
 
     def save_snapshot(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
         """Write a snapshot atomically: write, fsync, rename, fsync the directory."""
         self._temporary += 1
         temporary = f"own-{self._temporary}.tmp"
-        with self._failing("write", self._folder.path(temporary)):
+        with self._convert_errors("write", self._folder.path(temporary)):
             with self._folder.create(temporary) as file:
                 for part in _snapshot_parts(meta, chunks):
                     self._write_some(file, part)
@@ -458,7 +458,7 @@ class DurableRaftStore:
         """
         name = _snapshot_name(index)
         path = self._folder.path(name)
-        with self._failing("read", path):
+        with self._convert_errors("read", path):
             try:
                 with self._folder.open(name) as file:
                     term = _read_head(file).term
@@ -477,7 +477,7 @@ class DurableRaftStore:
         """Verify the checksum of the snapshot at log `index`, then yield its serialized state in chunks."""
         name = _snapshot_name(index)
         path = self._folder.path(name)
-        with self._failing("read", path), self._folder.open(name) as file:
+        with self._convert_errors("read", path), self._folder.open(name) as file:
             try:
                 _check_file(file)
             except ProtocolError as error:
@@ -507,7 +507,7 @@ class SqliteRaftStore(DurableRaftStore):
             folder = DirectoryFolder(directory)
             super().__init__(path, SqliteLogTable(path, reserve_bytes), folder)
         except DISK_ERRORS as error:
-            raise StorageFailed(_cannot("open", path, error)) from error
+            raise StorageFailed(_failure_text("open", path, error)) from error
 
 
 class MemoryRaftStore:

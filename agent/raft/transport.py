@@ -12,7 +12,7 @@ from agent.logs.repeats import RepeatedLog
 from agent.net.addresses import Address
 from agent.rpc.connection import RECONNECT_S_MIN, Distrusted, enable_keepalive, open_connection
 from agent.rpc.frames import Hello, Purpose, close_quietly, frame, message_frame, send_all
-from agent.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, is_secured_alike
+from agent.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, has_same_security
 from agent.system.backoff import Backoff
 from mesh.errors import Unreachable
 
@@ -51,7 +51,7 @@ class RaftTransport:
         self._rng = rng
         self._dial: Dial = fixed_dial(context, server_name) if tls is None else tls.dial
         if tls is not None:
-            tls.subscribe(self._look_again)
+            tls.subscribe(self._recheck_connections)
         self._repeats = RepeatedLog(_LOG)
         self._nursery: trio.Nursery | None = None
         self._links: dict[str, _Link] = {}
@@ -124,11 +124,11 @@ class RaftTransport:
         """Return whether all open connections use TLS."""
         return not any(link.is_open and link.dialled is None for link in self._links.values())
 
-    def _look_again(self) -> None:
+    def _recheck_connections(self) -> None:
         """Mark connections for replacement if their TLS settings are out of date."""
         for peer_id, link in self._links.items():
             address = self._resolve(peer_id) if link.is_open else None
-            if address is not None and not is_secured_alike(link.dialled, self._dial(address)):
+            if address is not None and not has_same_security(link.dialled, self._dial(address)):
                 link.outdated.set()
 
     async def _keep_sending(self, address: Address, link: "_Link") -> None:
@@ -171,7 +171,7 @@ class RaftTransport:
             await close_quietly(stream)
             raise
         link.dialled, link.outdated = dialled, trio.Event()
-        if not is_secured_alike(dialled, self._dial(address)):  # TLS settings changed while connecting
+        if not has_same_security(dialled, self._dial(address)):  # TLS settings changed while connecting
             link.outdated.set()
         return stream
 

@@ -12,7 +12,7 @@ from typing import ClassVar, Final, Generic, Literal, Self, cast, get_args
 import msgspec
 from msgspec.structs import replace
 
-from mesh.acl.usage import Note
+from mesh.acl.usage import UsageRecord
 from mesh.authz.observed import ObservedListener
 from mesh.coordinate import Coordinate
 from mesh.errors import ProtocolError
@@ -358,10 +358,10 @@ class UsageReportCall(LeaderCall[None], frozen=True, tag="usage_report"):
     held: ClassVar[bool] = False
 
     node: str
-    notes: tuple[Note, ...]
+    notes: tuple[UsageRecord, ...]
 
 
-class UsageGatherCall(LeaderCall[tuple[Note, ...]], frozen=True, tag="usage_gather"):
+class UsageGatherCall(LeaderCall[tuple[UsageRecord, ...]], frozen=True, tag="usage_gather"):
     """A request for the ACL permissions that tokens used in ACL mode `warn`, as reported by all agents."""
 
 
@@ -797,7 +797,7 @@ class ElsewhereCall(Call[bytes], frozen=True, tag="elsewhere"):
     forwarded: bool = False
 
 
-class Place(msgspec.Struct, frozen=True):
+class ServerCoordinate(msgspec.Struct, frozen=True):
     """A server in the WAN pool and its network coordinate."""
 
     datacenter: str
@@ -805,7 +805,7 @@ class Place(msgspec.Struct, frozen=True):
     coordinate: Coordinate
 
 
-class PlacesCall(Call[tuple[Place, ...]], frozen=True, tag="places"):
+class PlacesCall(Call[tuple[ServerCoordinate, ...]], frozen=True, tag="places"):
     """A request for the network coordinates of each datacenter's servers."""
 
 
@@ -1026,7 +1026,7 @@ _NOTHING = encode(None)
 CALLS: Codec[Call[object]] = Codec(functools.reduce(operator.or_, _KINDS))
 
 
-def is_done_once(body: bytes) -> bool:
+def is_unsafe_to_retry(body: bytes) -> bool:
     """Return whether the encoded call `body` is unsafe to retry. A stopping server lets such calls finish.
 
     Always returns False for long polls.
@@ -1036,7 +1036,7 @@ def is_done_once(body: bytes) -> bool:
     except ProtocolError:
         return False  # the call will be rejected anyway
     if isinstance(call, ElsewhereCall):
-        return is_done_once(call.body)
+        return is_unsafe_to_retry(call.body)
     return not call.repeatable and not call.wait_s
 
 

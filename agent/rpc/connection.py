@@ -113,7 +113,7 @@ async def open_connection(
             fallback = dialled._replace(context=dialled.with_all_groups(), with_all_groups=None)
             return await open_connection(address, purpose, fallback, is_server=is_server)
         name = join_address(address)
-        distrust = _distrust(error)
+        distrust = _describe_tls_failure(error)
         if distrust:
             raise Distrusted(f"no RPC connection to {name}: {distrust}") from error
         cause = error if isinstance(error, OSError) else error.__cause__ or error
@@ -158,7 +158,7 @@ def _is_handshake_failure(error: BaseException) -> bool:
     return isinstance(error, ssl.SSLError) and "HANDSHAKE_FAILURE" in (error.reason or "")
 
 
-def _distrust(error: BaseException) -> str:
+def _describe_tls_failure(error: BaseException) -> str:
     """Describe the certificate problem that caused `error`, or return "" if it has another cause."""
     if isinstance(error, Distrusted | InvalidIdentity):
         return str(error)

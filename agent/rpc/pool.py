@@ -41,7 +41,7 @@ from agent.rpc.frames import (
     close_quietly,
     message_frame,
 )
-from agent.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, is_secured_alike
+from agent.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, has_same_security
 from agent.system.backoff import Backoff
 from agent.system.capacity import waiting_calls_max
 from agent.system.gate import WAKE_UPS, GatedEvent
@@ -108,7 +108,7 @@ class _ClientConnection:
 
         Raises InvalidIdentity if those settings no longer trust the server's certificate.
         """
-        if dialled is None or not is_secured_alike(self._dialled, dialled):
+        if dialled is None or not has_same_security(self._dialled, dialled):
             return dialled is self._dialled
         if self._connection is not None and self._connection.certificate is not None:
             dialled.judge(self._connection.certificate)
@@ -292,7 +292,7 @@ class RpcPool:
         self._dial: Dial = fixed_dial(context, server_name) if tls is None else tls.dial
         self._repeats = RepeatedLog(_LOG)
         if tls is not None:
-            tls.subscribe(self._look_again)
+            tls.subscribe(self._recheck_connections)
         self._nursery: trio.Nursery | None = None
         self._connections: dict[_Slot, _ClientConnection] = {}
         self._failures: dict[_Slot, tuple[Backoff, float]] = {}  # with the time of the next attempt
@@ -314,7 +314,7 @@ class RpcPool:
         connection broke or timed out. Also raises LimitExceeded, or the server's error. Cancelling the caller cancels
         the call on the server. `is_blocking` marks a call that the server may hold open, such as a blocking query.
         """
-        connection = self._with_room(address, is_blocking=is_blocking)
+        connection = self._available_connection(address, is_blocking=is_blocking)
         response: bytes | None = None
         with trio.move_on_after(timeout_s):
             response = await connection.call(body, is_blocking=is_blocking)
@@ -326,7 +326,7 @@ class RpcPool:
     def keep_open(self, address: Address) -> None:
         """Start to connect to a server, unless there is a connection or the last attempt just failed."""
         with contextlib.suppress(MeshError):
-            self._with_room(address, is_blocking=False)
+            self._available_connection(address, is_blocking=False)
 
     def _on_pong(self, address: Address, pong: Pong) -> None:
         if host_time_s := pong.host_time_s or pong.unix_time_s:  # older releases send only the second
@@ -340,7 +340,7 @@ class RpcPool:
             if server == address:
                 connection.close()
 
-    def _look_again(self) -> None:
+    def _recheck_connections(self) -> None:
         """Check all connections after the TLS settings have changed.
 
         A connection with outdated settings is closed once its calls finish. A connection to a server that is no longer
@@ -357,7 +357,7 @@ class RpcPool:
             del self._connections[slot]
             connection.retire()
 
-    def _with_room(self, address: Address, *, is_blocking: bool) -> _ClientConnection:
+    def _available_connection(self, address: Address, *, is_blocking: bool) -> _ClientConnection:
         """Return the first connection to `address` that has room for a call, and open it if necessary."""
         for number in self._numbers[is_blocking]:
             connection = self._connections.get((address, number))

@@ -47,7 +47,7 @@ class Shown(NamedTuple):
         return f"Shown(is_certified={self.is_certified})"
 
 
-class GivenTls(NamedTuple):
+class ConfiguredTls(NamedTuple):
     """The TLS settings for the server port that the operator has configured.
 
     `shown` is the agent's certificate and key, and `roots` holds the CA certificates in PEM. `verify_incoming` and
@@ -62,7 +62,7 @@ class GivenTls(NamedTuple):
     certifies_clients: bool = False  # issue a certificate to any client agent that asks, despite `verify_incoming`
 
 
-NOTHING_GIVEN: Final = GivenTls()
+NOTHING_GIVEN: Final = ConfiguredTls()
 
 
 class Peer(NamedTuple):
@@ -95,7 +95,7 @@ class Dialled(NamedTuple):
     with_all_groups: Callable[[], ssl.SSLContext] | None = None
 
 
-def is_secured_alike(one: Dialled | None, other: Dialled | None) -> bool:
+def has_same_security(one: Dialled | None, other: Dialled | None) -> bool:
     """Return whether two TLS settings give the same level of security, so that a connection can stay open.
 
     A renewed certificate on either side does not count as a difference. Peers that are no longer trusted are detected
@@ -132,7 +132,7 @@ class PortTls:
         find: Callable[[Address], Peer | None],
         vouched: Iterable[str] = (),
         key_folder: Path | None = None,
-        given: GivenTls = NOTHING_GIVEN,
+        given: ConfiguredTls = NOTHING_GIVEN,
     ) -> None:
         self._datacenter = datacenter
         self._unix_time_s = unix_time_s
@@ -153,7 +153,7 @@ class PortTls:
         self._subscribers.append(callback)
 
     def change(
-        self, *, shown: Shown | None = None, trust: AgentTrust | None = None, given: GivenTls | None = None
+        self, *, shown: Shown | None = None, trust: AgentTrust | None = None, given: ConfiguredTls | None = None
     ) -> None:
         """Replace the given TLS settings, then notify subscribers.
 

@@ -35,12 +35,12 @@ _ROWS_FIELD: Final = b"\x81\xa4rows"  # the start of a msgpack map whose only ke
 _RESPONSES: Final[Codec[ReadResponse]] = Codec(ReadResponse)
 
 
-class _Held(NamedTuple):
+class _HeldResult(NamedTuple):
     result_id: bytes
     rows: Sequence[object]
 
 
-def _encoded(rows: Sequence[object], start: int, bytes_min: int) -> Sliced[tuple[bytes, int]]:
+def _encode_part(rows: Sequence[object], start: int, bytes_min: int) -> Sliced[tuple[bytes, int]]:
     """Encode rows from `start` as one msgpack array until it exceeds `bytes_min`. Return it and the next position.
 
     The rows of a transaction are wrapped, so that the bytes decode as a TransactionAnswer.
@@ -70,7 +70,9 @@ class ResultSender:
     """A server's encoder of query results. Readers of the same result share its encoded parts."""
 
     def __init__(self) -> None:
-        self._held: Expiring[_Held] = Expiring(kept_s=HELD_S, size_max=HELD_ROWS_MAX)  # by result ID and by `id(rows)`
+        self._held: Expiring[_HeldResult] = Expiring(
+            kept_s=HELD_S, size_max=HELD_ROWS_MAX
+        )  # by result ID and by `id(rows)`
         self._parts: SharedWork[tuple[bytes, int]] = SharedWork(lambda part: len(part[0]), _ENCODED_BYTES_MAX)
 
     async def first(
@@ -102,22 +104,22 @@ class ResultSender:
             raise ProtocolError(f"the requested part starts at row {part.start} of a result of {len(held.rows)} rows")
         return await self._part(held.rows, part.start, ReadMeta(1), held)  # the reader uses the first part's metadata
 
-    async def _part(self, rows: Sequence[object], start: int, meta: ReadMeta, held: _Held | None = None) -> bytes:
+    async def _part(self, rows: Sequence[object], start: int, meta: ReadMeta, held: _HeldResult | None = None) -> bytes:
         value, end = await self._encode(rows, start, PART_BYTES)
         if end == len(rows):
             return encode(ReadResponse(value, meta, start))
         if held is None:
-            held = self._held.get(id(rows)) or _Held(secrets.token_bytes(16), rows)
+            held = self._held.get(id(rows)) or _HeldResult(secrets.token_bytes(16), rows)
             for key in (id(rows), held.result_id):
                 self._held.put(key, held, max(len(rows), _HELD_ROWS_MIN) // 2)
         return encode(ReadResponse(value, meta, start, Part(held.result_id, end)))
 
     def _encode(self, rows: Sequence[object], start: int, bytes_min: int) -> Awaitable[tuple[bytes, int]]:
         key = id(rows), start, bytes_min
-        return self._parts.result(key, lambda: run_sliced(_encoded(rows, start, bytes_min)), pinned=rows)
+        return self._parts.result(key, lambda: run_sliced(_encode_part(rows, start, bytes_min)), pinned=rows)
 
 
-def not_held() -> NotFound:
+def missing_part_error() -> NotFound:
     """Return the error for a request for part of a result that the server does not hold."""
     return NotFound("the server no longer holds the rest of this result; read it again")
 
@@ -140,7 +142,7 @@ class ResultReceiver:
             if first.rest is None and len(first.value) <= _INLINE_BYTES_MAX:
                 return IndexedResult(result_codec(query).decode(first.value), first.meta)
             try:
-                return IndexedResult(await self._shared(query, speaker, first, send), first.meta)
+                return IndexedResult(await self._shared_transfer(query, speaker, first, send), first.meta)
             except NotFound:
                 continue
         raise LimitExceeded(
@@ -148,7 +150,7 @@ class ResultReceiver:
             "hold too many large results; try again later"
         )
 
-    def _shared(
+    def _shared_transfer(
         self,
         query: ReadQuery[object],
         principal: Principal,
@@ -156,10 +158,10 @@ class ResultReceiver:
         send: Callable[[Part], Awaitable[bytes]],
     ) -> Awaitable[Any]:
         key = (encode(query), first.value) if first.rest is None else (first.rest, principal)
-        return self._values.result(key, lambda: _received(result_codec(query), first, send))
+        return self._values.result(key, lambda: _receive_parts(result_codec(query), first, send))
 
 
-async def _received(codec: Codec[Any], first: ReadResponse, send: Callable[[Part], Awaitable[bytes]]) -> object:
+async def _receive_parts(codec: Codec[Any], first: ReadResponse, send: Callable[[Part], Awaitable[bytes]]) -> object:
     value = await in_a_slice(lambda: codec.decode(first.value))
     if first.rest is None:
         return value
@@ -170,6 +172,6 @@ async def _received(codec: Codec[Any], first: ReadResponse, send: Callable[[Part
             raise ProtocolError(f"the next part of a result starts at row {part.rest.start}, not at row {len(rows)}")
         part = _RESPONSES.decode(await send(part.rest))
         if part.start != len(rows):  # an older server took over, and ran the query again
-            raise not_held()
+            raise missing_part_error()
         rows += _rows_of(await in_a_slice(partial(codec.decode, part.value)))
     return TransactionAnswer(tuple(rows)) if isinstance(value, TransactionAnswer) else tuple(rows)

@@ -12,7 +12,7 @@ def require_role(call: Call[object], caller: Caller, *, datacenter: str, is_clos
     calls, because a forwarding server is trusted to have checked the original caller.
     """
     if caller.role == "unknown":
-        if is_closed and not _speaks_for_itself(call):
+        if is_closed and not _is_self_authenticating(call):
             raise Refused(
                 "this cluster accepts calls only from agents with a certificate, and this agent presented none: "
                 "upgrade it, or admit it with `mesh join-token create`"
@@ -31,7 +31,7 @@ def require_role(call: Call[object], caller: Caller, *, datacenter: str, is_clos
         raise Refused(f"{name} is not a server, and {type(call).__name__} is for servers only")
 
 
-def _speaks_for_itself(call: Call[object]) -> bool:
+def _is_self_authenticating(call: Call[object]) -> bool:
     """Return whether a caller without a certificate may make this call even when mTLS is required.
 
     The call's handler checks any credentials that the call itself contains.

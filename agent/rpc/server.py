@@ -126,7 +126,7 @@ class RpcServer:
         self._open: dict[trio.CancelScope, _Opened] = {}
         self._requires_mtls = tls is not None and tls.is_closed
         if tls is not None:
-            tls.subscribe(self._look_again)
+            tls.subscribe(self._recheck_connections)
         self._limits = ConnectionLimits(connections_per_ip_max, connections_max, is_server_host)
         self._callers: set[_ServerConnection] = set()
         self._is_draining = False
@@ -269,7 +269,7 @@ class RpcServer:
             return UNKNOWN, str(error)
         return caller, self._tls.refusal(caller, purpose)
 
-    def _look_again(self) -> None:
+    def _recheck_connections(self) -> None:
         """Close connections that the changed trust settings no longer allow.
 
         When mTLS becomes required, connections without a certificate get 0.5 seconds to finish their calls. Later ones

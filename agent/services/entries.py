@@ -111,7 +111,7 @@ def reject_network_namespace(service: Service) -> None:
         )
 
 
-def cut_output(output: str, bytes_max: int) -> str:
+def truncate_output(output: str, bytes_max: int) -> str:
     """Truncate a check's output to `bytes_max` bytes, and append the original size if it was longer."""
     data = output.encode("utf-8", "replace")
     if len(data) <= bytes_max:

@@ -20,10 +20,10 @@ from agent.services.entries import (
     CheckEntry,
     ServiceEntry,
     check_tenant,
-    cut_output,
     is_reserved,
     reject_network_namespace,
     service_tenant,
+    truncate_output,
 )
 from agent.services.entries import Source as Source
 from agent.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
@@ -317,7 +317,9 @@ class LocalState:
         async with self._lock:
             registrant = secret_digest(token).hex() if gateway_token else ""
             token = gateway_token or definition.token or token
-            services, checks, gone = self._merged(definition, source, token, registrant, replace_checks=replace_checks)
+            services, checks, gone = self._merge_registration(
+                definition, source, token, registrant, replace_checks=replace_checks
+            )
             grant, widened = self.tenants.authorize([service_tenant(one) for one in services.values()], rights)
             services = {key: one.granted(grant, rights) for key, one in services.items()}
             services |= {key: self._services[key].granted(wider) for key, wider in widened.items()}
@@ -339,7 +341,7 @@ class LocalState:
                 self._note_unproven(new)
         self._notify(services, redefined=True)
 
-    def _merged(
+    def _merge_registration(
         self, definition: ServiceDefinition, source: Source, token: str, registrant: str, *, replace_checks: bool
     ) -> tuple[dict[str, ServiceEntry], dict[str, CheckEntry], set[str]]:
         """Compute the effect of a registration: the services to store, the checks to store and the checks to remove."""
@@ -484,7 +486,9 @@ class LocalState:
             return
         was_unproven = key in self._unproven
         self._unproven.discard(key)
-        output = "" if self.discards_output else cut_output(output, self._check_output_bytes_max + OUTPUT_FRAME_BYTES)
+        output = (
+            "" if self.discards_output else truncate_output(output, self._check_output_bytes_max + OUTPUT_FRAME_BYTES)
+        )
         row = replace(entry.row, status=status, output=output)
         if row != entry.row or was_unproven:
             self._checks[key] = replace(entry, row=row)

@@ -46,12 +46,12 @@ def rename_reserved(files: LocalFiles, services: list[StoredService], checks: li
     """
     changes: list[FileChange] = []
     for index, stored in enumerate(services):
-        renamed = tuple(map(_renamed, stored.checks))
+        renamed = tuple(map(_rename_reserved, stored.checks))
         if renamed != stored.checks:
             services[index] = replace(stored, checks=renamed)
             changes.append(files.service(fold(stored.service.service_id), services[index]))
     for index, check in enumerate(checks):
-        definition = _renamed(check.definition)
+        definition = _rename_reserved(check.definition)
         if definition is not check.definition:
             checks[index] = replace(check, definition=definition)
             changes.append(files.check(fold(definition.check_id), checks[index]))
@@ -59,7 +59,7 @@ def rename_reserved(files: LocalFiles, services: list[StoredService], checks: li
     return changes
 
 
-def _renamed(check: CheckDefinition) -> CheckDefinition:
+def _rename_reserved(check: CheckDefinition) -> CheckDefinition:
     """Return the check with a prefix added to its ID if the ID is reserved, and unchanged otherwise.
 
     The check is renamed instead of dropped, because without it an unhealthy service could look healthy.

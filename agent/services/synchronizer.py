@@ -21,7 +21,7 @@ from agent.state.backend import Backend
 from agent.system.backoff import backoff_s, denial_backoff_s
 from agent.system.runtime import Runtime
 from agent.system.turn import Turn
-from mesh.anti_entropy import plan, same_check, stage
+from mesh.anti_entropy import command_stage, plan, same_check
 from mesh.errors import MeshError, PermissionDenied, TooNew, UnknownToken
 from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK
 from mesh.model.catalog import Node, NodeServices, Service
@@ -40,7 +40,7 @@ BATCH_SERVICES = 64  # services compared per batch: about 10 ms of work
 WRITES_MAX = 32  # concurrent writes, which the leader can commit together
 DENIED_RETRY_S = 2.0, 4.0  # range of the first retry delay after a permission error
 WRITTEN_S_MAX = 5.0  # longest wait for the catalog before a registration returns anyway
-WRITTEN_S_AWAY = 1.0  # the same limit while syncing is failing
+WRITTEN_S_UNREACHABLE = 1.0  # the same limit while syncing is failing
 _SCALE_NODES = 128  # intervals are not scaled up to this cluster size
 
 _LOG = logging.getLogger("mesh.synchronizer")
@@ -83,8 +83,8 @@ class Synchronizer:
         self._check_update_interval_s = check_update_interval_s
         self._rng = runtime.random_source("synchronizer")
         # This node's last known catalog content; None if it must be read first.
-        self._known: _Known | None = None
-        self._last_known: _Known | None = None  # like `_known`, but survives failures
+        self._known: _CatalogCache | None = None
+        self._last_known: _CatalogCache | None = None  # like `_known`, but survives failures
         self._updates = state.track()
         self._unread: dict[str, None] = {}  # keys that the full sync has not compared yet
         self._agreed: dict[str, _Rows] = {}  # rows that were found to be in sync
@@ -108,7 +108,7 @@ class Synchronizer:
         if self._known is None:
             self._sync_within(0.0)
         self._changed.set()
-        with trio.move_on_after(WRITTEN_S_AWAY if self.failures else WRITTEN_S_MAX):
+        with trio.move_on_after(WRITTEN_S_UNREACHABLE if self.failures else WRITTEN_S_MAX):
             await over.wait()
 
     def is_announced(self, service_id: str) -> bool:
@@ -146,7 +146,7 @@ class Synchronizer:
                     await self._sync()
                     self.failures = 0
                 except MeshError as error:
-                    self._failed(error)
+                    self._log_failure(error)
                     await self._pause()
                     continue
                 with trio.move_on_at(self._wake_at()):
@@ -175,7 +175,7 @@ class Synchronizer:
         retries = (denial.retry_at for denial in self._denied.values())
         return min((self._full_sync_at, *self._deferred_until.values(), *retries))
 
-    def _failed(self, error: MeshError) -> None:
+    def _log_failure(self, error: MeshError) -> None:
         self.failures += 1
         self._known = None
         self._next_round_over.set()
@@ -224,14 +224,14 @@ class Synchronizer:
         while self._updates or self._unread:
             await self._write_round(known)
 
-    async def _read(self) -> "_Known":
+    async def _read(self) -> "_CatalogCache":
         node = self._node()
         options = ReadOptions()
         services = await self._backend.read(GetNodeServices(node.node), options)
         checks = await self._backend.read(ListNodeChecks(node.node), options)
-        return _Known(services.value, checks.value)
+        return _CatalogCache(services.value, checks.value)
 
-    def _take_over(self, known: "_Known") -> None:
+    def _take_over(self, known: "_CatalogCache") -> None:
         """Start a full sync: queue every service for comparison with `known`, this node's entries in the catalog.
 
         Two things are first copied from the catalog into the local state: the results of checks that have not run since
@@ -250,7 +250,7 @@ class Synchronizer:
         self._agreed = {key: self._agreed[key] for key in keys if key in self._agreed}
         self._unread = keys
 
-    def _rows(self, known: "_Known", key: str) -> "_Rows":
+    def _rows(self, known: "_CatalogCache", key: str) -> "_Rows":
         """Return a snapshot of the service with the ID `key`, used to detect changes since the last full sync.
 
         The snapshot holds the local service, its local checks, and the modify indexes of both in the catalog.
@@ -263,7 +263,7 @@ class Synchronizer:
         if service is not None and service.enable_tag_override and self._catalog_services is not None:
             self._catalog_services[fold(service.service_id)] = service
 
-    async def _write_round(self, known: "_Known") -> None:
+    async def _write_round(self, known: "_CatalogCache") -> None:
         """Write all pending local changes to the catalog, then compare and write the next services of a full sync.
 
         Raises MeshError if a request to the servers fails.
@@ -289,7 +289,7 @@ class Synchronizer:
         finally:
             self._round_over.set()
 
-    async def _write(self, known: "_Known", keys: Sequence[str]) -> int:
+    async def _write(self, known: "_CatalogCache", keys: Sequence[str]) -> int:
         """Make the catalog match the local services whose IDs are in `keys`, and return the number of writes needed.
 
         Raises MeshError if a request to the servers fails.
@@ -307,14 +307,14 @@ class Synchronizer:
             catalog_node=known.node,
             deferred_checks=self._defer(known, checks),
         )
-        for _, together in itertools.groupby(commands, stage):
+        for _, together in itertools.groupby(commands, command_stage):
             await self._apply_all(known, tuple(together))
         for service in services:
             self._record_catalog_tags(service)
         await trio.lowlevel.checkpoint()  # yield, since thousands of services may need no write
         return len(commands)
 
-    async def _apply_all(self, known: "_Known", commands: Sequence[Command]) -> None:
+    async def _apply_all(self, known: "_CatalogCache", commands: Sequence[Command]) -> None:
         """Send the catalog writes in `commands` to the servers concurrently. Raises the first MeshError that occurs."""
         errors: list[MeshError] = []
         waiting = iter(commands)
@@ -334,7 +334,7 @@ class Synchronizer:
         if errors:
             raise errors[0]
 
-    async def _apply(self, known: "_Known", command: Command) -> None:
+    async def _apply(self, known: "_CatalogCache", command: Command) -> None:
         service = command.service if isinstance(command, Register) else None
         if service is not None and gains_authorization(service, known.services.get(fold(service.service_id))):
             assert isinstance(command, Register)
@@ -413,7 +413,7 @@ class Synchronizer:
                 raise
             return await self._backend.on_behalf(self._state.token_of(service.service_id)).apply(command)
 
-    def _defer(self, known: "_Known", checks: Iterable[Check]) -> list[str]:
+    def _defer(self, known: "_CatalogCache", checks: Iterable[Check]) -> list[str]:
         """Return the IDs of the checks whose catalog update should wait, because only their output has changed.
 
         Also records when each delayed update is due.
@@ -449,7 +449,7 @@ class _Denial:
 _Rows = tuple[Service | None, tuple[Check, ...], int, tuple[int, ...]]
 
 
-class _Known:
+class _CatalogCache:
     """The agent's cached copy of its node, services and checks in the catalog, updated after each write.
 
     Checks are grouped by service ID, with node checks under the empty ID.

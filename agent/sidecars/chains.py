@@ -80,7 +80,7 @@ class Chains:
         for label, chains in self._compiled.items():
             for namespace, former in chains.items():
                 if former.chain is not None and uses_inputs(label, former.chain):
-                    compiled = self._compiled_anew(label, namespace)
+                    compiled = self._recompile(label, namespace)
                     if compiled.chain != former.chain:
                         chains[namespace] = compiled
                         outdated.add(label)
@@ -125,10 +125,10 @@ class Chains:
     def _compile(self, service: str, namespace: str) -> _Compiled:
         chains = self._compiled.setdefault(service, {})
         if namespace not in chains:
-            chains[namespace] = self._compiled_anew(service, namespace)
+            chains[namespace] = self._recompile(service, namespace)
         return chains[namespace]
 
-    def _compiled_anew(self, label: str, namespace: str) -> _Compiled:
+    def _recompile(self, label: str, namespace: str) -> _Compiled:
         lookups = Lookups()
         config = lookups.recorded(self.config.seen_from(namespace))
         try:

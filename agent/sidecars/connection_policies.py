@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from agent.sidecars.chain_check import computed
+from agent.sidecars.chain_check import offload
 from agent.sidecars.registered import health_of
 from agent.state.backend import Backend
 from agent.state.read_cache import ReadCache
@@ -72,15 +72,15 @@ class ConnectionPolicies:
         stored = await self._read(ListConfigEntries(RESOURCE))
         known, compiled = self._compiled
         if stored is not known and stored != known:
-            compiled = await computed({}, partial(self._compiler.compile, by_name(stored)), rows=len(stored))
+            compiled = await offload({}, partial(self._compiler.compile, by_name(stored)), rows=len(stored))
         self._compiled = stored, compiled
         return compiled
 
     async def _workloads(self, target: str) -> Iterable[tuple[Labels, int]]:
         """Return the distinct labels and ports of the target's instances: this agent's, else the catalog's."""
-        found = _workloads_among(tuple(self._services()), target)
+        found = _workloads_of(tuple(self._services()), target)
         if not found:
-            found = _workloads_among([row.service for row in await self._read(health_of(target))], target)
+            found = _workloads_of([row.service for row in await self._read(health_of(target))], target)
         return {(labels.pairs, port): (labels, port) for labels, port in found or [(labels_of(target, {}), 0)]}.values()
 
     async def _read(self, query: ReadQuery[QueryResultT]) -> QueryResultT:
@@ -92,7 +92,7 @@ class ConnectionPolicies:
         return await self._cache.read_as_agent(query, datacenter=self._datacenter)
 
 
-def _workloads_among(services: Sequence[Service], target: str) -> list[tuple[Labels, int]]:
+def _workloads_of(services: Sequence[Service], target: str) -> list[tuple[Labels, int]]:
     """Return the labels and application port of each instance. An instance with a proxy has the proxy's labels."""
     name = fold(target)
     own = {fold(one.service_id): one for one in services if one.proxy is None and fold(one.service) == name}

@@ -13,7 +13,7 @@ from agent.sidecars.chains import Chains, Outdated
 from agent.sidecars.registrations import Replaced
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS, REMOTE_QUERIES, RemoteRead, awaits_import, with_result
 from agent.sidecars.rule_index import RuleIndex
-from agent.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merged, supports_scopes
+from agent.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merge_entries, supports_scopes
 from agent.state.backend import Backend
 from agent.state.follow import follow_reads
 from agent.system.backoff import with_jitter
@@ -66,7 +66,7 @@ class _Watch:
     def __init__(self, query: ReadQuery[object]) -> None:
         self.query = query
         self.users: set[str] = set()
-        self.end: Callable[[], None] = _nothing
+        self.end: Callable[[], None] = _do_nothing
         self.answer: IndexedResult[object] | None = None
         self.index = 0  # of the latest result, which `answer` is not if the value is unchanged
 
@@ -82,7 +82,7 @@ def _health_key(service: str) -> bytes:
     return encode(health_of(service))
 
 
-def _nothing() -> None:
+def _do_nothing() -> None:
     pass
 
 
@@ -252,7 +252,7 @@ class ClusterInputs:
                 del self._own[fold(former.service)][former.service_id]
             if service is not None:
                 self._own.setdefault(fold(service.service), {})[service.service_id] = service
-        moved = [name for name in names if _moves(self._own_namespaces, name, self._own[name].values())]
+        moved = [name for name in names if _record_namespace(self._own_namespaces, name, self._own[name].values())]
         if moved:
             self._update_namespaces()
         for name in names:
@@ -288,13 +288,13 @@ class ClusterInputs:
                 while self._changed:
                     key = next(iter(self._changed))
                     del self._changed[key]
-                    self._look(key, nursery)
+                    self._refresh_watch(key, nursery)
                     await turn.share()
                     while self._first_polls >= CONCURRENT_QUERIES_MAX:
                         self._first_result = trio.Event()
                         await self._first_result.wait()
 
-    def _look(self, key: bytes, nursery: trio.Nursery) -> None:
+    def _refresh_watch(self, key: bytes, nursery: trio.Nursery) -> None:
         watch = self._watches.get(key)
         if watch is not None and not self._is_idle(watch):
             watch.end()
@@ -303,7 +303,7 @@ class ClusterInputs:
             if (
                 result is None
                 or (not result.value and self._awaits_import(watch))
-                or not self._take(key, watch, result)
+                or not self._store_result(key, watch, result)
             ):
                 self._begin(key, watch, nursery)
 
@@ -328,7 +328,7 @@ class ClusterInputs:
 
         def deliver(result: IndexedResult[object]) -> None:
             answered()
-            if not scope.cancel_called and self._take(key, watch, result):
+            if not scope.cancel_called and self._store_result(key, watch, result):
                 scope.cancel()
 
         def contact(*, reached: bool) -> None:
@@ -363,7 +363,7 @@ class ClusterInputs:
             self._rule_index.require_as_new(result.meta)
         return result
 
-    def _take(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> bool:
+    def _store_result(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> bool:
         """Store a query's result. Return whether the backend will report the next change."""
 
         def changed() -> None:
@@ -404,7 +404,7 @@ class ClusterInputs:
         instances = [row.service for row in self.value(query, ()) if row.service.kind != TERMINATING_KIND]
         if not instances and is_qualified(query.service, self._namespaces):
             return False  # its resources must outlast its instances
-        return _moves(self._namespaces, fold(query.service), instances)
+        return _record_namespace(self._namespaces, fold(query.service), instances)
 
     # -- config entries
 
@@ -469,7 +469,7 @@ class ClusterInputs:
             outdated, results, entries = Outdated(), list(self._results.values()), self._entries
             must_take = self._is_reading or not self._has_entries or bool(self._moved)
             if must_take or results != self._taken:  # most scopes are empty, and their arrival changes nothing
-                entries = merged(results)
+                entries = merge_entries(results)
                 stored, resources, namespaces = self._with_namespaces(entries)
                 if self.chains.would_take_long(resources):
                     self._is_reading = True
@@ -539,7 +539,7 @@ class ClusterInputs:
         self.follow_entries(wanted=wanted)
 
 
-def _moves(namespaces: dict[str, str], name: str, instances: Iterable[Service]) -> bool:
+def _record_namespace(namespaces: dict[str, str], name: str, instances: Iterable[Service]) -> bool:
     """Record the namespace of a service's instances in `namespaces`, and return whether it has changed."""
     former, namespace = (
         namespaces.pop(name, DEFAULT_NAMESPACE),

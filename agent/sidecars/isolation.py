@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from agent.net.addresses import join_address
 from agent.sidecars.registered import Sidecar
-from mesh.acl.ports import PortUse, inside, port_use
+from mesh.acl.ports import PortUse, in_network_namespace, port_use
 from mesh.acl.tenants import AGENT, Tenants
 from mesh.names import fold
-from mesh.proxy.resources import ListenerKey, without
+from mesh.proxy.resources import ListenerKey, without_listeners
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.exposed import EXPOSED_ENDPOINT
 from mesh.proxyconfig.plain_targets import PlainTargets
@@ -86,8 +86,13 @@ class Isolation:
             return former.served
         self._unsettled.discard(proxy_id)
         key, owner = fold(proxy_id), fold(config.service)
-        uses = [(listener, inside(config.network_namespace, use)) for listener, use in self._uses(sidecar, config)]
-        other_ports = {name: inside(config.network_namespace, use) for name, use in self._other_ports(config)}
+        uses = [
+            (listener, in_network_namespace(config.network_namespace, use))
+            for listener, use in self._uses(sidecar, config)
+        ]
+        other_ports = {
+            name: in_network_namespace(config.network_namespace, use) for name, use in self._other_ports(config)
+        }
         self.has_news |= bool(self._tenants.inherit(key, (*(use for _, use in uses), *other_ports.values())))
         reasons = {
             listener: _reason(listener, use, held.owner)
@@ -112,7 +117,7 @@ class Isolation:
         for reason in undialed:
             if sidecar is not None and (former is None or reason not in former.undialed):
                 _LOG.error("sidecar %s: %s", proxy_id, reason)
-        served = _served(allowed, reasons)
+        served = _without_withheld(allowed, reasons)
         self._confined[proxy_id] = _Confined(config, reasons, served, undialed, dialed, self._inputs(dialed))
         return served
 
@@ -175,20 +180,20 @@ class Isolation:
                     yield listener, port_use("forward", endpoint.address, endpoint.port, is_local)
 
 
-def _served(config: SidecarConfig, withheld: Collection[_Part]) -> SidecarConfig:
+def _without_withheld(config: SidecarConfig, withheld: Collection[_Part]) -> SidecarConfig:
     """Return the configuration without the withheld listeners and ports."""
     if withheld and config.inbound is not None:
         ports = tuple(port for port in config.inbound.other_ports if port.port_name not in withheld)
         config = replace(config, inbound=replace(config.inbound, other_ports=ports))
-    return without(config, [part for part in withheld if isinstance(part, ListenerKey)])
+    return without_listeners(config, [part for part in withheld if isinstance(part, ListenerKey)])
 
 
 def _reason(part: _Part, use: PortUse, owner: str) -> str:
     what = f"the port named {part}" if isinstance(part, str) else join_address((part.address, part.port))
-    whose, permission = (
+    owner_text, permission = (
         ("the agent", "agent:write") if owner == AGENT else (f"service {owner}", "service:write on both")
     )
     return (
-        f"{what} is not served: port {use.port} is also used by {whose}. "
+        f"{what} is not served: port {use.port} is also used by {owner_text}. "
         f"Choose another port, or name it in a registration whose token has {permission}"
     )

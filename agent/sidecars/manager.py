@@ -46,7 +46,7 @@ from mesh.acl.tenants import Tenants
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import ListServiceHealth, ListVirtualIps, MatchIntentions, ReadQuery
-from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without
+from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without_listeners
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.facts import HostInputs
@@ -144,16 +144,18 @@ class SidecarManager:
         """Keep the data plane's configuration up to date, until cancelled."""
         unsubscribes = [
             self._services.subscribe(self._services_changed),
-            self._leaves.subscribe(lambda service, _leaf: self._changed(self._certificates.sidecars_of(service))),
-            self._leaves.subscribe_roots(lambda _roots: self._changed(self._sidecars)),
+            self._leaves.subscribe(lambda service, _leaf: self._mark_changed(self._certificates.sidecars_of(service))),
+            self._leaves.subscribe_roots(lambda _roots: self._mark_changed(self._sidecars)),
             self._data_plane.subscribe(self._worker_changed),
-            self._key_sets.subscribe(lambda source: self._changed(self._renderer.verifying_with(source))),
+            self._key_sets.subscribe(lambda source: self._mark_changed(self._renderer.verifying_with(source))),
         ]
         if self._intention_default is not None:
             unsubscribes.append(self._intention_default.subscribe(self._default_changed))
             self._default_changed()
         if self._credentials is not None:
-            unsubscribes.append(self._credentials.subscribe(lambda ids: self._changed(ids & self._sidecars.keys())))
+            unsubscribes.append(
+                self._credentials.subscribe(lambda ids: self._mark_changed(ids & self._sidecars.keys()))
+            )
         if self._usage is not None:
             unsubscribes.append(self._usage.subscribe(self._usage_changed))
         if self._external is not None:
@@ -169,7 +171,7 @@ class SidecarManager:
                 nursery.start_soon(self._follow_services)
                 nursery.start_soon(self._cluster.run)
                 task_status.started()
-                await self._push_for_ever()
+                await self._push_forever()
         finally:
             for unsubscribe in unsubscribes:
                 unsubscribe()
@@ -189,17 +191,17 @@ class SidecarManager:
         # The kernel lists only the listeners of the agent's own network namespace.
         configs = (one for one in self._wanted.configs.values() if not one.network_namespace)
         inbound = [(one.service, one.inbound) for one in configs if one.inbound is not None]
-        nobody = without_listener((one.local_address, one.local_port) for _, one in inbound)
+        not_listening = without_listener((one.local_address, one.local_port) for _, one in inbound)
         return tuple(
             Silent(service, node, join_address((one.local_address, one.local_port)))
             for service, one in inbound
-            if (one.local_address, one.local_port) in nobody
+            if (one.local_address, one.local_port) in not_listening
         )
 
     def serves(self, proxy_id: str) -> bool:
         """Return whether its owner serves the sidecar, possibly with the configuration of an earlier agent."""
         if self._external is not None and self._is_external(proxy_id):
-            return self._served(proxy_id) is not None and self._external.status(proxy_id).streams > 0
+            return self._served_config(proxy_id) is not None and self._external.status(proxy_id).streams > 0
         if self._delivery.has_told or self._data_plane.fresh:
             return proxy_id in self._delivery.accepted
         service = self._registrations.by_id.get(proxy_id)
@@ -223,13 +225,13 @@ class SidecarManager:
     def _is_external(self, proxy_id: str) -> bool:
         return self._external is not None and self._external.owners.is_external(proxy_id)
 
-    def _served(self, proxy_id: str) -> SidecarConfig | None:
+    def _served_config(self, proxy_id: str) -> SidecarConfig | None:
         """Return the configuration that the sidecar's owner has. Envoy's may be ahead of the last push."""
         published = None if self._divided is None else self._divided.published(proxy_id)
         return published or self._delivery.accepted.get(proxy_id)
 
     def _problems_of(self, proxy_id: str) -> Iterator[str]:
-        rendered, accepted = self._renderer.last(proxy_id), self._served(proxy_id)
+        rendered, accepted = self._renderer.last(proxy_id), self._served_config(proxy_id)
         yield from rendered.warnings
         yield from () if self._credentials is None else self._credentials.problems(proxy_id)
         yield from filter(None, map(self._key_sets.problem, rendered.key_sources))
@@ -268,7 +270,7 @@ class SidecarManager:
         self._registrations.tokens_changed()
         self._stale.set()
 
-    def _changed(self, proxy_ids: Iterable[str]) -> None:
+    def _mark_changed(self, proxy_ids: Iterable[str]) -> None:
         self._unrendered.update(proxy_ids)
         self._dirty.set()
 
@@ -289,7 +291,7 @@ class SidecarManager:
             self._host = self._renderer.host = replace(self._host, default_allow=allow)
             self._outdated.update(self._sidecars)  # it also decides which services a transparent sidecar may call
             self._stale.set()
-        self._changed(self._sidecars)
+        self._mark_changed(self._sidecars)
 
     @property
     def _knows_default(self) -> bool:
@@ -302,7 +304,7 @@ class SidecarManager:
         elif isinstance(query, ListServiceHealth) and are_unmeshed(self._cluster.value(query, ())):
             self._outdated |= proxy_ids  # they now enforce the intentions themselves
             self._stale.set()
-        self._changed(proxy_ids)
+        self._mark_changed(proxy_ids)
 
     def _entries_changed(self, outdated: Outdated) -> None:
         """Mark the affected sidecars as outdated: their chains may now lead to services that are not watched yet."""
@@ -320,7 +322,7 @@ class SidecarManager:
 
     async def _reconcile(self) -> None:
         """Watch exactly the queries, and hold exactly the leaves, that the sidecars need now."""
-        self._look_at_services()
+        self._scan_services()
         departed = set()
         turn = Turn()
         for proxy_id in sorted(self._outdated):
@@ -334,14 +336,14 @@ class SidecarManager:
                 departed.add(proxy_id)
                 self._unrendered.add(proxy_id)
             await turn.share()
-        self._let_go(departed)
+        self._remove_drained(departed)
         self._unrendered |= self._isolation.take_outdated()
         self._expose()
         self._cluster.follow_entries(wanted=bool(self._sidecars))
         self._certificates.settle()
         self._dirty.set()
 
-    def _look_at_services(self) -> None:
+    def _scan_services(self) -> None:
         changed = self._registrations.look()
         for service in itertools.chain(*changed):
             if service is not None:
@@ -377,12 +379,12 @@ class SidecarManager:
         self._certificates.assign(proxy_id, None)
         self._exposing.discard(proxy_id)
 
-    def _let_go(self, departed: set[str]) -> None:
+    def _remove_drained(self, departed: set[str]) -> None:
         """Keep deregistered sidecars while they drain, and remove them afterwards."""
         known = departed | self._departures.ids
         if not known:
             return
-        served = {proxy_id for proxy_id in known if self._served(proxy_id) is not None}
+        served = {proxy_id for proxy_id in known if self._served_config(proxy_id) is not None}
         registered = {proxy_id for proxy_id in known if proxy_id not in departed and self._is_registered(proxy_id)}
         kept = self._departures.update(served=served, registered=registered, now=trio.current_time())
         gone = known - kept - registered
@@ -411,7 +413,7 @@ class SidecarManager:
 
     # -- delivery
 
-    async def _push_for_ever(self) -> None:
+    async def _push_forever(self) -> None:
         rested_at = -math.inf  # the pause after a slow push delays only the changes that come in a stream
         while True:
             timeout_s = max(0.0, self._delivery.retry_at - trio.current_time())
@@ -450,7 +452,7 @@ class SidecarManager:
         async with trio.open_nursery() as nursery:
             if self._divided is not None:
                 nursery.start_soon(self._update_envoys, self._divided)
-            await self._delivery.push(self._servable())
+            await self._delivery.push(self._servable_configs())
             nursery.cancel_scope.cancel()
 
     async def _update_envoys(self, plane: DividedPlane) -> None:
@@ -469,7 +471,7 @@ class SidecarManager:
                     self._render(proxy_id)
                     await turn.share()
                 self._update_directory()
-                self._delivery.publish(self._servable())
+                self._delivery.publish(self._servable_configs())
         finally:
             if has_changes:
                 self._dirty.set()  # the workers still need them
@@ -504,14 +506,14 @@ class SidecarManager:
         if proxy_id in self._outdated and (self._delivery.has_told or self._data_plane.fresh):
             return
         leaf = self._certificates.leaf(proxy_id)
-        config = accepted = self._served(proxy_id)
+        config = accepted = self._served_config(proxy_id)
         if leaf is not None and self._knows_default:
             config = self._renderer.render(sidecar, leaf, self._leaves.roots, accepted) or accepted
         self._wanted.put(proxy_id, None if config is None else self._isolation.confine(sidecar, config))
         if self._isolation.has_news:
             self._stale.set()
 
-    def _servable(self) -> dict[str, SidecarConfig]:
+    def _servable_configs(self) -> dict[str, SidecarConfig]:
         """Return the configurations that can be served, by proxy ID."""
         configs = self._departures.trim(self._wanted.configs, trio.current_time(), collide=self._wanted.collide)
         if len(configs) > SIDECARS_MAX:
@@ -531,7 +533,7 @@ class SidecarManager:
         for proxy_id, reasons in self._collisions.items():
             for key in reasons.keys() - former.get(proxy_id, {}).keys():
                 _LOG.error("sidecar %s: %s", proxy_id, reasons[key])
-        changed = {proxy_id: without(configs[proxy_id], keys) for proxy_id, keys in self._collisions.items()}
+        changed = {proxy_id: without_listeners(configs[proxy_id], keys) for proxy_id, keys in self._collisions.items()}
         return {**configs, **changed}
 
 

@@ -6,7 +6,7 @@ A warning never contains a value that could be a secret: a header, a URL, or the
 import re
 from collections.abc import Iterator, Mapping
 
-from agent.dataplane.telemetry.otlp_settings import duration_s, header, listed
+from agent.dataplane.telemetry.otlp_settings import duration_s, header, split_names
 
 _OTLP = "OTEL_EXPORTER_OTLP_"
 _SIGNALS = ("TRACES", "METRICS", "LOGS")
@@ -49,7 +49,7 @@ def _problem(variable: str, value: str, given: Mapping[str, str]) -> str:
         return ""
     if name in _CHOICES or name in _LISTS:
         supported = _CHOICES.get(name) or _LISTS[name]
-        ignored = [one for one in (listed(value) if name in _LISTS else [value.lower()]) if one not in supported]
+        ignored = [one for one in (split_names(value) if name in _LISTS else [value.lower()]) if one not in supported]
         return f"has a value that is ignored: {', '.join(ignored)}; use {' or '.join(supported)}" if ignored else ""
     if name in _DURATIONS:
         return f"is ignored: {value!r} is not a number of milliseconds" if duration_s(value) is None else ""

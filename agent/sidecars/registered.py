@@ -166,14 +166,14 @@ def registered_sidecar(
     if proxy is None:
         return None
     application = services.get(proxy.destination_service_id)
-    callable_services = _virtual(service, proxy, cluster, default_allow=host.default_allow)
+    callable_services = _virtual_ips(service, proxy, cluster, default_allow=host.default_allow)
     labels = labels_of(proxy.destination_service_name, service.meta, service.tags)
     workload = cluster.chains.config.workload(proxy.destination_service_name, labels, service.kind)
     listed = cluster.mesh_services().listed if proxy.mode == "transparent" else {}
     is_small = len(callable_services) + len(listed) <= preload_limit(proxy, [])
     needed = listed.values() if used is None or is_small else [listed[name] for name in sorted(listed.keys() & used)]
     in_scope = {row.service: row for row in needed if workload.may_call(row.service, namespace_in(row, WILDCARD))}
-    deferred = _deferred(proxy, callable_services, used, host.datacenter)
+    deferred = _deferred_services(proxy, callable_services, used, host.datacenter)
     callable_services += tuple(in_scope.values())[:SERVICES_MAX]
     called = _upstreams(proxy, (row for row in callable_services if row.service not in deferred), host.datacenter)
     sidecar = Sidecar(
@@ -188,7 +188,7 @@ def registered_sidecar(
         ),
         deferred=deferred,
         out_of_scope=tuple(row.service for row in needed if row.service not in in_scope),
-        external=_external(service, proxy, cluster),
+        external=_external_hosts(service, proxy, cluster),
     )
     if proxy.mode == "transparent":  # it always follows its intentions
         return sidecar
@@ -196,7 +196,7 @@ def registered_sidecar(
     return replace(sidecar, calls_unmeshed=any(are_unmeshed(cluster.instances(one)) for one in targets))
 
 
-def _external(service: Service, proxy: Proxy, cluster: ClusterInputs) -> tuple[str, ...]:
+def _external_hosts(service: Service, proxy: Proxy, cluster: ClusterInputs) -> tuple[str, ...]:
     config = cluster.chains.config
     if not config.policies.outside:
         return ()
@@ -218,7 +218,9 @@ def exposed_checks(
     return {exposing[service]: checks for service, checks in expose_checks(exposing.keys() - {""}).items()}
 
 
-def _virtual(service: Service, proxy: Proxy, cluster: ClusterInputs, *, default_allow: bool) -> tuple[VirtualIp, ...]:
+def _virtual_ips(
+    service: Service, proxy: Proxy, cluster: ClusterInputs, *, default_allow: bool
+) -> tuple[VirtualIp, ...]:
     if proxy.mode != "transparent":
         return ()
     source = proxy.destination_service_name
@@ -233,7 +235,7 @@ def _virtual(service: Service, proxy: Proxy, cluster: ClusterInputs, *, default_
     )
 
 
-def _deferred(
+def _deferred_services(
     proxy: Proxy, virtual: Collection[VirtualIp], used: Collection[str] | None, datacenter: str
 ) -> frozenset[str]:
     """Return the services to load at their first use. A service whose addresses are unknown has to be loaded now."""

@@ -32,7 +32,7 @@ from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.credentials import Credential, CredentialRef
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 
 _LOG = logging.getLogger("mesh.sidecars")
 
@@ -56,7 +56,7 @@ class Rendered:
     key_sources: tuple[KeySource, ...] = ()
 
 
-def unserved(config: SidecarConfig) -> frozenset[str]:
+def upstreams_without_instances(config: SidecarConfig) -> frozenset[str]:
     """Return the upstreams that have no instances, not even unhealthy ones. Their names may be misspelled."""
     meshed = [listener for listener in config.outbound if not listener.target.plain and not listener.on_demand]
     # Remote services and missing prepared queries have warnings of their own.
@@ -136,16 +136,16 @@ class CachedRenderer:
         if len(former.sources) == len(sources) and all(map(operator.is_, former.sources, sources)):
             return former.config
         result = render(self._sidecar_inputs(sidecar, leaf, roots, credentials), accepted, former.virtual)
-        problems = ((shown(name), chains.problem(name, sidecar.namespace)) for name in sidecar.chained)
+        problems = ((display_name(name), chains.problem(name, sidecar.namespace)) for name in sidecar.chained)
         unclear = (
             f"upstream {name} keeps its previous configuration: {problem}" for name, problem in problems if problem
         )
         if missing and accepted is not None and self._awaits_instances(sidecar):
-            config, _faults = _servable(replace(result.config, outbound=accepted.outbound), accepted)
+            config, _faults = _servable_part(replace(result.config, outbound=accepted.outbound), accepted)
             warnings, idle = former.warnings, former.unserved
         else:
-            config, faults = _servable(result.config, accepted)
-            warnings, idle = (*result.warnings, *unclear, *faults), unserved(result.config)
+            config, faults = _servable_part(result.config, accepted)
+            warnings, idle = (*result.warnings, *unclear, *faults), upstreams_without_instances(result.config)
         idle -= {
             name for name in sidecar.upstreams if chains.problem(name, sidecar.namespace)
         }  # these have a warning of their own
@@ -242,7 +242,7 @@ class CachedRenderer:
         )
 
 
-def _servable(wanted: SidecarConfig, former: SidecarConfig | None) -> tuple[SidecarConfig | None, list[str]]:
+def _servable_part(wanted: SidecarConfig, former: SidecarConfig | None) -> tuple[SidecarConfig | None, list[str]]:
     """Return the part of `wanted` that a worker can serve (None if nothing), and the errors in the rest."""
     passed = WorkerConfig(0, () if former is None else (former,))
     try:

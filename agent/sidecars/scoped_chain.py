@@ -5,8 +5,8 @@ from functools import partial
 from typing import TypeVar
 
 from agent.rpc.failures import is_unknown_to_server
-from agent.sidecars.chain_check import computed
-from agent.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, lookup_scopes, merged
+from agent.sidecars.chain_check import offload
+from agent.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, lookup_scopes, merge_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.recording import Lookups
@@ -39,8 +39,8 @@ async def compile_in_scopes(
         is_whole = results is None
         if results is None:
             results = {query: await backend.read(query, options) for query in ENTRIES_BY_KIND}
-        stored = by_name(merged(result.value for result in results.values()))
-        config = await computed(stored, partial(config_compiler.compile, stored, homes))
+        stored = by_name(merge_entries(result.value for result in results.values()))
+        config = await offload(stored, partial(config_compiler.compile, stored, homes))
         outcome: ChainT | ConfigError
         try:
             outcome = compiler(lookups.recorded(config))

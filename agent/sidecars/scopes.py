@@ -67,7 +67,7 @@ def lookup_scopes(lookups: Lookups) -> Iterator[str]:
             yield from (MESH_WIDE,) if kind == "proxy-defaults" else service_scopes(name)
 
 
-def merged(results: Iterable[Iterable[ConfigEntry]]) -> list[ConfigEntry]:
+def merge_entries(results: Iterable[Iterable[ConfigEntry]]) -> list[ConfigEntry]:
     """Return each entry of several query results once, in its newest version."""
     found: dict[EntryKey, ConfigEntry] = {}
     for entries in results:

@@ -4,7 +4,7 @@ import logging
 import os
 from dataclasses import dataclass
 
-from agent.dataplane.telemetry.otlp_settings import listed
+from agent.dataplane.telemetry.otlp_settings import split_names
 from agent.sidecars.otel_variables import variable_warnings
 from mesh.proxy.trace_context import TraceForm
 
@@ -33,7 +33,7 @@ def tracing_from_environment() -> Tracing:
     for warning in variable_warnings(os.environ):
         _LOG.warning("%s", warning)
     sampling, follows_callers = _sampler()
-    wanted = listed(os.environ.get("OTEL_PROPAGATORS", ""))
+    wanted = split_names(os.environ.get("OTEL_PROPAGATORS", ""))
     forms = [_FORMS[name] for name in wanted if name in _FORMS]
     endpoint = os.environ.get("OTEL_EXPORTER_OTLP_ENDPOINT", "").strip()
     return Tracing(endpoint, sampling, forms[0] if forms else "w3c", follows_callers)

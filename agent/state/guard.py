@@ -11,7 +11,7 @@ from agent.state import permissions
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
 from mesh.acl import answers, commands, selectors, sliced_answers
-from mesh.acl.admission import admitted
+from mesh.acl.admission import command_to_append
 from mesh.acl.agents import agent_authorizer, unenforced_agent_authorizer
 from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import UNKNOWN, Recording, Usage
@@ -161,13 +161,13 @@ class Guard:
         If nothing should be appended, as for a transaction with denied operations, return the result to send to the
         caller instead.
         """
-        return self.refusal(rights, command) or admitted(self._store, rights, command)
+        return self.refusal(rights, command) or command_to_append(self._store, rights, command)
 
     def seen_of_result(self, rights: AclAuthorizer, result: CommandResult) -> CommandResult:
         """Remove the data that the caller may not read from a transaction's result."""
         if rights is ALLOW_ALL or not isinstance(result, Applied) or result.transaction is None:
             return result
-        return Applied(result.index, result.ok, answers.seen_of_transaction(rights, result.transaction))
+        return Applied(result.index, result.ok, answers.filter_transaction_result(rights, result.transaction))
 
     def require_call(self, rights: AclAuthorizer, call: Call[Any]) -> None:
         """Raise PermissionDenied unless the caller may make this RPC call."""
@@ -205,7 +205,7 @@ class Guard:
         else:
             rows = queries.run(self._store, whole).value
             is_less = self._visible(rights, whole, rows) is not rows
-        return _reduced(answer, kept, is_less=is_less)
+        return _filtered_result(answer, kept, is_less=is_less)
 
     def is_slow(
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
@@ -223,10 +223,10 @@ class Guard:
         value = answer.value
         kept, is_less = await self._shared.result(
             (encode(query), id(value), id(rights), answer.meta.index),
-            lambda: run_sliced(sliced_answers.seen(self._store, rights, query, value)),
+            lambda: run_sliced(sliced_answers.filter_result(self._store, rights, query, value)),
             pinned=(value, rights),
         )
-        return _reduced(answer, kept, is_less=is_less)
+        return _filtered_result(answer, kept, is_less=is_less)
 
     def seen_in_steps(
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
@@ -235,8 +235,8 @@ class Guard:
         if not self.is_slow(rights, query, answer):
             return self.seen(rights, query, answer)
         self._require_read(rights, query)
-        kept, is_less = yield from sliced_answers.seen(self._store, rights, query, answer.value)
-        return _reduced(answer, kept, is_less=is_less)
+        kept, is_less = yield from sliced_answers.filter_result(self._store, rights, query, answer.value)
+        return _filtered_result(answer, kept, is_less=is_less)
 
     def _visible(self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
         """Return the part of the query result `value` that the caller may read.
@@ -245,17 +245,19 @@ class Guard:
         """
         if not isinstance(query, _KEPT_BY_STATE):
             self._require_read(authorizer, query)
-            return answers.seen(self._store, authorizer, query, value)
+            return answers.filter_result(self._store, authorizer, query, value)
         key = id(value), id(authorizer)
         known = self._seen.get(key)
         if known is None or known[0] is not value or known[1] is not authorizer:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
-            known = self._seen[key] = (value, authorizer, answers.seen(self._store, authorizer, query, value))
+            known = self._seen[key] = (value, authorizer, answers.filter_result(self._store, authorizer, query, value))
         return cast(QueryResultT, known[2])
 
 
-def _reduced(result: IndexedResult[QueryResultT], kept: QueryResultT, *, is_less: bool) -> IndexedResult[QueryResultT]:
+def _filtered_result(
+    result: IndexedResult[QueryResultT], kept: QueryResultT, *, is_less: bool
+) -> IndexedResult[QueryResultT]:
     if kept is result.value and not is_less:
         return result
     return IndexedResult(kept, replace(result.meta, is_less=is_less))

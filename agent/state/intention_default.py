@@ -72,7 +72,7 @@ class IntentionDefault:
         If the policy is not known yet, it is read from a server, which may raise NoLeader or Unreachable.
         """
         if self.policy is None:
-            self._receive(await _read_once(self._read_here))
+            self._receive(await _read_once(self._read_locally))
         return self.policy == "allow"
 
     async def allows_in(self, datacenter: Backend) -> bool:
@@ -84,9 +84,9 @@ class IntentionDefault:
 
     async def run(self) -> None:
         """Watch the cluster's default intention policy with blocking queries, and save each change, until cancelled."""
-        await follow_reads(self._read_here, self._receive, name=GetIntentionDefault.__name__, rng=self._rng)
+        await follow_reads(self._read_locally, self._receive, name=GetIntentionDefault.__name__, rng=self._rng)
 
-    async def _read_here(self, options: ReadOptions) -> _Result:
+    async def _read_locally(self, options: ReadOptions) -> _Result:
         result = await _read(self._backend, options, older="allow")
         if result.value == "allow" and self._stored == "deny" and not result.meta.known_leader:
             return IndexedResult(

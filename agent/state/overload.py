@@ -14,7 +14,7 @@ from agent.logs.repeats import RepeatedLog
 from agent.rpc.calls import Origin, OverloadStatus, Principal, ReadCall, ThrottledCaller
 from agent.state.read_slots import ReadSlots
 from agent.system.loop_load import LoopLoad
-from agent.system.slices import measured
+from agent.system.slices import measure_slices
 from agent.telemetry import Metrics
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
 from mesh.acl.rights import AclAuthorizer
@@ -97,7 +97,7 @@ class OverloadProtection:
     async def measure(self, attempt: Attempt, verdict: Verdict, read: Awaitable[T], size_of: Callable[[T], int]) -> T:
         """Await an admitted read and charge its caller, even if it fails. `size_of` returns a response's bytes."""
         size = 0
-        with measured() as cost:
+        with measure_slices() as cost:
             try:
                 response = await read
                 size = size_of(response)
@@ -130,7 +130,7 @@ class OverloadProtection:
 
     async def _serve_later_part(self, attempt: Attempt, read: Callable[[], Awaitable[bytes]]) -> bytes:
         """Charge for a later part of a result. It is never rejected, because that would waste the earlier parts."""
-        with measured() as cost:
+        with measure_slices() as cost:
             response = await read()
         if (identified := self._identify(attempt)) is not None:
             self.budgets.charge_more(identified, cost.cpu_s + len(response) * BYTE_S)

@@ -75,18 +75,18 @@ def require_call(store: Store, rights: AclAuthorizer, call: Call[Any]) -> None:
     _RULES[type(call)](store, rights, call)
 
 
-def _anybody(_: Store, __: AclAuthorizer, ___: object) -> None:
+def _allow_all(_: Store, __: AclAuthorizer, ___: object) -> None:
     pass
 
 
-def _agent(_: Store, authorizer: AclAuthorizer, call: Call[object]) -> None:
+def _require_agent(_: Store, authorizer: AclAuthorizer, call: Call[object]) -> None:
     if not isinstance(authorizer, AgentAuthorizer):
         raise PermissionDenied(
             f"Permission denied: only agents may send the internal RPC request {type(call).__name__}"
         )
 
 
-def _leaf(store: Store, authorizer: AclAuthorizer, call: SignLeafCall) -> None:
+def _authorize_leaf(store: Store, authorizer: AclAuthorizer, call: SignLeafCall) -> None:
     identity, _ = requested_identity(call.csr_der)
     require_identity(store, authorizer, identity)
     require_namespace(
@@ -94,7 +94,7 @@ def _leaf(store: Store, authorizer: AclAuthorizer, call: SignLeafCall) -> None:
     )
 
 
-def _ca(_: Store, authorizer: AclAuthorizer, call: ConfigureCaCall) -> None:
+def _authorize_ca(_: Store, authorizer: AclAuthorizer, call: ConfigureCaCall) -> None:
     authorizer.require("operator", "write")
     if call.config.settings.get("PrivateKey", "") not in ("", OWN_KEY):
         authorizer.require("acl", "write")  # the holder of the CA's key can sign a certificate for any service
@@ -104,18 +104,18 @@ def _gateway_token(_: Store, authorizer: AclAuthorizer, call: GatewayTokenCall) 
     authorizer.require("service", "write", call.scope.service)
 
 
-def _session(store: Store, authorizer: AclAuthorizer, call: RenewSessionCall) -> None:
+def _authorize_session(store: Store, authorizer: AclAuthorizer, call: RenewSessionCall) -> None:
     require_session(store, authorizer, call.session_id)
 
 
-def _edges(_: Store, authorizer: AclAuthorizer, call: EdgesGatherCall) -> None:
+def _authorize_edges(_: Store, authorizer: AclAuthorizer, call: EdgesGatherCall) -> None:
     if not authorizer.allows_all("service", "read"):
         raise authorizer.denial("service", "read", "")
     if call.tap is not None and not authorizer.allows_all("agent", "write"):  # as for a tap on a single agent
         raise authorizer.denial("agent", "write", "")
 
 
-def _operator(_: Store, authorizer: AclAuthorizer, call: OperatorCall) -> None:
+def _authorize_operator(_: Store, authorizer: AclAuthorizer, call: OperatorCall) -> None:
     authorizer.require("operator", "read" if isinstance(call.action, ListServers) else "write")
 
 
@@ -123,15 +123,15 @@ def _operator_write(_: Store, authorizer: AclAuthorizer, __: object) -> None:
     authorizer.require("operator", "write")
 
 
-def _peering(_: Store, authorizer: AclAuthorizer, call: object) -> None:
+def _authorize_peering(_: Store, authorizer: AclAuthorizer, call: object) -> None:
     authorizer.require("peering", "read" if isinstance(call, StreamTimesCall) else "write")
 
 
-def _diagnostics(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+def _authorize_diagnostics(_: Store, authorizer: AclAuthorizer, __: object) -> None:
     authorizer.require("operator", "read")
 
 
-def _replication(_: Store, authorizer: AclAuthorizer, call: ReplicationCall) -> None:
+def _authorize_replication(_: Store, authorizer: AclAuthorizer, call: ReplicationCall) -> None:
     if call.action == "brief":
         return  # less than the status of ACL replication, which is public too
     is_resume = call.action in ("preview-resume", "resume")
@@ -165,63 +165,63 @@ def _exposes_secrets(state: AgentTls, action: AgentTlsAction) -> bool:
     return False
 
 
-def _usage(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+def _authorize_usage(_: Store, authorizer: AclAuthorizer, __: object) -> None:
     authorizer.require("acl", "read")
 
 
-def _archive(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+def _authorize_archive(_: Store, authorizer: AclAuthorizer, __: object) -> None:
     authorizer.require("acl", "write")
 
 
-def _event(_: Store, authorizer: AclAuthorizer, call: EventCall) -> None:
+def _authorize_event(_: Store, authorizer: AclAuthorizer, call: EventCall) -> None:
     authorizer.require("event", "write", call.name)
 
 
-def _keyring(_: Store, authorizer: AclAuthorizer, call: KeyringCall) -> None:
+def _authorize_keyring(_: Store, authorizer: AclAuthorizer, call: KeyringCall) -> None:
     authorizer.require("keyring", "read" if call.action == "list-keys" else "write")
 
 
 _RULES: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any], None]]] = {
-    AclCopyCall: _anybody,
-    AclNewsCall: _agent,  # agents may read all ACL data except secrets
+    AclCopyCall: _allow_all,
+    AclNewsCall: _require_agent,  # agents may read all ACL data except secrets
     AgentTlsCall: _agent_tls,
-    ArchiveCall: _archive,
-    BootstrapCall: _anybody,
-    ConfigureCaCall: _ca,
-    DeleteGatewayTokenCall: _agent,
-    DiagnosticsCall: _diagnostics,
-    EdgesGatherCall: _edges,
-    EdgesPollCall: _agent,
-    ResolveTokenCall: _anybody,  # the secret is the credential
-    ElsewhereCall: _anybody,  # authorized by the remote datacenter
-    EntryBatchCall: _agent,  # agents may read all entries except private keys
-    EventCall: _event,
-    FirstTokenCall: _anybody,  # only once; a reset needs a file on the leader's disk
+    ArchiveCall: _authorize_archive,
+    BootstrapCall: _allow_all,
+    ConfigureCaCall: _authorize_ca,
+    DeleteGatewayTokenCall: _require_agent,
+    DiagnosticsCall: _authorize_diagnostics,
+    EdgesGatherCall: _authorize_edges,
+    EdgesPollCall: _require_agent,
+    ResolveTokenCall: _allow_all,  # the secret is the credential
+    ElsewhereCall: _allow_all,  # authorized by the remote datacenter
+    EntryBatchCall: _require_agent,  # agents may read all entries except private keys
+    EventCall: _authorize_event,
+    FirstTokenCall: _allow_all,  # only once; a reset needs a file on the leader's disk
     GatewayTokenCall: _gateway_token,
     # They reveal no key, and proxies never trust the external CA.
     **dict.fromkeys((ImportIntermediateCall, RetireRootsCall, SigningRequestCall), _operator_write),
-    JoinCall: _anybody,  # the handler checks the join token or key
-    JournalCall: _agent,  # the agent filters it for each caller
-    KeyringCall: _keyring,
-    MeetCall: _anybody,  # see agent.rpc.roles
-    LoginCall: _anybody,  # the auth method authenticates the caller
-    LogoutCall: _anybody,  # the secret is the credential
-    OperatorCall: _operator,
-    **dict.fromkeys((DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall), _peering),
-    PlacesCall: _anybody,
-    PrivateKeyCall: _anybody,  # the handler authorizes both the agent and the token
-    ProxyStatusCall: _diagnostics,  # the handler filters the nodes and services
-    ReadIndexCall: _agent,
+    JoinCall: _allow_all,  # the handler checks the join token or key
+    JournalCall: _require_agent,  # the agent filters it for each caller
+    KeyringCall: _authorize_keyring,
+    MeetCall: _allow_all,  # see agent.rpc.roles
+    LoginCall: _allow_all,  # the auth method authenticates the caller
+    LogoutCall: _allow_all,  # the secret is the credential
+    OperatorCall: _authorize_operator,
+    **dict.fromkeys((DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall), _authorize_peering),
+    PlacesCall: _allow_all,
+    PrivateKeyCall: _allow_all,  # the handler authorizes both the agent and the token
+    ProxyStatusCall: _authorize_diagnostics,  # the handler filters the nodes and services
+    ReadIndexCall: _require_agent,
     RemoveDatacenterCall: _operator_write,
-    RenewSessionCall: _session,
-    ReplicationCall: _replication,
-    ServerSettingsCall: _anybody,  # gossip publishes the same
-    SignLeafCall: _leaf,
-    StatusCall: _anybody,
-    TrustCall: _anybody,
-    UsageGatherCall: _usage,
-    UsageReportCall: _agent,
-    WantImportsCall: _agent,
+    RenewSessionCall: _authorize_session,
+    ReplicationCall: _authorize_replication,
+    ServerSettingsCall: _allow_all,  # gossip publishes the same
+    SignLeafCall: _authorize_leaf,
+    StatusCall: _allow_all,
+    TrustCall: _allow_all,
+    UsageGatherCall: _authorize_usage,
+    UsageReportCall: _require_agent,
+    WantImportsCall: _require_agent,
 }
 
 RULED: Final = frozenset(_RULES)

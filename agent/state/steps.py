@@ -29,7 +29,7 @@ def with_captured(backend: Backend, answer: object) -> Backend:
     return backend.for_prepared(answer.query_id) if isinstance(answer, PreparedQuery) and answer.token else backend
 
 
-async def carry_out(steps: Steps[ResultT], read: Callable[[ReadQuery[object]], Awaitable[object]]) -> ResultT:
+async def run_steps(steps: Steps[ResultT], read: Callable[[ReadQuery[object]], Awaitable[object]]) -> ResultT:
     """Run the generator `steps`, which yields queries, and return its return value.
 
     Each query is executed with the function `read`. The result is sent into the generator, and a MeshError is raised

@@ -8,7 +8,7 @@ from typing import NoReturn, Protocol
 import trio
 
 from agent.rpc.calls import Call, UsageGatherCall, UsageReportCall
-from mesh.acl.usage import Note, Usage, merged
+from mesh.acl.usage import Usage, UsageRecord, merge_records
 from mesh.errors import MeshError
 from mesh.model.query import QueryResultT
 
@@ -23,20 +23,20 @@ class Servers(Protocol):
     async def ask(self, call: Call[QueryResultT]) -> QueryResultT: ...
 
 
-class UsageBoard:
+class UsageCollector:
     """The leader's in-memory collection of the agents' reports of used ACL permissions. A new leader starts empty."""
 
     def __init__(self) -> None:
-        self._of: dict[str, tuple[Note, ...]] = {}
+        self._of: dict[str, tuple[UsageRecord, ...]] = {}
 
     async def take(self, call: UsageReportCall) -> None:
         """Store an agent's report of used ACL permissions, replacing that agent's previous report."""
         if call.node in self._of or len(self._of) < AGENTS_MAX:
             self._of[call.node] = call.notes
 
-    async def gather(self, _: UsageGatherCall) -> tuple[Note, ...]:
+    async def gather(self, _: UsageGatherCall) -> tuple[UsageRecord, ...]:
         """Return the used ACL permissions that all agents have reported, merged into one list."""
-        return merged(note for notes in self._of.values() for note in notes)
+        return merge_records(note for notes in self._of.values() for note in notes)
 
 
 async def report(servers: Servers, usage: Usage, node: str) -> None:

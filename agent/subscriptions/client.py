@@ -12,13 +12,13 @@ from agent.gossip.servers import ServerList, ServerMember
 from agent.logs.repeats import RepeatedLog
 from agent.rpc.connection import Connection, leaves_of, open_connection
 from agent.rpc.frames import RESPONSE_BYTES_MAX, FrameStream, Purpose, close_quietly, frame, send_all
-from agent.rpc.port_tls import PortTls, is_secured_alike
+from agent.rpc.port_tls import PortTls, has_same_security
 from agent.system.backoff import Backoff, backoff_s
 from agent.system.slices import run_sliced
 from agent.system.subscribers import Subscribers
 from agent.telemetry import Metrics
 from mesh.errors import InvalidIdentity, MeshError, ProtocolError, Unreachable
-from mesh.model.slices import finished
+from mesh.model.slices import run_to_end
 from mesh.subscriptions.messages import BATCHES, HEARTBEAT_S, REQUESTS, Batch
 from mesh.subscriptions.subscriber import Subscriber, View
 
@@ -107,7 +107,7 @@ class SubscriptionClient:
         """Keep a stream open to a server until cancelled."""
         self._check_server()
         while True:
-            while (server := self._best()) is None:
+            while (server := self._preferred_server()) is None:
                 await self._servers.changed()
             self._is_planned_end = False
             await self._use(server)
@@ -126,7 +126,7 @@ class SubscriptionClient:
     def _candidates(self) -> list[ServerMember]:
         return [server for server in self._servers.all() if server.alive and self._servers.serves(server)]
 
-    def _best(self) -> ServerMember | None:
+    def _preferred_server(self) -> ServerMember | None:
         since = trio.current_time() - AVOID_S
         self._failed_at = {node_id: at for node_id, at in self._failed_at.items() if at > since}
         return choose_server(self._node_id, self._candidates(), self._failed_at) if self.is_offered else None
@@ -154,7 +154,7 @@ class SubscriptionClient:
                 dialled.judge(self._connection.certificate)
         except InvalidIdentity:
             self._scope.cancel()
-        if not is_secured_alike(self._connection.dialled, dialled) and not self._is_planned_end:
+        if not has_same_security(self._connection.dialled, dialled) and not self._is_planned_end:
             self._end_soon()
 
     async def _use(self, server: ServerMember) -> None:
@@ -170,7 +170,7 @@ class SubscriptionClient:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._send_requests, self._connection.stream)
                     nursery.start_soon(self._receive_batches, self._connection.stream)
-                    await self._wait_for_better(server)
+                    await self._wait_for_preferred_server(server)
                     self._end_soon()
         except* ProtocolError as group:
             self._repeats.warning(
@@ -188,10 +188,10 @@ class SubscriptionClient:
             if connection is not None:
                 await close_quietly(connection.stream)
 
-    async def _wait_for_better(self, server: ServerMember) -> None:
+    async def _wait_for_preferred_server(self, server: ServerMember) -> None:
         while True:
             await trio.sleep(REBALANCE_S * (1 + self._rng.random()))
-            best = self._best()
+            best = self._preferred_server()
             if best is not None and best.node_id != server.node_id:
                 return
 
@@ -220,7 +220,7 @@ class SubscriptionClient:
 
     async def _apply(self, batch: Batch, *, is_small: bool) -> None:
         acknowledged, steps = self.subscriber.acknowledged, self.subscriber.receive(batch)
-        changed = finished(steps) if is_small else await run_sliced(steps)
+        changed = run_to_end(steps) if is_small else await run_sliced(steps)
         now = self._received_at = trio.current_time()
         self._complete_at = now - batch.age_s
         is_acknowledged = self.subscriber.acknowledged != acknowledged

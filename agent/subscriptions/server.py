@@ -108,7 +108,7 @@ class SubscriptionServer:
                 # Heartbeats detect an agent that has vanished: the socket fails when they stay unacknowledged.
                 while self._is_authorized(caller) and (data := await frames.read(idle_s=math.inf)) is not None:
                     if self._is_authorized(caller):
-                        self._take(subscriber, connection, REQUESTS.decode(data, bytes_max=CALL_BYTES_MAX))
+                        self._queue_request(subscriber, connection, REQUESTS.decode(data, bytes_max=CALL_BYTES_MAX))
             finally:
                 del self._connections[subscriber]
                 self._unconfirmed.pop(subscriber, None)
@@ -127,7 +127,7 @@ class SubscriptionServer:
             return False
         return True
 
-    def _take(self, stream: Stream, connection: _Connection, request: Request) -> None:
+    def _queue_request(self, stream: Stream, connection: _Connection, request: Request) -> None:
         if connection.requested != stream.acknowledged or request.number <= connection.requested:
             raise ProtocolError("the agent sent a subscription request before the previous one was acknowledged")
         connection.requested = request.number

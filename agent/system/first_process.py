@@ -31,13 +31,13 @@ def leave_to_child() -> None:
         if child == 0:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
             return
-        status, is_wanted = _attend(child, awaited)
+        status, is_wanted = _supervise_child(child, awaited)
         if status >= 0 or is_wanted or time.monotonic() - started < STEADY_S:
             os._exit(status if status >= 0 else 128 - status)  # as shells report a signal
         print(f"mesh agent: ended by signal {-status}; starting it again", file=sys.stderr, flush=True)
 
 
-def _attend(child: int, awaited: set[signal.Signals]) -> tuple[int, bool]:
+def _supervise_child(child: int, awaited: set[signal.Signals]) -> tuple[int, bool]:
     """Forward signals to the child until it exits. Return its exit code and whether a stop was requested.
 
     A negative exit code is the number of the signal that killed the child.
@@ -46,7 +46,7 @@ def _attend(child: int, awaited: set[signal.Signals]) -> tuple[int, bool]:
     while True:
         received = signal.sigwaitinfo(awaited)
         if received.si_signo == signal.SIGCHLD:
-            status = _bury(child)
+            status = _reap_children(child)
             if status is not None:
                 return status, is_wanted
         else:
@@ -55,7 +55,7 @@ def _attend(child: int, awaited: set[signal.Signals]) -> tuple[int, bool]:
                 os.kill(child, received.si_signo)
 
 
-def _bury(child: int) -> int | None:
+def _reap_children(child: int) -> int | None:
     """Reap all exited processes. Return the exit code of `child` if it was among them, else None."""
     found = None
     while True:

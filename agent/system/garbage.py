@@ -37,7 +37,7 @@ _avoiding_pauses: list[Callable[[], bool]] = []  # the collector belongs to the 
 
 
 @contextmanager
-def long_pauses_avoided(is_critical: Callable[[], bool]) -> Iterator[None]:
+def postpone_full_collections(is_critical: Callable[[], bool]) -> Iterator[None]:
     """While the context is open, postpone scans of frozen objects whenever `is_critical` returns True.
 
     With thousands of connections, such a scan takes long enough to cost a Raft leader its quorum.
@@ -50,7 +50,7 @@ def long_pauses_avoided(is_critical: Callable[[], bool]) -> Iterator[None]:
 
 
 @contextmanager
-def survivors_spared(memory: Callable[[], int] = sys.getallocatedblocks, *, offset: int = 0) -> Iterator[None]:
+def shorten_gc_pauses(memory: Callable[[], int] = sys.getallocatedblocks, *, offset: int = 0) -> Iterator[None]:
     """Shorten garbage collection pauses while the context is open.
 
     Objects that survive a full collection are frozen (`gc.freeze`), so that later collections skip them. Occasionally

@@ -33,7 +33,7 @@ _URGENT = Gate()
 
 
 @contextmanager
-def measured() -> Iterator[Cost]:
+def measure_slices() -> Iterator[Cost]:
     """Measure the slices that this task, and the tasks that it starts, run within the `with` block.
 
     Work that several requests share is charged to the request that runs it. Work outside slices is not measured.

@@ -314,11 +314,11 @@ def _family(name: str) -> str:
 def _text(labels: Labels) -> str:
     if not labels:
         return ""
-    pairs = (f'{_family(name)}="{_escaped(value)}"' for name, value in labels)
+    pairs = (f'{_family(name)}="{_escape_label(value)}"' for name, value in labels)
     return "{" + ",".join(pairs) + "}"
 
 
-def _escaped(value: str) -> str:
+def _escape_label(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 

@@ -63,7 +63,7 @@ class Pages:
         folder = f"{_ASSETS}{version}/"
         index = files.pop("index.html").decode()
         preloads = "\n".join(
-            f'<link rel="modulepreload" href="{self._base}{folder}{name}">' for name in _imported(files, _FIRST)
+            f'<link rel="modulepreload" href="{self._base}{folder}{name}">' for name in _imported_modules(files, _FIRST)
         )
         index = index.replace("{assets}", self._base + folder).replace("{preloads}", preloads)
         self._pages: dict[str, tuple[str, ApiResponse]] = {}  # ETag and page, by default intention policy
@@ -113,7 +113,7 @@ def _files(folder: Traversable, prefix: str = "") -> Iterator[tuple[str, Travers
             yield prefix + one.name, one
 
 
-def _imported(files: Mapping[str, bytes], names: Iterable[str]) -> Iterable[str]:
+def _imported_modules(files: Mapping[str, bytes], names: Iterable[str]) -> Iterable[str]:
     """Return the named JavaScript modules and everything that they import, transitively."""
     found = dict.fromkeys(names)
     waiting = list(found)

@@ -6,7 +6,7 @@ import msgspec
 
 from agent.config import RawDefinition
 from agent.definitions.check import header_fields
-from agent.definitions.registration import configured
+from agent.definitions.registration import parse_configured
 from agent.parsing.strict_json import Fields
 from agent.watches.views import KINDS, View, view_of
 from mesh.errors import InvalidRequest
@@ -37,7 +37,7 @@ class WatchDefinition(msgspec.Struct, frozen=True):
 
 def configured_watches(raw: Iterable[RawDefinition]) -> tuple[WatchDefinition, ...]:
     """Parse the configured watches. Raises a ConfigError that names the file and the entry."""
-    return tuple(configured(each, watch_definition) for each in raw)
+    return tuple(parse_configured(each, watch_definition) for each in raw)
 
 
 def watch_definition(body: object) -> WatchDefinition:

@@ -72,12 +72,12 @@ def view_of(kind: str, given: Mapping[str, str], *, tags: Sequence[str] = (), pa
     `given` maps Consul's watch parameters (key, prefix, service, service_id, state, name, filter) to their values. An
     empty value counts as absent. Raises InvalidRequest if a required parameter is missing or two conflict.
     """
-    view = _unfiltered(kind, given, tags, passing_only=passing_only)
+    view = _unfiltered_view(kind, given, tags, passing_only=passing_only)
     expression = given.get("filter")
     return view._replace(params={**view.params, "filter": expression}) if expression else view
 
 
-def _unfiltered(kind: str, given: Mapping[str, str], tags: Sequence[str], *, passing_only: bool) -> View:
+def _unfiltered_view(kind: str, given: Mapping[str, str], tags: Sequence[str], *, passing_only: bool) -> View:
     def segment(name: str, safe: str = "") -> str:
         if not given.get(name):
             raise MissingParameter(kind, name)

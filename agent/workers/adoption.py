@@ -11,7 +11,7 @@ from agent.system.worker_code import worker_code
 from agent.workers.configurator import Configurator
 from agent.workers.control_client import connect
 from agent.workers.drainer import Drainer
-from agent.workers.place import Found, Place, Worker, question
+from agent.workers.place import FoundWorker, Worker, WorkerSlot, query_worker
 from agent.workers.process import WorkerDirectory
 from agent.workers.socket_table import SocketTable
 from agent.workers.usage import ServiceUsage
@@ -26,7 +26,7 @@ class Adoption:
     def __init__(
         self,
         directory: WorkerDirectory,
-        places: Sequence[Place],
+        places: Sequence[WorkerSlot],
         sockets: SocketTable,
         configurator: Configurator,
         drainer: Drainer,
@@ -41,7 +41,7 @@ class Adoption:
 
     async def take_over(self, nursery: trio.Nursery) -> None:
         """Adopt the proxy workers that a previous agent left running, and delete the control sockets of dead ones."""
-        found: list[Found] = []
+        found: list[FoundWorker] = []
         seen: set[int] = set()
         for path in self._directory.sockets():
             one = await self._probe_socket(path, nursery)
@@ -86,7 +86,7 @@ class Adoption:
             one.close_sockets()  # close these first, or new connections would hang in their backlog
             await self._drainer.drain(one.worker)
 
-    async def reconnect(self, place: Place, nursery: trio.Nursery) -> Worker | None:
+    async def reconnect(self, place: WorkerSlot, nursery: trio.Nursery) -> Worker | None:
         """Reconnect to the last worker of the slot `place`, in case only its control connection was lost.
 
         Returns the worker, or None if it cannot be used again. A worker that does not reply is killed.
@@ -103,14 +103,14 @@ class Adoption:
             return None
         return one.worker
 
-    async def _probe_socket(self, path: Path, nursery: trio.Nursery) -> Found | None:
+    async def _probe_socket(self, path: Path, nursery: trio.Nursery) -> FoundWorker | None:
         try:
             client = await connect(path)
         except Unreachable:
             self._directory.forget(path)
             return None
         await nursery.start(client.run)
-        found = await question(path, client)
+        found = await query_worker(path, client)
         if found is not None and found.pong.protocol >= USAGE_PROTOCOL:
             await nursery.start(self._usage.follow, client)
         return found

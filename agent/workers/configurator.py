@@ -7,11 +7,11 @@ import trio
 from msgspec.structs import replace
 
 from agent.workers.drainer import Drainer
-from agent.workers.place import Place, Worker
-from agent.workers.rollout import Placed, convince, roll_out
+from agent.workers.place import Worker, WorkerSlot
+from agent.workers.rollout import Placed, configure_worker, roll_out
 from agent.workers.socket_table import Bound, SocketTable
 from mesh.errors import ConfigError, Refused, Unreachable
-from mesh.proxy.resources import ListenerKey, bound_keys, listener_changes, without
+from mesh.proxy.resources import ListenerKey, bound_keys, listener_changes, without_listeners
 from mesh.proxy.sidecar_config import WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
@@ -20,7 +20,9 @@ _LOG = logging.getLogger("mesh.supervisor")
 class Configurator:
     """The owner of the configuration that the workers serve. Callers of its methods must hold `lock`."""
 
-    def __init__(self, places: Sequence[Place], sockets: SocketTable, drainer: Drainer, netns_broker: str = "") -> None:
+    def __init__(
+        self, places: Sequence[WorkerSlot], sockets: SocketTable, drainer: Drainer, netns_broker: str = ""
+    ) -> None:
         self.accepted: WorkerConfig | None = None
         self.taken: Mapping[ListenerKey, str] = {}  # the result of the last `configure`
         self.stale: set[ListenerKey] = set()  # listeners whose network namespace was removed or replaced
@@ -35,7 +37,7 @@ class Configurator:
         """Apply `config` to all workers, or to none. See `WorkerSupervisor.configure`."""
         config = replace(config, netns_broker=self._netns_broker)
         if self.stale:  # workers take a new socket only for a listener that they do not have
-            await self._apply(_without(config, self.stale))
+            await self._apply(_without_listeners(config, self.stale))
             self.stale.clear()
         self.taken = await self._apply(config)
         return self.taken
@@ -70,14 +72,14 @@ class Configurator:
             await self._drainer.drain_predecessor(place)
         return bound.taken
 
-    async def catch_up(self, place: Place, worker: Worker) -> None:
+    async def catch_up(self, place: WorkerSlot, worker: Worker) -> None:
         """Apply the current configuration, if there is one, to a new worker, and drain its predecessor."""
         if self.accepted is not None:
             await self._drainer.drain_without_handover(self._places)
             try:
                 keys = bound_keys(*self.accepted.sidecars)
                 self.accepted, _ = await self._bind(self.accepted, keys, [place.number])
-                await convince(place, worker, self.accepted, self._sockets)
+                await configure_worker(place, worker, self.accepted, self._sockets)
                 await self._drainer.drain_predecessor(place)
             except (ConfigError, Refused) as error:
                 _LOG.error("a newly started proxy worker cannot apply the current configuration: %s", error)
@@ -94,17 +96,17 @@ class Configurator:
         own = self._sockets.bind([key for key in keys if not key.namespace], places)
         others = await self._sockets.fetch([key for key in keys if key.namespace], places)
         bound = Bound(own.new + others.new, {**own.taken, **others.taken})
-        return _without(config, bound.taken) if bound.taken else config, bound
+        return _without_listeners(config, bound.taken) if bound.taken else config, bound
 
     async def _roll_back(self, accepted: Sequence[Placed], former: WorkerConfig | None) -> None:
         for place, worker in accepted:
             self.version += 1
             config = replace(former or WorkerConfig(0), version=self.version)
             try:
-                await convince(place, worker, config, self._sockets)
+                await configure_worker(place, worker, config, self._sockets)
             except (Refused, Unreachable) as error:
                 place.give_up(worker, f"it cannot roll back to its previous configuration: {error}")
 
 
-def _without(config: WorkerConfig, keys: Collection[ListenerKey]) -> WorkerConfig:
-    return replace(config, sidecars=tuple(without(sidecar, keys) for sidecar in config.sidecars))
+def _without_listeners(config: WorkerConfig, keys: Collection[ListenerKey]) -> WorkerConfig:
+    return replace(config, sidecars=tuple(without_listeners(sidecar, keys) for sidecar in config.sidecars))

@@ -50,7 +50,7 @@ class ControlClient:
     def __init__(self, stream: trio.SocketStream) -> None:
         self._stream = stream
         self._frames = DescriptorStream(stream)
-        self._process = _process_behind(stream)
+        self._process = _peer_process(stream)
         if self._process[1] >= 0:
             weakref.finalize(self, os.close, self._process[1])
         self._sending = trio.Lock()
@@ -182,7 +182,7 @@ def _close_all(sockets: Sequence[socket.socket]) -> None:
         sock.close()
 
 
-def _process_behind(stream: trio.SocketStream) -> tuple[int, int]:
+def _peer_process(stream: trio.SocketStream) -> tuple[int, int]:
     """Return the process ID and a pidfd of the process at the other end of a Unix socket.
 
     The process ID is 0 if the system does not report it. The pidfd is -1 if it cannot be opened.

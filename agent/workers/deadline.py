@@ -9,7 +9,7 @@ STARVED_S_MAX = 300.0  # beyond this, a starved worker is as useless as a hung o
 _SLACK_S = 0.05  # normal scheduling delay on a busy host
 
 
-def processor_wait_s(pid: int) -> float:
+def cpu_wait_s(pid: int) -> float:
     """Return the total seconds that the process has waited in the run queue, or 0 if that is unavailable."""
     try:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
@@ -20,7 +20,7 @@ def processor_wait_s(pid: int) -> float:
 class Deadline:
     """The deadline for a worker process's reply. Time that the process waits for a CPU extends it, by up to 300 s."""
 
-    def __init__(self, pid: int, timeout_s: float, wait_s: Callable[[int], float] = processor_wait_s) -> None:
+    def __init__(self, pid: int, timeout_s: float, wait_s: Callable[[int], float] = cpu_wait_s) -> None:
         self._pid = pid
         self._wait_s = wait_s
         self._waited_before_s = wait_s(pid)

@@ -7,7 +7,7 @@ import trio
 
 from agent.dataplane.control import Drain
 from agent.workers.metrics import WorkerMetrics
-from agent.workers.place import CALL_TIMEOUT_S, Place, Worker
+from agent.workers.place import CALL_TIMEOUT_S, Worker, WorkerSlot
 from mesh.errors import Unreachable
 
 _LOG = logging.getLogger("mesh.supervisor")
@@ -40,18 +40,18 @@ class Drainer:
                 "the previous agent's proxy worker process %d stopped before it was replaced: %s", worker.pid, error
             )
 
-    async def drain_predecessor(self, place: Place) -> None:
+    async def drain_predecessor(self, place: WorkerSlot) -> None:
         """Drain the outdated worker of a slot, if it has one."""
         predecessor, place.predecessor = place.predecessor, None
         if predecessor is not None:
             await self.drain(predecessor)
 
-    async def drain_failed(self, place: Place) -> None:
+    async def drain_failed(self, place: WorkerSlot) -> None:
         """Drain or kill a slot's failed worker, although no replacement serves. Its rules are no longer updated."""
         if place.predecessor is not None and place.predecessor.failure:
             await self.drain_predecessor(place)
 
-    async def drain_without_handover(self, places: Iterable[Place]) -> None:
+    async def drain_without_handover(self, places: Iterable[WorkerSlot]) -> None:
         """Drain the old workers that use version 1 of the control protocol.
 
         They cannot pass their listening sockets to the agent, so they must close them before new ones can be bound.

@@ -17,7 +17,7 @@ from agent.rpc.calls import EdgesPollCall, EdgesRequest
 from agent.system.backoff import Backoff
 from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.place import Worker
-from mesh.authz.observed import MINUTES, ObservedListener, merged
+from mesh.authz.observed import MINUTES, ObservedListener, merge_listeners
 from mesh.errors import LimitExceeded, MeshError, Unreachable
 from mesh.proxy.sync_status import ProxySync
 from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
@@ -111,7 +111,7 @@ class TrafficMemory:
             for one in seen
         ]
         external = () if self._external is None else self._external.observed(since_s)
-        return _bounded(merged([*found, *gone, *external]))
+        return _trim_report(merge_listeners([*found, *gone, *external]))
 
     async def _query_workers(self, since_s: float) -> tuple[dict[int, tuple[ObservedListener, ...]], list[Unreachable]]:
         """Ask each proxy worker for its traffic of the last `since_s` seconds.
@@ -137,7 +137,7 @@ class TrafficMemory:
         return responses, failures
 
 
-def _bounded(listeners: tuple[ObservedListener, ...]) -> tuple[ObservedListener, ...]:
+def _trim_report(listeners: tuple[ObservedListener, ...]) -> tuple[ObservedListener, ...]:
     """Trim a traffic report to 1,024 listeners and 20,000 service graph edges, dropping the least busy edges."""
     share = max(1, EDGES_MAX // max(1, len(listeners)))
     result: list[ObservedListener] = []

@@ -31,7 +31,7 @@ class NamespaceFollower:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow the broker until cancelled. Start this after the sockets of running workers have been adopted."""
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._broker.run, self._note)
+            await nursery.start(self._broker.run, self._record_change)
             task_status.started()
             while True:
                 await self._changed.wait()
@@ -40,7 +40,7 @@ class NamespaceFollower:
                     added, removed, self._added, self._removed = self._added, self._removed, set(), set()
                     await self._apply(added, removed)
 
-    def _note(self, change: Added | Removed) -> None:
+    def _record_change(self, change: Added | Removed) -> None:
         (self._added if isinstance(change, Added) else self._removed).add(change.namespace)
         self._changed.set()
 

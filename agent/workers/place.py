@@ -1,4 +1,4 @@
-"""The agent's records of its proxy worker processes (`Worker`) and of the numbered slots that they run in (`Place`)."""
+"""The agent's records of its proxy worker processes (`Worker`) and of their numbered slots (`WorkerSlot`)."""
 
 import contextlib
 import logging
@@ -140,7 +140,7 @@ class Worker:
 
 
 @dataclass(eq=False)
-class Place:
+class WorkerSlot:
     """A numbered slot for one proxy worker process. A replacement worker inherits the slot's listening sockets."""
 
     number: int
@@ -174,7 +174,7 @@ class Place:
 
 
 @dataclass(eq=False)
-class Found:
+class FoundWorker:
     """A proxy worker process that was found already running, with its status and copies of its listening sockets."""
 
     worker: Worker
@@ -202,7 +202,7 @@ class Found:
         self.sockets.clear()
 
 
-async def question(path: Path, client: ControlClient) -> Found | None:
+async def query_worker(path: Path, client: ControlClient) -> FoundWorker | None:
     """Ask a running proxy worker for its status and for copies of its listening sockets.
 
     Returns None if the worker's reply is not a status. Kills the worker and returns None if it does not reply.
@@ -213,7 +213,7 @@ async def question(path: Path, client: ControlClient) -> Found | None:
         if not isinstance(pong, Pong):
             client.close()
             return None
-        found = Found(worker, pong)
+        found = FoundWorker(worker, pong)
         while pong.protocol >= 2:
             reply, sockets = await client.call_for_sockets(Handover(len(found.sockets)), timeout_s=HUNG_S)
             if not isinstance(reply, HandoverReply):

@@ -56,9 +56,9 @@ class WorkerDirectory:
                 self.path = Path(self._temporary.name)
             elif self._group is not None:
                 self._group.mkdir(mode=0o700, parents=True, exist_ok=True)  # for `stored_groups`, whatever `path` is
-                self.path = _short(self._group)
+                self.path = _socket_directory(self._group)
             else:
-                self.path = _short((data_dir / "workers").absolute())
+                self.path = _socket_directory((data_dir / "workers").absolute())
             self._make()
         except OSError as error:
             raise ConfigError(f"data_dir: cannot create the directory for worker sockets: {error}") from error
@@ -133,7 +133,7 @@ def stored_groups(data_dir: Path | None) -> list[str]:
     return [] if data_dir is None else sorted(path.name for path in (data_dir / GROUPS_FOLDER).glob("*/"))
 
 
-def _short(path: Path) -> Path:
+def _socket_directory(path: Path) -> Path:
     """Return the directory to use for control sockets: `path`, unless that is too long for Unix socket addresses.
 
     In that case, return a directory under the system's temporary directory whose name is derived from `path`.

@@ -8,17 +8,17 @@ from collections.abc import Sequence
 
 import trio
 
-from agent.workers.place import Place, Worker
+from agent.workers.place import Worker, WorkerSlot
 from agent.workers.socket_table import SocketTable
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.sidecar_config import WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
 
-Placed = tuple[Place, Worker]
+Placed = tuple[WorkerSlot, Worker]
 
 
-async def convince(place: Place, worker: Worker, config: WorkerConfig, sockets: SocketTable) -> None:
+async def configure_worker(place: WorkerSlot, worker: Worker, config: WorkerConfig, sockets: SocketTable) -> None:
     """Apply the configuration to one worker. Raises Refused if the worker rejects it.
 
     Raises Unreachable if the worker does not respond. Its state is then unknown, so it is replaced.
@@ -40,12 +40,12 @@ async def roll_out(
     Raises Refused if any worker rejects the configuration. Raises Unreachable if the first worker does not reply, and
     neither does a second one. If a later worker dies, its replacement gets the configuration.
     """
-    rest = await _convince_one(config, workers, sockets, accepted)
+    rest = await _configure_first_worker(config, workers, sockets, accepted)
     rejections: list[Refused] = []
 
-    async def convince_other(place: Place, worker: Worker) -> None:
+    async def convince_other(place: WorkerSlot, worker: Worker) -> None:
         try:
-            await convince(place, worker, config, sockets)
+            await configure_worker(place, worker, config, sockets)
         except Refused as error:
             rejections.append(error)
         except Unreachable as error:
@@ -60,7 +60,7 @@ async def roll_out(
         raise rejections[0]
 
 
-async def _convince_one(
+async def _configure_first_worker(
     config: WorkerConfig, workers: Sequence[Placed], sockets: SocketTable, accepted: list[Placed]
 ) -> Sequence[Placed]:
     """Apply `config` to the first proxy worker as a trial, and return the workers that still need it.
@@ -70,7 +70,7 @@ async def _convince_one(
     """
     for number, (place, worker) in enumerate(workers[:2]):
         try:
-            await convince(place, worker, config, sockets)
+            await configure_worker(place, worker, config, sockets)
         except Unreachable as error:
             if number or len(workers) == 1:
                 raise

@@ -3,8 +3,8 @@
 Workers keep serving when the agent exits, and the next agent adopts them. They stop on a graceful leave, or when an
 agent of another build has started and configured replacements. In dev mode they exit with the agent.
 
-Each worker occupies a slot (`Place`), and the agent keeps copies of each slot's listening sockets (`socket_table`). A
-replacement worker gets the same sockets, so connections in the backlog are not affected.
+Each worker occupies a slot (`WorkerSlot`), and the agent keeps copies of each slot's listening sockets
+(`socket_table`). A replacement worker gets the same sockets, so connections in the backlog are not affected.
 
 This module keeps a worker in each slot. `adoption`, `configurator`, `drainer` and `metrics` do the other jobs.
 """
@@ -25,9 +25,9 @@ from agent.workers.configurator import Configurator
 from agent.workers.drainer import Drainer
 from agent.workers.metrics import WorkerMetrics
 from agent.workers.namespaces import NamespaceFollower
-from agent.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Place, Worker
+from agent.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Worker, WorkerSlot
 from agent.workers.process import WorkerDirectory, WorkerStarter
-from agent.workers.rollout import convince
+from agent.workers.rollout import configure_worker
 from agent.workers.socket_table import SocketTable
 from agent.workers.usage import ServiceUsage
 from mesh.errors import Refused, Unreachable
@@ -84,7 +84,7 @@ class WorkerSupervisor:
         self._exit_with_agent = exit_with_agent or data_dir is None
         self._starter = WorkerStarter(self._directory, exit_with_agent=self._exit_with_agent)
         self._rng = runtime.random_source("supervisor")
-        self._places = tuple(Place(number) for number in range(workers))
+        self._places = tuple(WorkerSlot(number) for number in range(workers))
         self._sockets = SocketTable(workers, broker)
         self._broker = broker
         self.usage = ServiceUsage()
@@ -293,7 +293,7 @@ class WorkerSupervisor:
                     _LOG.warning("cannot replace the proxy workers whose control sockets were deleted: %s", error)
             await trio.sleep(FILES_INTERVAL_S)
 
-    async def _keep(self, place: Place, nursery: trio.Nursery) -> None:
+    async def _keep(self, place: WorkerSlot, nursery: trio.Nursery) -> None:
         """Keep a proxy worker process running in the slot `place`, restarting it with backoff when it exits."""
         backoff = Backoff(RESTART_S_MIN, RESTART_S_MAX, self._rng, steady_s=STEADY_S)
         while not self._stopping:
@@ -306,7 +306,7 @@ class WorkerSupervisor:
                 await self._wait_wanted(place)
             started = trio.current_time()
             try:
-                await self._live(place, worker or await self._start(nursery))
+                await self._run_worker(place, worker or await self._start(nursery))
             except Unreachable as error:
                 _LOG.error("%s", error)
             pause_s = backoff.fail(started)
@@ -323,7 +323,7 @@ class WorkerSupervisor:
                 )
             await trio.sleep(pause_s)
 
-    async def _wait_wanted(self, place: Place) -> None:
+    async def _wait_wanted(self, place: WorkerSlot) -> None:
         """Wait for the first call of `configure`.
 
         If no worker serves in the slot `place` after 10 s, close the listening sockets that the slot inherited from an
@@ -335,7 +335,7 @@ class WorkerSupervisor:
             if not self._wanted.is_set() and not place.serves:
                 self._sockets.close_place(place.number)
 
-    async def _live(self, place: Place, worker: Worker) -> None:
+    async def _run_worker(self, place: WorkerSlot, worker: Worker) -> None:
         """Put `worker` in the slot `place` and monitor it until its control connection closes.
 
         If the worker is replaced in the meantime, monitor its replacement instead.
@@ -365,7 +365,7 @@ class WorkerSupervisor:
             for one in {last, worker} - {place.predecessor}:
                 one.client.close()
 
-    async def _introduce(self, place: Place, worker: Worker) -> None:
+    async def _introduce(self, place: WorkerSlot, worker: Worker) -> None:
         """Apply the current configuration to a new proxy worker, then let it take over its share of the traffic."""
         async with self._configurator.lock:
             await self._configurator.catch_up(place, worker)
@@ -416,12 +416,12 @@ class WorkerSupervisor:
             raise failures[0]
         return successors
 
-    async def _replace(self, place: Place, worker: Worker, successor: Worker) -> None:
+    async def _replace(self, place: WorkerSlot, worker: Worker, successor: Worker) -> None:
         try:
             async with self._configurator.lock:
                 if place.worker is not worker or self._configurator.accepted is None:
                     raise Unreachable(f"worker {worker.pid} exited before it could be replaced; it is being restarted")
-                await convince(place, successor, self._configurator.accepted, self._sockets)
+                await configure_worker(place, successor, self._configurator.accepted, self._sockets)
                 place.worker, place.path = successor, successor.path
         finally:
             if place.worker is not successor:

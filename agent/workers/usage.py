@@ -64,7 +64,7 @@ class ServiceUsage:
             if isinstance(pong, Pong) and pong.protocol >= USAGE_PROTOCOL:
                 await self.follow(client)
             else:
-                with self._unsupported():
+                with self._handle_unsupported():
                     await client.over.wait()
 
     async def follow(
@@ -89,7 +89,7 @@ class ServiceUsage:
         return REPORT_INTERVAL_S
 
     @contextmanager
-    def _unsupported(self) -> Iterator[None]:
+    def _handle_unsupported(self) -> Iterator[None]:
         self._older_workers += 1
         self._subscribers.tell(None)
         try:

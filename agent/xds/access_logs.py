@@ -48,7 +48,7 @@ class AccessLogService:
             async with self._turn:
                 started_s = time.thread_time()
                 message = parse(_MESSAGE, data)
-                await _rest(started_s)
+                await _throttle(started_s)
             log_name = log_name or message.identifier.log_name  # only the first message has it
             http = message.HasField("http_logs")
             entries = (message.http_logs if http else message.tcp_logs).log_entry
@@ -57,7 +57,7 @@ class AccessLogService:
                     started_s, counter = time.thread_time(), self._counter(call, log_name)
                     if counter is not None:
                         counter.count(entries[start : start + SLICE_ENTRIES], http=http)
-                    await _rest(started_s)
+                    await _throttle(started_s)
 
     def _proxy(self, call: Call) -> ServedProxy:
         proxy_id = self._records.proxy_with_key(call.header(LOG_KEY_HEADER.encode()))
@@ -74,6 +74,6 @@ class AccessLogService:
         return None if rendered is None else EntryCounter(*rendered, log_name, self._traffic, self._audit_log)
 
 
-async def _rest(started_s: float) -> None:
+async def _throttle(started_s: float) -> None:
     """Wait so long that the CPU time since `started_s` is the permitted share."""
     await trio.sleep((time.thread_time() - started_s) * (1 / CPU_SHARE_MAX - 1))

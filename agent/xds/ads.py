@@ -38,14 +38,14 @@ class DiscoveryService:
         self._external = external
         self._access = access
         self._proxies: dict[str, ServedProxy] = {}
-        external.subscribe(self._changed)
+        external.subscribe(self._on_change)
         state.subscribe(self._registrations_changed)
 
     def served(self, proxy_id: str) -> ServedProxy | None:
         """Return a proxy if it has a stream."""
         return self._proxies.get(proxy_id)
 
-    def _changed(self, proxy_id: str) -> None:
+    def _on_change(self, proxy_id: str) -> None:
         if proxy_id in self._proxies:
             for client in self._proxies[proxy_id].clients:
                 client.wake.set()
@@ -53,7 +53,7 @@ class DiscoveryService:
     def _registrations_changed(self) -> None:
         """Wake the streams that still wait for their first configuration, because it may never arrive now."""
         for proxy_id in self._proxies.keys() - self._external.ids:
-            self._changed(proxy_id)
+            self._on_change(proxy_id)
 
     async def stream(self, call: Call) -> None:
         """Serve one stream until the client, its token or its proxy goes away."""

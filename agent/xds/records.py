@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.system.files import replace_file
-from mesh.authz.withdrawal import Access, withdraws
+from mesh.authz.withdrawal import Access, withdraws_access
 from mesh.ca.key_pairs import first_certificate, validity_s
 from mesh.ca.svid import is_issued_by
 from mesh.envoy.gateway import chain_key
@@ -99,7 +99,8 @@ class ProxyRecords:
             is_retired = any(now_s < (known[name] or math.inf) for name in known.keys() - roots.keys())
             distrusted = {name for name, one in listeners.items() if is_retired and one.tls is not None}
             revocations = {
-                name: former.revocations.get(name, 0) + (name in distrusted or withdraws(former.access[name], now))
+                name: former.revocations.get(name, 0)
+                + (name in distrusted or withdraws_access(former.access[name], now))
                 for name, now in access.items()
                 if name in former.access
             }

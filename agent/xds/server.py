@@ -40,8 +40,8 @@ class XdsServer:
         self._traffic = traffic
         self._records = ProxyRecords(data_dir and data_dir / "xds")
         for proxy_id in {*self._records.ids, *external.ids}:
-            self._changed(proxy_id)
-        external.subscribe(self._changed)
+            self._on_change(proxy_id)
+        external.subscribe(self._on_change)
         discovery = DiscoveryService(state, external, Access(state, requests, external, credentials), self._records)
         self._log = RepeatedLog(_LOG)
         self._methods: dict[bytes, Handler] = {
@@ -50,7 +50,7 @@ class XdsServer:
             access_logs.PATH: access_logs.AccessLogService(self._records, discovery.served, traffic).stream,
         }
 
-    def _changed(self, proxy_id: str) -> None:
+    def _on_change(self, proxy_id: str) -> None:
         """Start the counters of a new proxy, so that it can be tapped, and forget one that is no longer external."""
         proxy = self._external.get(proxy_id)
         if proxy is not None:

@@ -138,7 +138,7 @@ async def _for_each(items: Iterable, action: Callable[..., Awaitable[None]]) -> 
 
 def _share_results() -> None:
     """Decode each snapshot and delta once per process. All agents then hold the same rows, which saves gigabytes."""
-    apply, results = subscriber.applied, {}
+    apply, results = subscriber.apply_delta, {}
 
     def applied(delta, value, digest, codec):
         key = delta.base, delta.digest, delta.base and digest, id(codec)
@@ -146,7 +146,7 @@ def _share_results() -> None:
             results[key] = apply(delta, value, digest, codec)
         return results[key]
 
-    subscriber.applied = applied
+    subscriber.apply_delta = applied
 
 
 def _limit_handshakes() -> None:

@@ -15,7 +15,7 @@ from mesh.state.screening import result_without_log
 from mesh.state.store import Store
 
 
-def admitted(store: Store, rights: AclAuthorizer, command: Command) -> Command | CommandResult:
+def command_to_append(store: Store, rights: AclAuthorizer, command: Command) -> Command | CommandResult:
     """Return the command to append to the Raft log for a write that has already been authorized.
 
     The command may be adjusted first: for example, a config entry write can become a check-and-set. If the write must
@@ -29,7 +29,11 @@ def admitted(store: Store, rights: AclAuthorizer, command: Command) -> Command |
     result = result_without_log(store, command)
     if result is not None:
         return result
-    return _pinned(store, rights, command) if isinstance(command, ConfigEntrySet | ConfigEntryDelete) else command
+    return (
+        _as_check_and_set(store, rights, command)
+        if isinstance(command, ConfigEntrySet | ConfigEntryDelete)
+        else command
+    )
 
 
 def _with_gateways_authorized(store: Store, authorizer: AclAuthorizer, command: Command) -> Command:
@@ -61,7 +65,7 @@ def _authorized_operation(operation: Operation) -> Operation:
     return operation
 
 
-def _pinned(store: Store, authorizer: AclAuthorizer, command: ConfigEntrySet | ConfigEntryDelete) -> Command:
+def _as_check_and_set(store: Store, authorizer: AclAuthorizer, command: ConfigEntrySet | ConfigEntryDelete) -> Command:
     """Turn a config entry write into a check-and-set if its authorization depended on the stored entry.
 
     A caller without intention:write may keep audit mode on, but may not turn it on. Without the check-and-set, such a

@@ -101,7 +101,7 @@ agent_authorizer = lru_cache(maxsize=_AGENTS_CACHED)(AgentAuthorizer)
 unenforced_agent_authorizer = lru_cache(maxsize=_AGENTS_CACHED)(UnenforcedAgentAuthorizer)
 
 
-def speaks_for(rights: AclAuthorizer, node: str) -> bool:
+def is_agent_of(rights: AclAuthorizer, node: str) -> bool:
     """Return whether the caller is the agent of `node`."""
     return isinstance(rights, AgentAuthorizer) and rights.is_of(node)
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from mesh.acl import commands, entries
 from mesh.acl.rights import AclAuthorizer
-from mesh.acl.secrets import HIDDEN, hidden, shown_check
+from mesh.acl.secrets import HIDDEN, redact_secrets, shown_check
 from mesh.acl.transaction_reads import may_read_row, with_hidden_keys_optional
 from mesh.model.acl import AclRow
 from mesh.model.catalog import AddressHolder, Node, NodeServices, Service, ServiceNode, VirtualIp
@@ -92,7 +92,9 @@ def require_read(rights: AclAuthorizer, query: ReadQuery[object]) -> None:
         require(rights, query)
 
 
-def seen(store: Store, rights: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
+def filter_result(
+    store: Store, rights: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT
+) -> QueryResultT:
     """Return `value`, the result of `query`, without the data that the caller may not read.
 
     If nothing is hidden, return `value` itself. Raise PermissionDenied for a single intention or prepared query that
@@ -101,12 +103,12 @@ def seen(store: Store, rights: AclAuthorizer, query: ReadQuery[QueryResultT], va
     return cast(QueryResultT, _SEEN[type(query)](store, rights, query, value))
 
 
-def _those(rows: tuple[RowT, ...], is_seen: Callable[[RowT], bool]) -> tuple[RowT, ...]:
+def _keep_visible(rows: tuple[RowT, ...], is_seen: Callable[[RowT], bool]) -> tuple[RowT, ...]:
     kept = tuple([row for row in rows if is_seen(row)])
     return rows if len(kept) == len(rows) else kept
 
 
-def _each(rows: tuple[RowT, ...], shown: Callable[[RowT], RowT]) -> tuple[RowT, ...]:
+def _redact_each(rows: tuple[RowT, ...], shown: Callable[[RowT], RowT]) -> tuple[RowT, ...]:
     """Apply the redaction function `shown` to each item of `rows`. If no item changes, return `rows` itself."""
     changed = tuple(map(shown, rows))
     return rows if all(map(operator.is_, changed, rows)) else changed
@@ -115,32 +117,32 @@ def _each(rows: tuple[RowT, ...], shown: Callable[[RowT], RowT]) -> tuple[RowT, 
 # -- the catalog
 
 
-def _sees_node(authorizer: AclAuthorizer, node: Node) -> bool:
+def _may_read_node(authorizer: AclAuthorizer, node: Node) -> bool:
     return authorizer.allows("node", "read", node.node)
 
 
-def _sees_instance(authorizer: AclAuthorizer, row: ServiceNode | ServiceHealth) -> bool:
+def _may_read_instance(authorizer: AclAuthorizer, row: ServiceNode | ServiceHealth) -> bool:
     return authorizer.allows("service", "read", row.service.service) and authorizer.allows(
         "node", "read", row.node.node
     )
 
 
-def _sees_check(authorizer: AclAuthorizer, check: Check) -> bool:
+def _may_read_check(authorizer: AclAuthorizer, check: Check) -> bool:
     if check.service_id and not authorizer.allows("service", "read", check.service_name):
         return False
     return authorizer.allows("node", "read", check.node)
 
 
-def _nodes(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Node, ...]) -> object:
-    return _those(rows, lambda node: _sees_node(authorizer, node))
+def _filter_nodes(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Node, ...]) -> object:
+    return _keep_visible(rows, lambda node: _may_read_node(authorizer, node))
 
 
-def _services(_: Store, rights: AclAuthorizer, __: object, tags: dict[str, tuple[str, ...]]) -> object:
+def _filter_services(_: Store, rights: AclAuthorizer, __: object, tags: dict[str, tuple[str, ...]]) -> object:
     kept = {name: found for name, found in tags.items() if rights.allows("service", "read", name)}
     return tags if len(kept) == len(tags) else kept
 
 
-def _instances(
+def _filter_instances(
     _: Store,
     authorizer: AclAuthorizer,
     query: ListServiceNodes | ListServiceHealth,
@@ -152,72 +154,75 @@ def _instances(
     """
     if query.connect and not authorizer.allows("service", "read", query.service):
         return ()
-    kept = _those(cast(tuple[ServiceNode | ServiceHealth, ...], rows), lambda row: _sees_instance(authorizer, row))
-    return _each(kept, lambda row: _instance_shown(authorizer, row))
+    kept = _keep_visible(
+        cast(tuple[ServiceNode | ServiceHealth, ...], rows), lambda row: _may_read_instance(authorizer, row)
+    )
+    return _redact_each(kept, lambda row: _instance_shown(authorizer, row))
 
 
 def _instance_shown(authorizer: AclAuthorizer, row: ServiceNode | ServiceHealth) -> ServiceNode | ServiceHealth:
     # Only checks that were written to the catalog directly have a definition.
     if not isinstance(row, ServiceHealth) or not any(check.definition for check in row.checks):
         return row
-    checks = _each(row.checks, lambda check: shown_check(authorizer, check))
+    checks = _redact_each(row.checks, lambda check: shown_check(authorizer, check))
     return row if checks is row.checks else replace(row, checks=checks)
 
 
-def _checks_seen(authorizer: AclAuthorizer, rows: tuple[Check, ...]) -> tuple[Check, ...]:
-    return _each(
-        _those(rows, lambda check: _sees_check(authorizer, check)), lambda check: shown_check(authorizer, check)
+def _visible_checks(authorizer: AclAuthorizer, rows: tuple[Check, ...]) -> tuple[Check, ...]:
+    return _redact_each(
+        _keep_visible(rows, lambda check: _may_read_check(authorizer, check)),
+        lambda check: shown_check(authorizer, check),
     )
 
 
-def _services_seen(authorizer: AclAuthorizer, rows: tuple[Service, ...]) -> tuple[Service, ...]:
-    return _those(rows, lambda service: authorizer.allows("service", "read", service.service))
+def _visible_services(authorizer: AclAuthorizer, rows: tuple[Service, ...]) -> tuple[Service, ...]:
+    return _keep_visible(rows, lambda service: authorizer.allows("service", "read", service.service))
 
 
 def _node_services(_: Store, authorizer: AclAuthorizer, __: object, found: NodeServices | None) -> object:
-    if found is None or not _sees_node(authorizer, found.node):
+    if found is None or not _may_read_node(authorizer, found.node):
         return None
-    services = _services_seen(authorizer, found.services)
+    services = _visible_services(authorizer, found.services)
     return found if services is found.services else NodeServices(found.node, services)
 
 
-def _checks(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Check, ...]) -> object:
-    return _checks_seen(authorizer, rows)
+def _filter_checks(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Check, ...]) -> object:
+    return _visible_checks(authorizer, rows)
 
 
 def _node_health(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[NodeHealth, ...]) -> object:
     kept = []
     for row in rows:
-        if _sees_node(authorizer, row.node):
-            services = _services_seen(authorizer, row.services)
-            checks = _checks_seen(authorizer, row.checks)
+        if _may_read_node(authorizer, row.node):
+            services = _visible_services(authorizer, row.services)
+            checks = _visible_checks(authorizer, row.checks)
             is_whole = services is row.services and checks is row.checks
             kept.append(row if is_whole else NodeHealth(row.node, services, checks))
     is_whole = len(kept) == len(rows) and all(new is old for new, old in zip(kept, rows, strict=True))
     return rows if is_whole else tuple(kept)
 
 
-def _summary(store: Store, authorizer: AclAuthorizer, __: object, whole: CatalogSummary) -> object:
+def _filter_summary(store: Store, authorizer: AclAuthorizer, __: object, whole: CatalogSummary) -> object:
     if not authorizer.allows_all("node", "read"):  # hidden nodes must be left out of the totals
         health = queries.run(store, ListNodeHealth()).value
         return catalog_summary(cast(tuple[NodeHealth, ...], _node_health(store, authorizer, None, health)))
-    services = _those(whole.services, lambda row: authorizer.allows("service", "read", row.name))
+    services = _keep_visible(whole.services, lambda row: authorizer.allows("service", "read", row.name))
     return whole if services is whole.services else replace(whole, services=services)
 
 
-def _coordinates(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[NodeCoordinate, ...]) -> object:
-    return _those(rows, lambda row: authorizer.allows("node", "read", row.node))
+def _filter_coordinates(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[NodeCoordinate, ...]) -> object:
+    return _keep_visible(rows, lambda row: authorizer.allows("node", "read", row.node))
 
 
 def _virtual_ips(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[VirtualIp, ...]) -> object:
-    return _those(rows, lambda row: authorizer.allows("service", "read", split_label(row.service)[0]))
+    return _keep_visible(rows, lambda row: authorizer.allows("service", "read", split_label(row.service)[0]))
 
 
 def _virtual_ip(_: Store, authorizer: AclAuthorizer, __: object, row: VirtualIp | None) -> object:
     return row if row is None or authorizer.allows("service", "read", split_label(row.service)[0]) else None
 
 
-def _address(_: Store, authorizer: AclAuthorizer, __: object, holder: AddressHolder | None) -> object:
+def _filter_address(_: Store, authorizer: AclAuthorizer, __: object, holder: AddressHolder | None) -> object:
     if holder is None:
         return None
     is_seen = (
@@ -240,8 +245,8 @@ def may_read_tree(rights: AclAuthorizer, prefix: str) -> bool:
     return rights.actual is rights and rights.reads_tree(prefix)
 
 
-def _keys(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[KvEntry | Lock, ...]) -> object:
-    return _those(rows, lambda row: authorizer.allows("key", "read", row.key))
+def _filter_keys(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[KvEntry | Lock, ...]) -> object:
+    return _keep_visible(rows, lambda row: authorizer.allows("key", "read", row.key))
 
 
 def _key_names(store: Store, authorizer: AclAuthorizer, query: ListKvKeys, names: tuple[str, ...]) -> object:
@@ -252,32 +257,34 @@ def _key_names(store: Store, authorizer: AclAuthorizer, query: ListKvKeys, names
     if may_read_tree(authorizer, query.prefix):
         return names
     whole = names if not query.separator else queries.run(store, ListKvKeys(query.prefix)).value
-    kept = _those(whole, lambda name: authorizer.allows("key", "read", name))
+    kept = _keep_visible(whole, lambda name: authorizer.allows("key", "read", name))
     if kept is whole:
         return names
-    return queries.cut(kept, query) if query.separator else kept
+    return queries.cut_keys(kept, query) if query.separator else kept
 
 
-def _session(_: Store, authorizer: AclAuthorizer, __: object, row: Session | None) -> object:
+def _filter_session(_: Store, authorizer: AclAuthorizer, __: object, row: Session | None) -> object:
     return row if row is None or authorizer.allows("session", "read", row.node) else None
 
 
-def _sessions(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Session, ...]) -> object:
-    return _those(rows, lambda row: authorizer.allows("session", "read", row.node))
+def _filter_sessions(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Session, ...]) -> object:
+    return _keep_visible(rows, lambda row: authorizer.allows("session", "read", row.node))
 
 
-def seen_of_transaction(rights: AclAuthorizer, answer: TransactionAnswer) -> TransactionAnswer:
+def filter_transaction_result(rights: AclAuthorizer, answer: TransactionAnswer) -> TransactionAnswer:
     """Return a transaction's response without the keys, nodes, services and checks that the caller may not read."""
 
     def shown(row: ResultRow) -> ResultRow:
         check = row.check and shown_check(rights, row.check)
         return row if check is row.check else replace(row, check=check)
 
-    rows = _each(_those(answer.rows, lambda row: may_read_row(rights, row)), shown)
+    rows = _redact_each(_keep_visible(answer.rows, lambda row: may_read_row(rights, row)), shown)
     return answer if rows is answer.rows else TransactionAnswer(rows, answer.errors)
 
 
-def _transaction(store: Store, authorizer: AclAuthorizer, query: ReadTransaction, result: TransactionAnswer) -> object:
+def _filter_transaction(
+    store: Store, authorizer: AclAuthorizer, query: ReadTransaction, result: TransactionAnswer
+) -> object:
     denied = commands.denied_operations(store, authorizer, query.operations)
     if denied:
         return TransactionAnswer((), denied)
@@ -286,22 +293,22 @@ def _transaction(store: Store, authorizer: AclAuthorizer, query: ReadTransaction
         and (operations := with_hidden_keys_optional(authorizer, query.operations)) is not query.operations
     ):
         result = queries.run(store, ReadTransaction(operations)).value
-    return seen_of_transaction(authorizer, result)
+    return filter_transaction_result(authorizer, result)
 
 
 # -- intentions and entries
 
 
-def _sees_intention(authorizer: AclAuthorizer, row: Intention) -> bool:
+def _may_read_intention(authorizer: AclAuthorizer, row: Intention) -> bool:
     return authorizer.allows("intention", "read", row.destination) or authorizer.allows("intention", "read", row.source)
 
 
-def _intentions(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Intention, ...]) -> object:
-    return _those(rows, lambda row: _sees_intention(authorizer, row))
+def _filter_intentions(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[Intention, ...]) -> object:
+    return _keep_visible(rows, lambda row: _may_read_intention(authorizer, row))
 
 
-def _intention(_: Store, authorizer: AclAuthorizer, __: object, row: Intention | None) -> object:
-    if row is not None and not _sees_intention(authorizer, row):
+def _filter_intention(_: Store, authorizer: AclAuthorizer, __: object, row: Intention | None) -> object:
+    if row is not None and not _may_read_intention(authorizer, row):
         raise authorizer.denial("intention", "read", row.destination)
     return row
 
@@ -314,14 +321,14 @@ def _authorize_entry(authorizer: AclAuthorizer, query: GetConfigEntry) -> None:
     entries.require_read(authorizer, query.kind, query.name)
 
 
-def _entries(_: Store, rights: AclAuthorizer, __: object, rows: tuple[ConfigEntry, ...]) -> object:
-    return _those(rows, lambda row: entries.may_read(rights, row.kind, row.name))
+def _filter_entries(_: Store, rights: AclAuthorizer, __: object, rows: tuple[ConfigEntry, ...]) -> object:
+    return _keep_visible(rows, lambda row: entries.may_read(rights, row.kind, row.name))
 
 
 # -- prepared queries
 
 
-def _named(query: PreparedQuery) -> bool:
+def _is_named(query: PreparedQuery) -> bool:
     return bool(query.name) or query.is_template
 
 
@@ -337,19 +344,19 @@ def _query(_: Store, authorizer: AclAuthorizer, __: object, query: PreparedQuery
     """
     if query is None:
         return None
-    if _named(query):
+    if _is_named(query):
         authorizer.require("query", "read", query.name)
     return _without_secret(authorizer, query)
 
 
-def _queries(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[PreparedQuery, ...]) -> object:
+def _filter_queries(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[PreparedQuery, ...]) -> object:
     def is_seen(row: PreparedQuery) -> bool:
-        return authorizer.allows("query", "read", row.name) if _named(row) else authorizer.allows("acl", "write")
+        return authorizer.allows("query", "read", row.name) if _is_named(row) else authorizer.allows("acl", "write")
 
-    return _each(_those(rows, is_seen), lambda row: _without_secret(authorizer, row))
+    return _redact_each(_keep_visible(rows, is_seen), lambda row: _without_secret(authorizer, row))
 
 
-def _resolved(_: Store, authorizer: AclAuthorizer, __: object, query: PreparedQuery | None) -> object:
+def _visible_query(_: Store, authorizer: AclAuthorizer, __: object, query: PreparedQuery | None) -> object:
     """Return the prepared query to execute, with its ACL token redacted unless the caller has acl:write.
 
     Any caller may execute a prepared query. Its results are filtered by ACLs separately.
@@ -364,8 +371,8 @@ def _authorize_acl(authorizer: AclAuthorizer, _: object) -> None:
     authorizer.require("acl", "read")
 
 
-def _acl(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[AclRow, ...]) -> object:
-    return rows if authorizer.allows("acl", "write") else tuple(map(hidden, rows))
+def _filter_acl(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[AclRow, ...]) -> object:
+    return rows if authorizer.allows("acl", "write") else tuple(map(redact_secrets, rows))
 
 
 # -- remote clusters
@@ -381,12 +388,12 @@ def _authorize_peerings(authorizer: AclAuthorizer, _: object) -> None:
 
 
 def _mesh_gateways(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[ServiceHealth, ...]) -> object:
-    kept: tuple[ServiceNode | ServiceHealth, ...] = _those(rows, lambda row: _sees_instance(authorizer, row))
-    return _each(kept, lambda row: _instance_shown(authorizer, row))
+    kept: tuple[ServiceNode | ServiceHealth, ...] = _keep_visible(rows, lambda row: _may_read_instance(authorizer, row))
+    return _redact_each(kept, lambda row: _instance_shown(authorizer, row))
 
 
 def _remote_clusters(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[RemoteCluster, ...]) -> object:
-    return _those(rows, lambda row: not row.origin.peer or authorizer.allows("mesh", "read"))
+    return _keep_visible(rows, lambda row: not row.origin.peer or authorizer.allows("mesh", "read"))
 
 
 def may_read_peers(rights: AclAuthorizer) -> bool:
@@ -404,7 +411,7 @@ def hides_peer(rights: AclAuthorizer, query: ReadQuery[object]) -> bool:
     return isinstance(query, ReadPeer) and not may_read_peers(rights)
 
 
-def _of_peer(_: Store, authorizer: AclAuthorizer, read: ReadPeer, value: object) -> object:
+def _filter_peer(_: Store, authorizer: AclAuthorizer, read: ReadPeer, value: object) -> object:
     if may_read_peers(authorizer):
         return value
     return None if isinstance(read.query, GetNodeServices) else {} if isinstance(read.query, ListServices) else ()
@@ -417,8 +424,8 @@ def _imported_services(_: Store, authorizer: AclAuthorizer, __: object, rows: tu
 def _imported_health(
     _: Store, authorizer: AclAuthorizer, query: ListImportedHealth, rows: tuple[ServiceHealth, ...]
 ) -> object:
-    return _those(
-        rows, lambda row: authorizer.allows("service", "read", query.service) and _sees_node(authorizer, row.node)
+    return _keep_visible(
+        rows, lambda row: authorizer.allows("service", "read", query.service) and _may_read_node(authorizer, row.node)
     )
 
 
@@ -433,7 +440,7 @@ def _authorize_autopilot(authorizer: AclAuthorizer, _: object) -> None:
     authorizer.require("operator", "read")
 
 
-def _all(_: Store, __: AclAuthorizer, ___: object, value: object) -> object:
+def _keep_all(_: Store, __: AclAuthorizer, ___: object, value: object) -> object:
     return value
 
 
@@ -449,51 +456,51 @@ _QUERY_CHECKS: Final[Mapping[type[object], Callable[[AclAuthorizer, Any], None]]
 }
 
 _SEEN: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any, Any], object]]] = {
-    ListNodes: _nodes,
-    ListServices: _services,
-    ListServiceNodes: _instances,
+    ListNodes: _filter_nodes,
+    ListServices: _filter_services,
+    ListServiceNodes: _filter_instances,
     GetNodeServices: _node_services,
-    ListNodeChecks: _checks,
-    ListServiceChecks: _checks,
-    ListChecksInState: _checks,
-    ListServiceHealth: _instances,
+    ListNodeChecks: _filter_checks,
+    ListServiceChecks: _filter_checks,
+    ListChecksInState: _filter_checks,
+    ListServiceHealth: _filter_instances,
     ListNodeHealth: _node_health,
-    GetCatalogSummary: _summary,
-    ListCoordinates: _coordinates,
-    OrderByDistance: _all,
-    GetKv: _all,
-    ListKv: _keys,
+    GetCatalogSummary: _filter_summary,
+    ListCoordinates: _filter_coordinates,
+    OrderByDistance: _keep_all,
+    GetKv: _keep_all,
+    ListKv: _filter_keys,
     ListKvKeys: _key_names,
-    GetSession: _session,
-    ListSessions: _sessions,
-    ListLocks: _keys,
-    ReadTransaction: _transaction,
-    ListIntentions: _intentions,
-    GetIntention: _intention,
-    MatchIntentions: _all,
-    GetConfigEntry: _all,
-    ListConfigEntries: _entries,
-    ListScopedEntries: _entries,
-    ListOverriddenEntries: _entries,
-    GetCaRoots: _all,
-    GetCaConfig: _all,
+    GetSession: _filter_session,
+    ListSessions: _filter_sessions,
+    ListLocks: _filter_keys,
+    ReadTransaction: _filter_transaction,
+    ListIntentions: _filter_intentions,
+    GetIntention: _filter_intention,
+    MatchIntentions: _keep_all,
+    GetConfigEntry: _keep_all,
+    ListConfigEntries: _filter_entries,
+    ListScopedEntries: _filter_entries,
+    ListOverriddenEntries: _filter_entries,
+    GetCaRoots: _keep_all,
+    GetCaConfig: _keep_all,
     ListVirtualIps: _virtual_ips,
     GetVirtualIp: _virtual_ip,
-    FindAddress: _address,
+    FindAddress: _filter_address,
     GetPreparedQuery: _query,
-    ListPreparedQueries: _queries,
-    ResolvePreparedQuery: _resolved,
-    GetAutopilotConfig: _all,
-    ListAcl: _acl,
-    FindAclToken: _all,  # the caller already has the secret
-    GetAclMode: _all,
-    GetIntentionDefault: _all,
+    ListPreparedQueries: _filter_queries,
+    ResolvePreparedQuery: _visible_query,
+    GetAutopilotConfig: _keep_all,
+    ListAcl: _filter_acl,
+    FindAclToken: _keep_all,  # the caller already has the secret
+    GetAclMode: _keep_all,
+    GetIntentionDefault: _keep_all,
     ListMeshGateways: _mesh_gateways,
     ListRemoteClusters: _remote_clusters,
-    ListPeerings: _all,
+    ListPeerings: _keep_all,
     ListImportedServices: _imported_services,
     ListImportedHealth: _imported_health,
-    ReadPeer: _of_peer,
+    ReadPeer: _filter_peer,
 }
 
 RULED: Final = frozenset(_SEEN)

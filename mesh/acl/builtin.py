@@ -19,15 +19,15 @@ from mesh.model.acl import (
 NAME_IN_TEMPLATE = "{{.Name}}"  # the placeholder shown in a template's rules
 
 
-def _all(resource: Resource, level: Level) -> Rule:
+def _wildcard_rule(resource: Resource, level: Level) -> Rule:
     return Rule(resource, "", is_prefix=True, level=level)
 
 
-def _one(resource: Resource, name: str, level: Level) -> Rule:
+def _exact_rule(resource: Resource, name: str, level: Level) -> Rule:
     return Rule(resource, name, is_prefix=False, level=level)
 
 
-def _everything(level: Level) -> tuple[Rule, ...]:
+def _rules_for_everything(level: Level) -> tuple[Rule, ...]:
     single: tuple[Resource, ...] = ("acl", "keyring", "operator", "mesh", "peering")
     named: tuple[Resource, ...] = (
         "agent",
@@ -39,11 +39,14 @@ def _everything(level: Level) -> tuple[Rule, ...]:
         "intention",
         "session",
     )
-    return (*(_one(resource, "", level) for resource in single), *(_all(resource, level) for resource in named))
+    return (
+        *(_exact_rule(resource, "", level) for resource in single),
+        *(_wildcard_rule(resource, level) for resource in named),
+    )
 
 
 def _policy(policy_id: str, name: str, description: str, level: Level) -> AclPolicy:
-    rules = _everything(level)
+    rules = _rules_for_everything(level)
     return AclPolicy(policy_id, name, description, rules_text(rules), rules)
 
 
@@ -63,16 +66,16 @@ ANONYMOUS = AclToken(ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, "Used for requests wi
 def service_identity(name: str) -> tuple[Rule, ...]:
     """Return the rules of a service identity: the permissions that a service and its sidecar need."""
     return (
-        _one("service", name, "write"),
-        _one("service", f"{name}-sidecar-proxy", "write"),
-        _all("service", "read"),
-        _all("node", "read"),
+        _exact_rule("service", name, "write"),
+        _exact_rule("service", f"{name}-sidecar-proxy", "write"),
+        _wildcard_rule("service", "read"),
+        _wildcard_rule("node", "read"),
     )
 
 
 def node_identity(name: str) -> tuple[Rule, ...]:
     """Return the rules of a node identity: the permissions that an agent needs for its node."""
-    return _one("node", name, "write"), _all("service", "read")
+    return _exact_rule("node", name, "write"), _wildcard_rule("service", "read")
 
 
 class Template(NamedTuple):
@@ -119,17 +122,21 @@ TEMPLATES = {
             _template_id(5),
             "builtin/dns",
             "Lets DNS queries read nodes, services and prepared queries",
-            lambda _: (_all("node", "read"), _all("service", "read"), _all("query", "read")),
+            lambda _: (
+                _wildcard_rule("node", "read"),
+                _wildcard_rule("service", "read"),
+                _wildcard_rule("query", "read"),
+            ),
         ),
         Template(
             _template_id(8),
             "builtin/api-gateway",
             "Grants the permissions that an API gateway needs",
             lambda name: (
-                _one("mesh", "", "read"),
-                _all("node", "read"),
-                _all("service", "read"),
-                _one("service", name, "write"),
+                _exact_rule("mesh", "", "read"),
+                _wildcard_rule("node", "read"),
+                _wildcard_rule("service", "read"),
+                _exact_rule("service", name, "write"),
             ),
             takes_name=True,
         ),
@@ -137,13 +144,23 @@ TEMPLATES = {
             _template_id(6),
             "builtin/nomad-server",
             "Grants the permissions that a Nomad server needs",
-            lambda _: (_one("acl", "", "write"), _all("agent", "read"), _all("node", "read"), _all("service", "write")),
+            lambda _: (
+                _exact_rule("acl", "", "write"),
+                _wildcard_rule("agent", "read"),
+                _wildcard_rule("node", "read"),
+                _wildcard_rule("service", "write"),
+            ),
         ),
         Template(
             _template_id(9),
             "builtin/nomad-client",
             "Grants the permissions that a Nomad client needs",
-            lambda _: (_all("agent", "read"), _all("node", "read"), _all("key", "read"), _all("service", "write")),
+            lambda _: (
+                _wildcard_rule("agent", "read"),
+                _wildcard_rule("node", "read"),
+                _wildcard_rule("key", "read"),
+                _wildcard_rule("service", "write"),
+            ),
         ),
     )
 }

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, assert_never
 
 from mesh.acl import entries
-from mesh.acl.agents import AgentAuthorizer, may_be_server, speaks_for
+from mesh.acl.agents import AgentAuthorizer, is_agent_of, may_be_server
 from mesh.acl.rights import AclAuthorizer
 from mesh.acl.transaction_reads import unseen_rows
 from mesh.errors import PermissionDenied
@@ -89,7 +89,7 @@ def writer_of(command: object) -> Literal["leader", "server", "caller"]:
     restriction applies even if ACLs are off.
     """
     rule = _RULES[type(command)]
-    return "leader" if rule is _leader else "server" if rule is _server else "caller"
+    return "leader" if rule is _require_leader else "server" if rule is _require_server else "caller"
 
 
 def denied_operations(
@@ -159,7 +159,7 @@ def _require_service(store: Store, authorizer: AclAuthorizer, node: str, service
     needs no permission for the names in a registration that already exists on its own node.
     """
     old = store.catalog.services.get((fold(node), fold(service.service_id)))
-    known = () if old is None or not speaks_for(authorizer, node) else _names_of(old)
+    known = () if old is None or not is_agent_of(authorizer, node) else _names_of(old)
     for name in {*_names_of(service), *(() if old is None else (old.service,))}:
         if name not in known:
             authorizer.require("service", "write", name)
@@ -198,7 +198,7 @@ def _require_check(
 def _require_owner(authorizer: AclAuthorizer, node: str, service: str | None) -> None:
     if service is None:
         authorizer.require("node", "write", node)
-    elif not speaks_for(authorizer, node):
+    elif not is_agent_of(authorizer, node):
         authorizer.require("service", "write", service)
 
 
@@ -217,7 +217,7 @@ def _deregister(store: Store, authorizer: AclAuthorizer, command: Deregister) ->
     authorizer.require("node", "write", command.node)
 
 
-def _coordinates(_: Store, authorizer: AclAuthorizer, command: CoordinatesUpdate) -> None:
+def _authorize_coordinates(_: Store, authorizer: AclAuthorizer, command: CoordinatesUpdate) -> None:
     for row in command.rows:
         authorizer.require("node", "write", row.node)
 
@@ -225,7 +225,7 @@ def _coordinates(_: Store, authorizer: AclAuthorizer, command: CoordinatesUpdate
 # -- keys, sessions, entries
 
 
-def _key(_: Store, authorizer: AclAuthorizer, command: KvSet | KvLock | KvUnlock) -> None:
+def _authorize_key(_: Store, authorizer: AclAuthorizer, command: KvSet | KvLock | KvUnlock) -> None:
     authorizer.require("key", "write", command.key)
 
 
@@ -276,7 +276,7 @@ def _require_entry(store: Store, authorizer: AclAuthorizer, kind: str, name: str
     entries.require_intentions_kept(store.config, authorizer, kind, name, entry)
 
 
-def _intention(_: Store, authorizer: AclAuthorizer, command: IntentionUpsert) -> None:
+def _authorize_intention(_: Store, authorizer: AclAuthorizer, command: IntentionUpsert) -> None:
     authorizer.require("intention", "write", command.intention.destination)
 
 
@@ -334,37 +334,37 @@ def _has_service(store: Store, authorizer: AgentAuthorizer, service: str) -> boo
     return any(authorizer.is_of(node) for group in groups for node, _ in store.catalog.instances(group))
 
 
-def _mesh(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+def _require_mesh_write(_: Store, authorizer: AclAuthorizer, __: object) -> None:
     authorizer.require("mesh", "write")
 
 
-def _operator(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+def _require_operator_write(_: Store, authorizer: AclAuthorizer, __: object) -> None:
     authorizer.require("operator", "write")
 
 
-def _acl(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+def _require_acl_write(_: Store, authorizer: AclAuthorizer, __: object) -> None:
     authorizer.require("acl", "write")
 
 
-def _server(_: Store, authorizer: AclAuthorizer, command: object) -> None:
+def _require_server(_: Store, authorizer: AclAuthorizer, command: object) -> None:
     """Raise PermissionDenied unless a server sent the command. No ACL token can authorize such a command."""
     if not may_be_server(authorizer):
         raise PermissionDenied(f"Permission denied: only servers may send the command {type(command).__name__}")
 
 
-def _leader(store: Store, rights: AclAuthorizer, command: object) -> None:
+def _require_leader(store: Store, rights: AclAuthorizer, command: object) -> None:
     """Raise PermissionDenied unless a server sent the command, which only the Raft leader may issue.
 
     The check is the same as for other server commands. It is a separate function so that `writer_of` can recognize
     leader-only commands, which must never be accepted over RPC.
     """
-    _server(store, rights, command)
+    _require_server(store, rights, command)
 
 
 # -- transactions
 
 
-def _transaction(store: Store, authorizer: AclAuthorizer, command: Transaction) -> None:
+def _authorize_transaction(store: Store, authorizer: AclAuthorizer, command: Transaction) -> None:
     for denied in denied_operations(store, authorizer, command.operations):
         raise PermissionDenied(denied.reason)
 
@@ -407,46 +407,46 @@ _Rule = Callable[[Store, AclAuthorizer, Any], None]  # `Any` is the command type
 _RULES: Final[Mapping[type[object], _Rule]] = {
     Register: _register,
     Deregister: _deregister,
-    KvSet: _key,
+    KvSet: _authorize_key,
     KvDelete: _key_deleted,
-    KvLock: _key,
-    KvUnlock: _key,
+    KvLock: _authorize_key,
+    KvUnlock: _authorize_key,
     SessionCreate: _session_created,
     SessionDestroy: _session_ended,
     ConfigEntrySet: _entry_set,
     ConfigEntryDelete: _entry_deleted,
     EntriesApply: _entries_applied,
-    IntentionUpsert: _intention,
+    IntentionUpsert: _authorize_intention,
     IntentionDelete: _intention_deleted,
     PreparedQuerySet: _query_set,
     PreparedQueryDelete: _query_deleted,
-    CoordinatesUpdate: _coordinates,
-    VirtualIpsAssign: _mesh,
-    AutopilotSet: _operator,
-    AclSet: _acl,
-    AclDelete: _acl,
-    AclModeSet: _acl,
-    AclBootstrap: _leader,  # callers request the first token with FirstTokenCall
-    RestoreChunk: _acl,
-    RestoreEnd: _acl,
-    Transaction: _transaction,
-    AclCopy: _leader,
-    AgentKeySet: _leader,
-    AgentTlsSet: _leader,
-    AuditReport: _server,
-    CaRootsSet: _leader,
-    EntriesReplicate: _leader,
-    FormatsBegin: _leader,
-    ImportsApply: _leader,
-    IntentionDefaultSet: _leader,
-    LockDelaysEnd: _leader,
-    PeeringDelete: _leader,
-    PeeringSet: _leader,
-    RemoteClusterDelete: _leader,
-    RemoteClusterSet: _leader,
-    ReplicationSet: _leader,
-    TombstonesReap: _leader,
-    VirtualIpsBegin: _leader,
+    CoordinatesUpdate: _authorize_coordinates,
+    VirtualIpsAssign: _require_mesh_write,
+    AutopilotSet: _require_operator_write,
+    AclSet: _require_acl_write,
+    AclDelete: _require_acl_write,
+    AclModeSet: _require_acl_write,
+    AclBootstrap: _require_leader,  # callers request the first token with FirstTokenCall
+    RestoreChunk: _require_acl_write,
+    RestoreEnd: _require_acl_write,
+    Transaction: _authorize_transaction,
+    AclCopy: _require_leader,
+    AgentKeySet: _require_leader,
+    AgentTlsSet: _require_leader,
+    AuditReport: _require_server,
+    CaRootsSet: _require_leader,
+    EntriesReplicate: _require_leader,
+    FormatsBegin: _require_leader,
+    ImportsApply: _require_leader,
+    IntentionDefaultSet: _require_leader,
+    LockDelaysEnd: _require_leader,
+    PeeringDelete: _require_leader,
+    PeeringSet: _require_leader,
+    RemoteClusterDelete: _require_leader,
+    RemoteClusterSet: _require_leader,
+    ReplicationSet: _require_leader,
+    TombstonesReap: _require_leader,
+    VirtualIpsBegin: _require_leader,
 }
 
 RULED: Final = frozenset(_RULES)

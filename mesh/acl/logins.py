@@ -184,7 +184,7 @@ class Bound(msgspec.Struct, frozen=True):
     roles: tuple[str, ...] = ()
 
 
-def bound(
+def bound_grants(
     rules: Iterable[AclBindingRule],
     identity: Identity,
     *,
@@ -204,7 +204,7 @@ def bound(
     templated: dict[TemplatedPolicy, None] = {}
     by_name = {row.name: row.policy_id for row in policies}, {row.name: row.role_id for row in roles}
     for rule in rules:
-        if not _fits(rule.selector, identity):
+        if not _matches_selector(rule.selector, identity):
             continue
         name = filled_in(rule.bind_name, identity)
         if name is None:
@@ -254,7 +254,7 @@ def filled_in(text: str, identity: Identity) -> str | None:
     return _VARIABLE.sub(lambda found: identity.values[found[1]], text)
 
 
-def _fits(selector: str, identity: Identity) -> bool:
+def _matches_selector(selector: str, identity: Identity) -> bool:
     if not selector:
         return True
     try:

@@ -56,7 +56,7 @@ def port_use(use: Use, address: str, port: int, is_local: IsLocal, field: str = 
 
     An empty address stands for all addresses of this host. `is_local` tests whether an IP address belongs to this host.
     """
-    name, kind = _normalized(address)
+    name, kind = _normalize_address(address)
     if kind == "name":
         return PortUse(use, port, name, field=field)
     # A listener is always on this host, even if its address is assigned only later.
@@ -65,7 +65,7 @@ def port_use(use: Use, address: str, port: int, is_local: IsLocal, field: str = 
     return PortUse(use, port, name if kind == "other" and not is_local(name) else "", field=field)
 
 
-def inside(namespace: str, use: PortUse) -> PortUse:
+def in_network_namespace(namespace: str, use: PortUse) -> PortUse:
     """Return a use as it applies in a network namespace. The addresses there are unknown, so all count as local."""
     return use._replace(namespace=namespace, host="") if namespace else use
 
@@ -77,19 +77,19 @@ def address_of(use: PortUse) -> str:
 
 def is_name(address: str) -> bool:
     """Return whether an address is a host name that has to be resolved."""
-    return _normalized(address)[1] == "name"
+    return _normalize_address(address)[1] == "name"
 
 
 def leads_to(address: str, addresses: Collection[str], is_local: IsLocal) -> bool:
     """Return whether a connection to `address` arrives at one of these results of `address_of`."""
-    name, kind = _normalized(address)
+    name, kind = _normalize_address(address)
     if (_LOOPBACK if kind == "unspecified" else name) in addresses:
         return True
     return "" in addresses and kind != "name" and (kind != "other" or is_local(name))
 
 
 @lru_cache(maxsize=4096)  # a host has few addresses, and parsing one costs more than the rest of a decision
-def _normalized(address: str) -> tuple[str, Literal["name", "unspecified", "loopback", "other"]]:
+def _normalize_address(address: str) -> tuple[str, Literal["name", "unspecified", "loopback", "other"]]:
     name = address.strip("[]").partition("%")[0].lower().removesuffix(".")
     try:
         parsed = ip_address(_LOOPBACK if name == "localhost" else name or "0.0.0.0")
@@ -106,7 +106,7 @@ def service_uses(service: Service, application: Service | None, is_local: IsLoca
     """Yield the ports that a service registration uses. For a sidecar, `application` is its destination service."""
     if service.kind == SIDECAR_KIND and service.proxy is not None:
         uses = (*_listeners(service, service.proxy, is_local), *_forwards(service.proxy, application, is_local))
-        yield from (inside(socket_namespace(service), use) for use in uses if use.port)
+        yield from (in_network_namespace(socket_namespace(service), use) for use in uses if use.port)
         return
     for port in declared_ports(service):
         yield port_use("declare", service.address, port, is_local, "Port")._replace(is_declared=True)
@@ -168,7 +168,7 @@ def check_uses(checks: Iterable[CheckDefinition], is_local: IsLocal) -> Iterator
             yield port_use("check", host, port, is_local, f"check {check.check_id}")
 
 
-class Held(NamedTuple):
+class HeldPort(NamedTuple):
     """One use of a port, together with the key of the registration that uses it and the name of the owning service."""
 
     key: str
@@ -180,18 +180,18 @@ class PortIndex:
     """An index of the ports that registrations use, for finding conflicts between services quickly."""
 
     def __init__(self) -> None:
-        self._ports: dict[int, dict[tuple[str, str, Use], dict[str, dict[str, dict[Held, None]]]]] = {}
+        self._ports: dict[int, dict[tuple[str, str, Use], dict[str, dict[str, dict[HeldPort, None]]]]] = {}
 
     def __contains__(self, port: int) -> bool:
         return port in self._ports
 
-    def add(self, held: Held) -> None:
+    def add(self, held: HeldPort) -> None:
         """Record that a registration uses a port."""
         use = held.use
         binds = self._ports.setdefault(use.port, {}).setdefault((use.namespace, use.host, use.use), {})
         binds.setdefault(use.bind, {}).setdefault(held.owner, {})[held] = None
 
-    def remove(self, held: Held) -> None:
+    def remove(self, held: HeldPort) -> None:
         """Remove an entry that was recorded with `add`."""
         use = held.use
         kinds = self._ports[use.port]
@@ -207,21 +207,21 @@ class PortIndex:
         if not kinds:
             del self._ports[use.port]
 
-    def at(self, port: int, namespace: str) -> Iterator[Held]:
+    def at(self, port: int, namespace: str) -> Iterator[HeldPort]:
         """Yield all uses of a port in a network namespace."""
         for (inside_of, _host, _use), binds in self._ports.get(port, {}).items():
             for owners in binds.values() if inside_of == namespace else ():
                 for uses in owners.values():
                     yield from uses
 
-    def conflicts(self, use: PortUse, owner: str) -> Iterator[Held]:
+    def conflicts(self, use: PortUse, owner: str) -> Iterator[HeldPort]:
         """Yield the uses of the same port and address as `use` by services other than `owner`.
 
         Two uses conflict only if at least one of them is a sidecar that listens on the port or forwards to it.
         """
         kinds = self._ports.get(use.port, {})
         for kind in _OF_SIDECARS if use.use in _PASSIVE else (*_OF_SIDECARS, *_PASSIVE):
-            binds: Mapping[str, Mapping[str, Iterable[Held]]] = kinds.get((use.namespace, use.host, kind), {})
+            binds: Mapping[str, Mapping[str, Iterable[HeldPort]]] = kinds.get((use.namespace, use.host, kind), {})
             for bind in binds if use.bind == ANY else (use.bind, ANY):
                 for other, uses in binds.get(bind, {}).items():
                     if other != owner:

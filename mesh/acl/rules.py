@@ -27,7 +27,7 @@ def read_rules(tree: Mapping[str, object]) -> tuple[Rule, ...]:
     return tuple(rule for word, value in tree.items() for rule in _rules(word, value))
 
 
-def odd_rules(rules: Iterable[Rule]) -> Iterator[str]:
+def rule_warnings(rules: Iterable[Rule]) -> Iterator[str]:
     """Yield a warning for each rule that is valid but probably a mistake."""
     for rule in rules:
         if not rule.name and not rule.is_prefix and rule.resource not in (*WITHOUT_NAMES, "intention"):
@@ -44,10 +44,10 @@ def _rules(word: str, value: object) -> Iterator[Rule]:
     if resource not in _NAMED:
         raise InvalidRequest(_unknown(word))
     for label, block in _blocks(word, value):
-        yield from _named(cast(Resource, resource), label, block, is_prefix=word != resource)
+        yield from _rules_for_name(cast(Resource, resource), label, block, is_prefix=word != resource)
 
 
-def _named(resource: Resource, name: str, block: Mapping[str, object], *, is_prefix: bool) -> Iterator[Rule]:
+def _rules_for_name(resource: Resource, name: str, block: Mapping[str, object], *, is_prefix: bool) -> Iterator[Rule]:
     where = f"{resource}{'_prefix' if is_prefix else ''} {json.dumps(name, ensure_ascii=False)}"
     for member in block:
         is_known = member == "policy" or (member == "intentions" and resource == "service")

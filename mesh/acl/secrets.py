@@ -10,7 +10,7 @@ from mesh.model.urls import without_password
 HIDDEN = "<hidden>"
 
 
-def hidden(row: AclRow) -> AclRow:
+def redact_secrets(row: AclRow) -> AclRow:
     """Return the ACL object with its secrets redacted, for a caller with acl:read but not acl:write."""
     if isinstance(row, AclToken):
         return replace(row, secret=HIDDEN)

@@ -16,7 +16,7 @@ from mesh.model.query import (
     ListServices,
     ReadQuery,
 )
-from mesh.model.slices import Sliced, finished
+from mesh.model.slices import Sliced, run_to_end
 from mesh.state.scans import has_meta
 from mesh.state.store import Store
 
@@ -47,7 +47,7 @@ def selects_by_hidden_nodes(rights: AclAuthorizer, query: object) -> bool:
 
 def services_on_visible_nodes(store: Store, rights: AclAuthorizer, query: ListServices) -> dict[str, tuple[str, ...]]:
     """List the services and their tags, using only the nodes that the caller may read."""
-    return finished(services_on_visible_nodes_in_steps(store, rights, query))
+    return run_to_end(services_on_visible_nodes_in_steps(store, rights, query))
 
 
 def services_on_visible_nodes_in_steps(

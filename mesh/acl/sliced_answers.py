@@ -42,7 +42,9 @@ def _hides_nodes(authorizer: AclAuthorizer) -> bool:
     return not isinstance(authorizer, Recording) and not authorizer.allows_all("node", "read")
 
 
-def seen(store: Store, rights: AclAuthorizer, query: ReadQuery[object], value: object) -> Sliced[tuple[Any, bool]]:
+def filter_result(
+    store: Store, rights: AclAuthorizer, query: ReadQuery[object], value: object
+) -> Sliced[tuple[Any, bool]]:
     """Return the part of `value` that the caller may read, and whether to report that ACLs removed results.
 
     If the filter needs a wider query, the result can be newer than `value`, but it still belongs to one state.
@@ -50,7 +52,7 @@ def seen(store: Store, rights: AclAuthorizer, query: ReadQuery[object], value: o
     if isinstance(query, ListKv | ListKvKeys) and answers.may_read_tree(rights, query.prefix):
         return value, False
     if isinstance(query, ReadPeer):
-        return answers.seen(store, rights, query, value), answers.hides_peer(rights, query)
+        return answers.filter_result(store, rights, query, value), answers.hides_peer(rights, query)
     if isinstance(query, ListKvKeys) and query.separator:
         return (yield from _folders(store, rights, query))
     if isinstance(query, GetCatalogSummary) and _hides_nodes(rights):
@@ -77,11 +79,11 @@ def _visible(store: Store, authorizer: AclAuthorizer, query: ReadQuery[object], 
     if isinstance(query, ReadTransaction) and isinstance(value, TransactionAnswer):
         return (yield from _transaction(store, authorizer, query, value))
     if not isinstance(value, tuple):
-        return answers.seen(store, authorizer, query, value)
+        return answers.filter_result(store, authorizer, query, value)
     kept: list[object] = []
     is_whole = True
     for batch in batches(value):  # the rule for a list decides on each row by itself
-        rows: Any = answers.seen(store, authorizer, query, batch)
+        rows: Any = answers.filter_result(store, authorizer, query, batch)
         is_whole = is_whole and rows is batch
         kept += rows
         yield
@@ -102,7 +104,7 @@ def _transaction(
     is_whole = True
     for batch in batches(result.rows):
         part = TransactionAnswer(tuple(batch))
-        visible = answers.seen_of_transaction(authorizer, part)
+        visible = answers.filter_transaction_result(authorizer, part)
         is_whole = is_whole and visible is part
         kept += visible.rows
         yield
@@ -113,6 +115,6 @@ def _folders(store: Store, authorizer: AclAuthorizer, query: ListKvKeys) -> Slic
     keys, is_less = yield from _run(store, authorizer, replace(query, separator=""))
     names: dict[str, None] = {}
     for batch in batches(keys):
-        names.update(dict.fromkeys(queries.cut(batch, query)))
+        names.update(dict.fromkeys(queries.cut_keys(batch, query)))
         yield
     return tuple(names), is_less

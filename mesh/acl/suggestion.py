@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from mesh.acl.usage import Note
+from mesh.acl.usage import UsageRecord
 from mesh.model.acl import Level, Resource, Rule
 from mesh.model.intention import WILDCARD
 from mesh.model.workload_identity import ACL_PREFIX
@@ -15,7 +15,7 @@ _STRENGTH: Final[dict[Level, int]] = {"deny": 0, "read": 1, "list": 2, "write": 
 _Key = tuple[Resource, str, bool]
 
 
-def least_rules(notes: Iterable[Note]) -> tuple[Rule, ...]:
+def least_rules(notes: Iterable[UsageRecord]) -> tuple[Rule, ...]:
     """Return a short list of ACL rules that grants the permissions that a caller was recorded using (`notes`).
 
     The rules can grant more than was used, because many similar rules are merged into one prefix rule.

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from mesh.acl.ports import ANY, Held, IsLocal, PortIndex, PortUse, check_uses, declared_ports, service_uses
+from mesh.acl.ports import ANY, HeldPort, IsLocal, PortIndex, PortUse, check_uses, declared_ports, service_uses
 from mesh.acl.rights import Access, AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import MESH_GATEWAY_KIND, TERMINATING_KIND, Service
@@ -119,7 +119,7 @@ class Tenants:
         self.is_local = is_local
         self._tenants: dict[str, Tenant] = {}
         self._uses: dict[str, dict[int, set[PortUse]]] = {}  # by key and port
-        self._inherited: dict[str, frozenset[Held]] = {}
+        self._inherited: dict[str, frozenset[HeldPort]] = {}
         self._index = PortIndex()
         self._limited = PortIndex()  # the part of `_index` that a later registration can displace
         self._inherited_index = PortIndex()
@@ -128,7 +128,7 @@ class Tenants:
         self._port_changes = Counter[int]()
         self._agent_ports = frozenset(agent_ports)
         for port in self._agent_ports:
-            self._index.add(Held(AGENT, AGENT, PortUse("listen", port, is_declared=True)))
+            self._index.add(HeldPort(AGENT, AGENT, PortUse("listen", port, is_declared=True)))
 
     # -- the index
 
@@ -166,16 +166,16 @@ class Tenants:
         is_gone = tenant is None or former is None or former.owner != tenant.owner
         return ports + (self.inherit(key, ()) if is_gone else [])
 
-    def _held(self, key: str) -> list[Held]:
+    def _held(self, key: str) -> list[HeldPort]:
         owner = self._tenants[key].owner
-        return [Held(key, owner, use) for uses in self._uses[key].values() for use in uses]
+        return [HeldPort(key, owner, use) for uses in self._uses[key].values() for use in uses]
 
     def _unindex(self, key: str) -> Iterable[int]:
         for held in self._held(key) if key in self._uses else ():
             self._index.remove(held)
             if not self._tenants[key].grant.writes_all:
                 self._limited.remove(held)
-            self._unsettle(held)
+            self._invalidate(held)
         return self._uses.pop(key, {})
 
     def _reindex(self, key: str) -> None:
@@ -187,11 +187,11 @@ class Tenants:
             self._index.add(held)
             if not tenant.grant.writes_all:
                 self._limited.add(held)
-            self._unsettle(held)
+            self._invalidate(held)
         if tenant.destination:
             self.unsettled.add(key)
 
-    def _unsettle(self, held: Held) -> None:
+    def _invalidate(self, held: HeldPort) -> None:
         self._port_changes[held.use.port] += 1
         owner = _NO_OWNER if held.use.use == "listen" and self._tenants[held.key].has_namespace else held.owner
         for index in (self._limited, self._inherited_index):
@@ -212,7 +212,9 @@ class Tenants:
         registration are ignored. Return the port numbers that were added or removed since the previous call.
         """
         tenant = self._tenants.get(key)
-        wanted = frozenset(Held(key, tenant.owner, use) for use in uses if tenant and not self._registered(key, use))
+        wanted = frozenset(
+            HeldPort(key, tenant.owner, use) for use in uses if tenant and not self._registered_uses(key, use)
+        )
         former = self._inherited.pop(key, frozenset())
         if wanted:
             self._inherited[key] = wanted
@@ -226,7 +228,7 @@ class Tenants:
                 self.unsettled.update(other.key for other in self._inherited_index.conflicts(held.use, held.owner))
         return [held.use.port for held in former ^ wanted]
 
-    def _registered(self, key: str, use: PortUse) -> list[PortUse]:
+    def _registered_uses(self, key: str, use: PortUse) -> list[PortUse]:
         return [one for one in self._uses[key].get(use.port, ()) if one.includes(use)]
 
     # -- registration
@@ -280,7 +282,7 @@ class Tenants:
         for key, part in (following | planned).items():
             former = self._tenants.get(key)
             former = former if former is not None and former.owner == part.owner else None
-            for owner, what, is_new in self._reached(part, former, planned, agent_only=grant.writes_all):
+            for owner, what, is_new in self._reached_services(part, former, planned, agent_only=grant.writes_all):
                 if is_new:
                     self._require(rights, owner, what)
                 if key not in planned:
@@ -291,10 +293,10 @@ class Tenants:
             for check in part.checks if key in planned else ():
                 if former is None or check not in former.checks:
                     self._require_alias(check, part.owner, planned, rights)
-        for key, owner in self._consenting(parts):
+        for key, owner in self._consenting_registrations(parts):
             widened.setdefault(key, set()).add(owner)
         late_ports = set()
-        for held, is_late in () if grant.writes_all else self._sharing(planned):
+        for held, is_late in () if grant.writes_all else self._shared_ports(planned):
             if self._allows(actual, held.owner):
                 owners.add(held.owner)
             elif is_late:
@@ -302,12 +304,12 @@ class Tenants:
         grant = replace(grant, owners=frozenset(owners), late_ports=frozenset(late_ports))
         return Authorized(grant, self._widen(widened))
 
-    def _sharing(self, planned: Mapping[str, Tenant]) -> Iterator[tuple[Held, bool]]:
+    def _shared_ports(self, planned: Mapping[str, Tenant]) -> Iterator[tuple[HeldPort, bool]]:
         """Yield the ports of other services that a registration declares too, and whether it came after them."""
         for key, part in planned.items():
             former = self._tenants.get(key)
             for use in (one for one in self._uses_of(part, planned) if one.use == "declare" and not one.host):
-                had = former is not None and former.owner == part.owner and self._registered(key, use)
+                had = former is not None and former.owner == part.owner and self._registered_uses(key, use)
                 is_late = not had or (former is not None and use.port in former.grant.late_ports)
                 for held in self._index.at(use.port, ""):
                     if held.use.is_declared and not held.use.host and held.owner not in (part.owner, AGENT):
@@ -328,7 +330,7 @@ class Tenants:
         grants = {key: self._tenants[key].grant for key in added}
         return {key: replace(one, owners=one.owners | added[key]) for key, one in grants.items()}
 
-    def _consenting(self, parts: Sequence[Tenant]) -> Iterator[tuple[str, str]]:
+    def _consenting_registrations(self, parts: Sequence[Tenant]) -> Iterator[tuple[str, str]]:
         """Find the existing registrations that must be allowed to keep using a port or ID of a new service.
 
         Yield (key of the existing registration, name of the new service) if the existing registration uses a port or
@@ -344,7 +346,7 @@ class Tenants:
                 if other.rights and not self._covers(other, part.owner) and self._allows(other.rights, part.owner):
                     yield key, part.owner
 
-    def _reached(
+    def _reached_services(
         self, part: Tenant, former: Tenant | None, planned: Mapping[str, Tenant], *, agent_only: bool
     ) -> Iterator[tuple[str, str, bool]]:
         """Yield the other services, or the agent, whose ports or IDs the registration `part` uses.
@@ -369,13 +371,13 @@ class Tenants:
                 is_shared = held.use.use == "declare" and _serves_own(use) and (use.host, use.port) in served
                 yield held.owner, what, is_new and not is_shared
         if not agent_only and part.key in planned:
-            yield from (one for one in self._named(part, former, planned) if one[0] != part.owner)
+            yield from (one for one in self._referenced_services(part, former, planned) if one[0] != part.owner)
 
     def _is_agents(self, use: PortUse) -> bool:
         """Return whether `use` makes a sidecar listen on, or forward to, one of the agent's own ports."""
         return use.use in ("listen", "forward") and not (use.host or use.namespace) and use.port in self._agent_ports
 
-    def _named(
+    def _referenced_services(
         self, part: Tenant, former: Tenant | None, planned: Mapping[str, Tenant]
     ) -> Iterator[tuple[str, str, bool]]:
         """Yield the services whose IDs the registration `part` refers to, for example as a sidecar's destination.
@@ -471,17 +473,17 @@ class Tenants:
         Another service is left out if the ACL token that registered the sidecar may write that service.
         """
         own = [held.use for held in self._held(key) if _serves_own(held.use)] if key in self._tenants else []
-        others = (held for use in own for held, _ in self._uncovered(self._tenants[key], use))
+        others = (held for use in own for held, _ in self._unauthorized_overlaps(self._tenants[key], use))
         return sorted({(held.use.port, held.owner) for held in others if held.use.use == "declare"})
 
-    def objection(self, key: str, owner: str, use: PortUse) -> Held | None:
+    def objection(self, key: str, owner: str, use: PortUse) -> HeldPort | None:
         """Check whether a sidecar may listen on, or forward to, the port in `use`.
 
         Return None if it may. Otherwise return the conflicting use of that port by another service or by the agent.
         `key` is the sidecar's case-folded service ID, and `owner` is the name of the service that it belongs to.
         """
         tenant = self._tenants.get(key)
-        registered = self._registered(key, use) if tenant is not None else ()  # None: deregistered, still draining
+        registered = self._registered_uses(key, use) if tenant is not None else ()  # None: deregistered, still draining
         if borrowed := self._namespace_listener(owner, use, tenant if registered else None):
             return borrowed
         if tenant is None or not registered:
@@ -491,14 +493,14 @@ class Tenants:
                 next(inherited, None) if use.use == "forward" else None
             )
         if self._is_agents(use) and not self._covers(tenant, AGENT):
-            return Held(AGENT, AGENT, use)
+            return HeldPort(AGENT, AGENT, use)
         for mine in registered:
-            for held, other in self._uncovered(tenant, mine):
-                if _gives_way(mine, held.use, is_overruled=self._covers(other, tenant.owner)):
+            for held, other in self._unauthorized_overlaps(tenant, mine):
+                if _must_yield_port(mine, held.use, is_overruled=self._covers(other, tenant.owner)):
                     return held
         return None
 
-    def check_objection(self, key: str, use: PortUse) -> Held | None:
+    def check_objection(self, key: str, use: PortUse) -> HeldPort | None:
         """Check whether a health check may call the port in `use`.
 
         Return None if it may. Otherwise return the conflicting use of that port by another service's sidecar. `key`
@@ -509,14 +511,14 @@ class Tenants:
             return None
         if borrowed := self._namespace_listener(tenant.owner, use, tenant):
             return borrowed
-        is_own = use.port in declared_ports(tenant.service) and bool(self._registered(key, use))
-        for held, other in self._uncovered(tenant, use):
+        is_own = use.port in declared_ports(tenant.service) and bool(self._registered_uses(key, use))
+        for held, other in self._unauthorized_overlaps(tenant, use):
             is_protected = held.use.use == "listen" or held.use.is_declared
             if is_protected and (not is_own or self._covers(other, tenant.owner)):
                 return held
         return None
 
-    def dial_objections(self, owner: str | None, port: int, namespace: str = "") -> list[Held]:
+    def dial_objections(self, owner: str | None, port: int, namespace: str = "") -> list[HeldPort]:
         """Return the uses of a port that a proxy in this network namespace must not connect to without mTLS.
 
         `owner` is the case-folded name of the service whose registration or `Destination` has the address. The servers
@@ -533,7 +535,7 @@ class Tenants:
             if held.owner != owner and self._is_private(held) and not any(self._shares(one, held) for one in own)
         ]
 
-    def _is_private(self, held: Held) -> bool:
+    def _is_private(self, held: HeldPort) -> bool:
         """Return whether a connection from this host gains anything at a port, compared to one from the network."""
         if held.key == AGENT:
             return True
@@ -548,7 +550,7 @@ class Tenants:
             return not held.use.host  # an ingress gateway may trust the client's address
         return _is_behind_sidecar(held.use) or (held.use.use == "declare" and not held.use.host)
 
-    def _shares(self, tenant: Tenant, held: Held) -> bool:
+    def _shares(self, tenant: Tenant, held: HeldPort) -> bool:
         """Return whether a service that declares the same port as `held` may have proxies connect to it."""
         other = self._tenants.get(held.key)
         if self._covers(tenant, held.owner, other):
@@ -557,7 +559,7 @@ class Tenants:
             return False
         return held.use.port not in tenant.grant.late_ports
 
-    def _namespace_listener(self, owner: str, use: PortUse, tenant: Tenant | None) -> Held | None:
+    def _namespace_listener(self, owner: str, use: PortUse, tenant: Tenant | None) -> HeldPort | None:
         """Return the listener through which `use` would send requests with another token's namespace, or None.
 
         Only instances of the service `owner` are considered. `tenant` is None if the port comes from a config entry.
@@ -570,7 +572,7 @@ class Tenants:
                 return held
         return None
 
-    def _uncovered(self, tenant: Tenant, use: PortUse) -> Iterator[tuple[Held, Tenant]]:
+    def _unauthorized_overlaps(self, tenant: Tenant, use: PortUse) -> Iterator[tuple[HeldPort, Tenant]]:
         for held in () if tenant.grant.writes_all else self._index.conflicts(use, tenant.owner):
             other = self._tenants.get(held.key)
             if other is not None and not self._covers(tenant, held.owner, other):
@@ -591,7 +593,7 @@ def _reads_all(authorizer: AclAuthorizer) -> bool:
     return authorizer.allows_all("service", "read") and authorizer.allows_all("node", "read")
 
 
-def _gives_way(mine: PortUse, theirs: PortUse, *, is_overruled: bool) -> bool:
+def _must_yield_port(mine: PortUse, theirs: PortUse, *, is_overruled: bool) -> bool:
     """Return whether a sidecar must stop using a port because another service also uses it.
 
     `mine` is the sidecar's use of the port, and `theirs` is the other service's. This function is called only if the

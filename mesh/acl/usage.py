@@ -20,7 +20,7 @@ NAMES_MAX: Final = 500
 """The limit on names per caller, resource type and access. Further names are recorded as one match-all prefix."""
 
 
-class Note(msgspec.Struct, frozen=True):
+class UsageRecord(msgspec.Struct, frozen=True):
     """A record that one ACL token used one permission `count` times.
 
     `refused` is true if the token lacks the permission, so that enforced ACLs (`deny` mode) would have denied the use.
@@ -81,18 +81,18 @@ class Usage:
             count = self._counts.get(key, 0)
         self._counts[key] = count + 1
 
-    def notes(self) -> tuple[Note, ...]:
+    def notes(self) -> tuple[UsageRecord, ...]:
         """Return the recorded permission uses, sorted by accessor ID, resource type, access level and name."""
-        return tuple(Note(*key, count) for key, count in sorted(self._counts.items()))
+        return tuple(UsageRecord(*key, count) for key, count in sorted(self._counts.items()))
 
 
-def merged(notes: Iterable[Note]) -> tuple[Note, ...]:
+def merge_records(notes: Iterable[UsageRecord]) -> tuple[UsageRecord, ...]:
     """Merge the permission usage records of several agents, adding up the counts of identical permissions."""
     counts: dict[_Key, int] = {}
     for note in notes:
         key = (note.accessor, note.resource, note.access, note.name, note.is_prefix, note.refused)
         counts[key] = counts.get(key, 0) + note.count
-    return tuple(Note(*key, count) for key, count in sorted(counts.items()))
+    return tuple(UsageRecord(*key, count) for key, count in sorted(counts.items()))
 
 
 class Recording(AclAuthorizer):
@@ -116,22 +116,24 @@ class Recording(AclAuthorizer):
     def allows(self, resource: Resource, access: Access, name: str = "") -> bool:
         """Record the permission check and return True. For the `acl` resource, return the token's real permission."""
         allowed = self._real.allows(resource, access, name)
-        return self._noted(resource, access, name, allowed=allowed) and (allowed or resource != "acl")
+        return self._record_use(resource, access, name, allowed=allowed) and (allowed or resource != "acl")
 
     def allows_tree(self, key_prefix: str, resource: Resource = "key") -> bool:
         """Record that the caller needs write permission on the whole prefix, and return True."""
         allowed = self._real.allows_tree(key_prefix, resource)
-        return self._noted(resource, "write", key_prefix, is_prefix=True, allowed=allowed)
+        return self._record_use(resource, "write", key_prefix, is_prefix=True, allowed=allowed)
 
     def allows_all(self, resource: Resource, access: Access) -> bool:
         """Record that the caller needs `access` to all resources of this type, and return True."""
-        return self._noted(resource, access, "", is_prefix=True, allowed=self._real.allows_all(resource, access))
+        return self._record_use(resource, access, "", is_prefix=True, allowed=self._real.allows_all(resource, access))
 
     def allows_any(self, resource: Resource, access: Access) -> bool:
         """Record that the caller needs `access` to the resource type, and return True."""
-        return self._noted(resource, access, "", is_prefix=True, allowed=self._real.allows_any(resource, access))
+        return self._record_use(resource, access, "", is_prefix=True, allowed=self._real.allows_any(resource, access))
 
-    def _noted(self, resource: Resource, access: Access, name: str, *, allowed: bool, is_prefix: bool = False) -> bool:
+    def _record_use(
+        self, resource: Resource, access: Access, name: str, *, allowed: bool, is_prefix: bool = False
+    ) -> bool:
         if resource in WITHOUT_NAMES:
             name, is_prefix = "", False
         accessor = self.accessor or ANONYMOUS_ACCESSOR

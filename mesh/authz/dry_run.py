@@ -48,7 +48,7 @@ class EvaluatedEdge(msgspec.Struct, frozen=True):
     namespace: str = ""
 
 
-def replaced(
+def replace_intentions(
     current: Iterable[Intention], proposed: Sequence[Intention], destinations: Iterable[str]
 ) -> list[Intention]:
     """Return the `current` intentions without those for the services in `destinations`, followed by `proposed`."""

@@ -175,7 +175,7 @@ class EdgeTable:
         self._rolls_at = (minute + 1) * _WINDOW_MINUTE_S
 
 
-def merged(listeners: Sequence[ObservedListener]) -> tuple[ObservedListener, ...]:
+def merge_listeners(listeners: Sequence[ObservedListener]) -> tuple[ObservedListener, ...]:
     """Merge the reports of listeners that have the same service and protocol."""
     services: dict[tuple[str, bool], list[ObservedListener]] = {}
     for listener in listeners:

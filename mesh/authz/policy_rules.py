@@ -10,7 +10,7 @@ from mesh.model.intention import WILDCARD
 from mesh.model.permission import Permission, ValueList
 from mesh.names import ServiceRef
 
-NOBODY: Final = ""  # a caller without a certificate
+NO_CALLER: Final = ""  # a caller without a certificate
 
 
 class Callers(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class Callers(msgspec.Struct, frozen=True):
             caller = ServiceRef(caller)
         if not all(one.admits(caller, if_unknown=if_unknown) for one in self.principals):
             return False
-        if caller.name == NOBODY:
+        if caller.name == NO_CALLER:
             return not self.authenticated and not self.named
         if caller.name in self.excluded or WILDCARD in self.excluded:
             return False

@@ -12,7 +12,7 @@ DENY rule, every HTTP condition counts as matched. Conditions on IP addresses ap
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from mesh.authz.policy_rules import NOBODY, PolicyRule, PolicyRules
+from mesh.authz.policy_rules import NO_CALLER, PolicyRule, PolicyRules
 from mesh.authz.request_match import RequestMatch
 from mesh.authz.verdict import Verdict, verdict_of
 from mesh.http.head import RequestHead
@@ -29,7 +29,7 @@ _AnyOf = list[RequestMatch]
 _Selection = tuple[tuple[int, ...] | None, ...]  # for each rule, the `from` entries that select a caller
 
 
-def _testable(policy: PolicyRules, lists: Sequence[ValueList], *, http: bool) -> RequestMatch | None:
+def _testable_conditions(policy: PolicyRules, lists: Sequence[ValueList], *, http: bool) -> RequestMatch | None:
     """Compile the conditions that the listener can test. Return None if there are none."""
     values = tuple([one for one in lists if http or not one.is_http])
     return RequestMatch(Permission(policy.action, values=values)) if values else None
@@ -46,7 +46,7 @@ class _Rule:
         self._when_caller = rule.when_caller
         named = f"{action} by {'dry-run ' if policy.dry_run else ''}policy {policy.name}".rstrip()
         self.label = named if http or not rule.needs_http else f"{named} needs http"
-        self._callers = [(one, _testable(policy, one.claims, http=http)) for one in rule.callers]
+        self._callers = [(one, _testable_conditions(policy, one.claims, http=http)) for one in rule.callers]
         self._groups: list[_AnyOf] = []
         if not rule.conditions or (not http and action == "allow" and (rule.needs_http or rule.http_elsewhere)):
             self._groups.append([])
@@ -54,7 +54,7 @@ class _Rule:
             operations = [RequestMatch(one) for one in rule.conditions]
             if all(one.methods is not None or one.path is not None or one.headers is not None for one in operations):
                 self._groups.append(operations)
-        when = _testable(policy, rule.when, http=http)
+        when = _testable_conditions(policy, rule.when, http=http)
         if when is not None:
             self._groups.append([when])
 
@@ -191,7 +191,7 @@ class PolicySet:
         self._audit = audit
         self._rules = [_Rule(policy, rule, http=http) for policy in policies for rule in policy.rules]
         self._allow_kinds = {policy.dry_run for policy in policies if policy.action == "allow"}
-        self._named = {NOBODY}
+        self._named = {NO_CALLER}
         for policy in policies:
             for rule in policy.rules:
                 for negated in (False, True):
@@ -207,10 +207,10 @@ class PolicySet:
         if found is None:
             if len(self._by_selection) >= CALLERS_MAX:
                 self._by_selection.clear()
-            found = self._by_selection[label, selection] = self._specialized(label, selection)
+            found = self._by_selection[label, selection] = self._policies_for_caller(label, selection)
         return found
 
-    def _specialized(self, caller: str, selection: _Selection) -> CallerPolicies:
+    def _policies_for_caller(self, caller: str, selection: _Selection) -> CallerPolicies:
         name, audit = f"{caller}=>{self._service}", self._audit
 
         def rules(action: str, *, dry_run: bool, allowed: bool, audited: bool) -> list[tuple[list[_AnyOf], Verdict]]:

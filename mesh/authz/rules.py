@@ -11,7 +11,7 @@ from mesh.errors import Refused
 from mesh.model.claims import claim_of, provider_of, required_claims
 from mesh.model.intention import Intention, wildcard_for
 from mesh.model.permission import REMOTE_IP, SOURCE_IP, Permission, permissions_of
-from mesh.model.token_requirement import alternatives, failures
+from mesh.model.token_requirement import alternatives, negate_requirement
 from mesh.names import fold
 
 
@@ -105,5 +105,5 @@ def _without_token(wanted: object) -> Iterator[Permission]:
     """Yield deny permissions that match the requests that fail `wanted`, the JWT requirement of an intention."""
     found = alternatives(wanted, "JWT")
     providers = " or ".join(dict.fromkeys(provider_of(one[0].name) for one in found))
-    for conditions in failures(found):
+    for conditions in negate_requirement(found):
         yield Permission("deny", headers=conditions, label=f"needs a JWT from {providers}")

@@ -21,7 +21,7 @@ class Access(msgspec.Struct, frozen=True):
     audit: bool = False
 
 
-def withdraws(before: Access, after: Access) -> bool:
+def withdraws_access(before: Access, after: Access) -> bool:
     """Return whether a call that `before` allows may be denied by `after`. In doubt, the result is True."""
     if before == after:
         return False
@@ -52,14 +52,14 @@ def _permissions(access: Access, deciding: dict[str, SourceRule], source: str) -
 
 def _narrows(before: Sequence[Permission], after: Sequence[Permission]) -> bool:
     """Return False if each allow of `before`, or one for all calls, is in `after` with no new deny ahead of it."""
-    now = _denies_ahead(after)
+    now = _preceding_denies(after)
     return not all(
         any(one in now and now[one] <= denies for one in (allow, *_ALLOW_ALL))
-        for allow, denies in _denies_ahead(before).items()
+        for allow, denies in _preceding_denies(before).items()
     )
 
 
-def _denies_ahead(permissions: Sequence[Permission]) -> dict[Permission, frozenset[Permission]]:
+def _preceding_denies(permissions: Sequence[Permission]) -> dict[Permission, frozenset[Permission]]:
     """Return each allow with the denies that precede it."""
     found: dict[Permission, frozenset[Permission]] = {}
     denies: frozenset[Permission] = frozenset()

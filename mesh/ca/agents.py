@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from mesh.ca.authority import hex_pairs, key_usage, trust_domain, utc
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.ca.svid import load_certificate
 from mesh.errors import InvalidIdentity, Refused
 from mesh.model.agent_tls import AgentRole, AgentRoot
@@ -56,7 +56,7 @@ def key_pem(key: ec.EllipticCurvePrivateKey) -> str:
 
 def load_key(pem: str) -> ec.EllipticCurvePrivateKey:
     """Parse a PEM private key. Raise Refused unless it is an EC key."""
-    with parsing("not a private key", Refused):
+    with converting_errors("not a private key", Refused):
         key = serialization.load_pem_private_key(pem.encode(), password=None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise Refused("the private key is not an EC key")
@@ -116,7 +116,7 @@ def request(key: ec.EllipticCurvePrivateKey, node: str) -> bytes:
 
 def load_request(csr_der: bytes) -> x509.CertificateSigningRequest:
     """Parse a CSR. Raise Refused unless it is for an EC key and is signed by that key."""
-    with parsing("not a usable certificate request", Refused):
+    with converting_errors("not a usable certificate request", Refused):
         csr = x509.load_der_x509_csr(csr_der)
         if not isinstance(csr.public_key(), ec.EllipticCurvePublicKey) or not csr.is_signature_valid:
             raise Refused("the certificate request must be for an EC key and be signed by that key")
@@ -179,7 +179,7 @@ def read_agent(der: bytes) -> AgentIdentity:
     The agent CA puts the identity in a URI. `mesh tls cert create` and Consul use a DNS name like `server.dc1.consul`.
     """
     certificate = load_certificate(der)
-    with parsing("the certificate's names cannot be read", InvalidIdentity):
+    with converting_errors("the certificate's names cannot be read", InvalidIdentity):
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         hosts = names.get_values_for_type(x509.DNSName)

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, SignatureAlgorithmOID
 
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import subject_of, subject_problem
 from mesh.ca.svid import key_weakness
 from mesh.errors import ConfigError, InvalidIdentity, Refused
@@ -166,7 +166,7 @@ def identity_kind(identity: SpiffeId) -> IdentityKind | None:
 
 def load_signing_key(root: CaRoot) -> SigningKey:
     """Return the root's private key. Raise Refused if it is missing or does not match the certificate."""
-    with parsing(f"the CA root {root.root_id} cannot sign: its key or certificate is not readable", Refused):
+    with converting_errors(f"the CA root {root.root_id} cannot sign: its key or certificate is not readable", Refused):
         # The key was generated here or validated on import. Validating an RSA key again blocks for half a second.
         key = serialization.load_pem_private_key(
             root.private_key_pem.encode(), password=None, unsafe_skip_rsa_key_validation=True
@@ -180,7 +180,7 @@ def load_signing_key(root: CaRoot) -> SigningKey:
 def _load_csr(csr_der: bytes) -> x509.CertificateSigningRequest:
     if len(csr_der) > CSR_BYTES_MAX:
         raise Refused(f"a certificate request of {len(csr_der)} bytes is larger than {CSR_BYTES_MAX}")
-    with parsing("not a usable certificate request", Refused):
+    with converting_errors("not a usable certificate request", Refused):
         csr = x509.load_der_x509_csr(csr_der)
         if csr.signature_algorithm_oid not in _CSR_SIGNATURES:
             raise Refused(f"the request is signed with {csr.signature_algorithm_oid.dotted_string}, which is too weak")
@@ -200,7 +200,7 @@ def requested_identity(csr_der: bytes) -> tuple[SpiffeId, x509.CertificateSignin
     """
     csr = _load_csr(csr_der)
     names: list[x509.GeneralName] = []
-    with parsing("the request's extensions are malformed", Refused):
+    with converting_errors("the request's extensions are malformed", Refused):
         for extension in csr.extensions:
             match extension.value:
                 case x509.SubjectAlternativeName() as alternative:

@@ -29,7 +29,7 @@ from mesh.ca.authority import (
     trust_domain,
 )
 from mesh.ca.leaf import pem_to_der
-from mesh.ca.parsing import any_serial_number, parsing
+from mesh.ca.parsing import any_serial_number, converting_errors
 from mesh.ca.svid import CHAIN_BYTES_MAX, CHAIN_DEPTH_MAX, check_algorithms, is_issued_by
 from mesh.errors import InvalidIdentity, Refused
 from mesh.model.ca import CaRoot
@@ -71,12 +71,12 @@ def root_under(chain_pem: str, requested: CaRoot, *, serial_number: int, leaf_s:
     unsuitable.
     """
     key, cluster_id, chain = load_signing_key(requested), requested.external_trust_domain, _read_chain(chain_pem)
-    with parsing("a certificate of the chain is malformed", Refused), any_serial_number():
-        presented = tuple(map(_presented, chain[:-1]))
+    with converting_errors("a certificate of the chain is malformed", Refused), any_serial_number():
+        presented = tuple(map(_presentable_pem, chain[:-1]))
         _check_order(chain, key)
         for below, certificate in enumerate(chain):
             if problem := _issuer_problem(certificate, below, trust_domain(cluster_id), now_s + leaf_s, now_s):
-                raise Refused(f"{_named(certificate)} {problem}")
+                raise Refused(f"{_label(certificate)} {problem}")
         if has_chain(requested, chain_pem):
             return requested
         root = create_root(
@@ -103,7 +103,7 @@ def _read_chain(pem: str) -> list[x509.Certificate]:
     if len(pem) > CHAIN_PEM_MAX:
         raise Refused(f"the certificate chain is larger than {CHAIN_PEM_MAX} bytes")
     try:
-        with parsing("", InvalidIdentity), any_serial_number():
+        with converting_errors("", InvalidIdentity), any_serial_number():
             return list(dict.fromkeys(x509.load_pem_x509_certificates(pem.encode())))
     except InvalidIdentity:
         advice = "convert DER with `openssl x509`, and PKCS #7 with `openssl pkcs7 -print_certs`"
@@ -114,7 +114,7 @@ def _expiry_s(chain: Sequence[x509.Certificate]) -> float:
     return min(one.not_valid_after_utc.timestamp() for one in chain)
 
 
-def _named(certificate: x509.Certificate) -> str:
+def _label(certificate: x509.Certificate) -> str:
     return f"the certificate {certificate.subject.rfc4514_string()[:128]!r}"
 
 
@@ -127,22 +127,22 @@ def _check_order(chain: Sequence[x509.Certificate], key: SigningKey) -> None:
     if not chain[0].subject.rdns or chain[0].subject == chain[0].issuer:
         raise Refused("the certificate for the request needs a subject that differs from its issuer's")
     if chain[-1].subject != chain[-1].issuer:
-        raise Refused(f"the issuer of {_named(chain[-1])} is missing; append all issuers, with the root last")
+        raise Refused(f"the issuer of {_label(chain[-1])} is missing; append all issuers, with the root last")
     if len(chain) > CHAIN_DEPTH_MAX:  # a leaf takes the place of the root
         raise Refused(f"the chain has {len(chain)} certificates, and proxies accept at most {CHAIN_DEPTH_MAX}")
     for certificate, issuer in pairwise(chain):
         if not is_issued_by(certificate, issuer):
-            raise Refused(f"{_named(certificate)} is not signed by the next one; put each issuer after its certificate")
+            raise Refused(f"{_label(certificate)} is not signed by the next one; put each issuer after its certificate")
 
 
-def _presented(certificate: x509.Certificate) -> str:
+def _presentable_pem(certificate: x509.Certificate) -> str:
     """Return a certificate as PEM. Raise Refused if a proxy could not present it, or its peer not parse it."""
     pem = certificate.public_bytes(Encoding.PEM).decode()
     try:
         check_algorithms(certificate)
         pem_to_der(pem)
     except InvalidIdentity as error:
-        raise Refused(f"proxies cannot present {_named(certificate)}: {error}") from None
+        raise Refused(f"proxies cannot present {_label(certificate)}: {error}") from None
     return pem
 
 

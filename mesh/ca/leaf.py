@@ -7,7 +7,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import read_subject
 from mesh.ca.svid import load_certificate, verify_chain, verify_svid
 from mesh.errors import InvalidIdentity
@@ -49,7 +49,7 @@ def renewal_at_s(issued: IssuedLeaf, *, now_s: float, rng: random.Random) -> flo
 
 def pem_to_der(pem: str) -> tuple[bytes, ...]:
     """Return the certificates in a PEM string as DER. Raise InvalidIdentity if there are none or one is malformed."""
-    with parsing("not PEM certificates", InvalidIdentity):
+    with converting_errors("not PEM certificates", InvalidIdentity):
         certificates = x509.load_pem_x509_certificates(pem.encode())
     return tuple(certificate.public_bytes(serialization.Encoding.DER) for certificate in certificates)
 

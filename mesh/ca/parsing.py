@@ -24,7 +24,7 @@ _PARSE_ERRORS = (
 
 
 @contextlib.contextmanager
-def parsing(what: str, failure: type[MeshError]) -> Iterator[None]:
+def converting_errors(what: str, failure: type[MeshError]) -> Iterator[None]:
     """Return a context manager that converts certificate parse errors to the exception type `failure`.
 
     The new exception's message starts with `what`. Mesh's own exceptions propagate unchanged. The cryptography package
@@ -43,7 +43,7 @@ def parsing(what: str, failure: type[MeshError]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def any_serial_number() -> Iterator[None]:
-    """Return a context manager that accepts a serial number that is not positive, also within `parsing`.
+    """Return a context manager that accepts a serial number that is not positive, also within `converting_errors`.
 
     It is for the certificates of other CAs. OpenSSL accepts such numbers, and many tutorials use `-set_serial 0`.
     """

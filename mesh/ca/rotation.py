@@ -24,7 +24,7 @@ from mesh.ca.authority import (
     trust_domain,
     utc,
 )
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.ca.settings import CaSettings
 from mesh.ca.svid import CHAIN_DEPTH_MAX, check_issuer
 from mesh.errors import InvalidIdentity, LimitExceeded, Refused
@@ -44,7 +44,7 @@ def read_own_key(pem: str, *, to_sign: bool = True) -> SigningKey:
     If `to_sign` is true, an RSA key is fully validated, which blocks the process for up to half a second.
     """
     try:
-        with parsing("", InvalidIdentity):
+        with converting_errors("", InvalidIdentity):
             key = serialization.load_pem_private_key(
                 pem.encode(), password=None, unsafe_skip_rsa_key_validation=not to_sign
             )
@@ -76,7 +76,7 @@ def keeps_root(active: CaRoot, settings: CaSettings, *, has_own_key: bool) -> bo
 
 def _read_certificate(pem: str) -> x509.Certificate:
     try:
-        with parsing("", InvalidIdentity):
+        with converting_errors("", InvalidIdentity):
             certificates = x509.load_pem_x509_certificates(pem.encode())
     except InvalidIdentity:
         raise Refused(f"the RootCert is not a PEM certificate; {_LINE_ENDS}") from None
@@ -99,7 +99,7 @@ def cluster_id_in(root_cert_pem: str) -> str:
 
 
 def _uris(certificate: x509.Certificate) -> list[str]:
-    with parsing("the RootCert's extensions are malformed", Refused):
+    with converting_errors("the RootCert's extensions are malformed", Refused):
         try:
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         except x509.ExtensionNotFound:
@@ -113,7 +113,7 @@ def adopt_root(pem: str, key: SigningKey, *, cluster_id: str, leaf_s: float, now
     if certificate.public_key() != key.public_key():
         raise Refused("the PrivateKey does not belong to the RootCert; provide a matching pair")
     try:
-        with parsing("", InvalidIdentity):
+        with converting_errors("", InvalidIdentity):
             certificate.verify_directly_issued_by(certificate)
     except InvalidIdentity:
         text = "the RootCert is signed by another CA; provide a self-signed root, or use `mesh connect ca csr`"
@@ -125,7 +125,7 @@ def adopt_root(pem: str, key: SigningKey, *, cluster_id: str, leaf_s: float, now
         text = f"would expire before its leaf certificates, whose TTL is {format_duration(leaf_s)}"
         raise Refused(f"the RootCert is valid until {ends_at:%Y-%m-%d %H:%M} UTC and {text}; renew it")
     try:
-        with parsing("its extensions are malformed", InvalidIdentity):
+        with converting_errors("its extensions are malformed", InvalidIdentity):
             check_issuer(certificate, intermediates_below=0, now_s=now_s)
     except InvalidIdentity as error:
         raise Refused(f"the RootCert cannot be a root: {error}; create one with `mesh tls ca create`") from None
@@ -193,7 +193,7 @@ def with_new_root(roots: Sequence[CaRoot], new: CaRoot, *, now_s: float) -> tupl
     """
     former = (
         replace(root, active=False, private_key_pem="", rotated_out_s=now_s if root.active else root.rotated_out_s)
-        for root in _with_room(roots, now_s)
+        for root in _roots_below_limit(roots, now_s)
         if root.root_id != new.root_id
     )
     return (*former, new)
@@ -201,10 +201,10 @@ def with_new_root(roots: Sequence[CaRoot], new: CaRoot, *, now_s: float) -> tupl
 
 def with_pending_root(roots: Sequence[CaRoot], pending: CaRoot, *, now_s: float) -> tuple[CaRoot, ...]:
     """Return the roots with `pending` in place of any other pending root. Raise LimitExceeded as `with_new_root`."""
-    return (*_with_room(roots, now_s), pending)
+    return (*_roots_below_limit(roots, now_s), pending)
 
 
-def _with_room(roots: Sequence[CaRoot], now_s: float) -> Sequence[CaRoot]:
+def _roots_below_limit(roots: Sequence[CaRoot], now_s: float) -> Sequence[CaRoot]:
     """Return the roots that are not pending. Raise LimitExceeded if no other can be added."""
     roots = [root for root in roots if not root.is_pending]
     if len(roots) >= ROOTS_MAX:
@@ -216,7 +216,7 @@ def _with_room(roots: Sequence[CaRoot], now_s: float) -> Sequence[CaRoot]:
     return roots
 
 
-def without_outlived(roots: Sequence[CaRoot], *, now_s: float) -> tuple[CaRoot, ...]:
+def without_expired_roots(roots: Sequence[CaRoot], *, now_s: float) -> tuple[CaRoot, ...]:
     """Return the CA roots without the inactive ones that no longer need to be trusted.
 
     An inactive root is removed two leaf lifetimes after it was replaced, or when it expires. Intermediate certificates

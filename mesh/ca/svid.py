@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, SignatureAlgorithmOID
 
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import read_subject
 from mesh.errors import InvalidIdentity
 from mesh.names import ServiceRef, SpiffeId, parse_spiffe_id
@@ -97,7 +97,7 @@ def load_certificate(der: bytes) -> x509.Certificate:
     """Parse a DER certificate. Raise InvalidIdentity unless `der` is exactly one X.509 certificate."""
     if len(der) > CHAIN_BYTES_MAX:
         raise InvalidIdentity(f"a certificate of {len(der)} bytes is larger than {CHAIN_BYTES_MAX}")
-    with parsing("not an X.509 certificate", InvalidIdentity):
+    with converting_errors("not an X.509 certificate", InvalidIdentity):
         return x509.load_der_x509_certificate(der)
 
 
@@ -169,7 +169,7 @@ def read_svid(leaf_der: bytes, *, trust_domain: str, role: Role) -> Svid:
     Raise InvalidIdentity if it is invalid. `role` is the peer's role in the handshake, for error messages. The result
     depends only on the arguments, so it can be cached.
     """
-    with parsing("the certificate is malformed", InvalidIdentity):
+    with converting_errors("the certificate is malformed", InvalidIdentity):
         return _read_svid(load_certificate(leaf_der), trust_domain=trust_domain, role=role)
 
 
@@ -193,7 +193,7 @@ def _read_svid(certificate: x509.Certificate, *, trust_domain: str, role: Role) 
 
 def claimed_id(leaf_der: bytes) -> SpiffeId:
     """Return the SPIFFE ID that a leaf claims, to choose its trust bundle. Raise InvalidIdentity if it has none."""
-    with parsing("the certificate is malformed", InvalidIdentity):
+    with converting_errors("the certificate is malformed", InvalidIdentity):
         certificate = load_certificate(leaf_der)
         return _spiffe_id(certificate, _extensions(certificate))
 
@@ -247,7 +247,7 @@ def verify_chain(chain_der: Sequence[bytes], roots_der: Sequence[bytes], *, now_
     certificates after that one are ignored, because they lead to older roots and may have expired.
     """
     check_chain_size(chain_der)
-    with parsing("a certificate in the chain is malformed", InvalidIdentity):
+    with converting_errors("a certificate in the chain is malformed", InvalidIdentity):
         _verify_chain([load_certificate(der) for der in chain_der], [load_certificate(der) for der in roots_der], now_s)
 
 
@@ -273,7 +273,7 @@ def _verify_chain(chain: Sequence[x509.Certificate], roots: Sequence[x509.Certif
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     """Return whether the certificate has the issuer's name and signature."""
     try:
-        with parsing("not issued", InvalidIdentity):
+        with converting_errors("not issued", InvalidIdentity):
             certificate.verify_directly_issued_by(issuer)
     except InvalidIdentity:
         return False

@@ -69,7 +69,7 @@ def service_items(
     row = None
     most = min(asked.items_max, settings.a_record_limit or asked.items_max)
     for row in rows:
-        text, _ = _place(row, asked)
+        text, _ = _record_address(row, asked)
         address = parse_address(text)
         if address is None:
             elsewhere = elsewhere or text
@@ -86,7 +86,7 @@ def node_items(asked: MeshQuestion, node: Node, settings: DnsSettings) -> tuple[
     """Return the address records of a node, and its metadata as TXT records."""
     ttl = int(settings.node_ttl_s)
     texts = _meta_records(asked.name, node, ttl)
-    text = _of_type(node.address, node.tagged_addresses, asked)
+    text = _address_of_type(node.address, node.tagged_addresses, asked)
     address = parse_address(text)
     items: list[Item] = []
     if address is not None and _has_type(asked, address):
@@ -113,7 +113,7 @@ def _service_records(
     for row in rows:
         node, service = row.node, row.service
         key = (node.node, service.address, service.port)
-        text, is_nodes = _place(row, question)
+        text, is_nodes = _record_address(row, question)
         address = parse_address(text)
         if key in items or (address is None and not text):
             continue
@@ -134,22 +134,22 @@ def _service_records(
     return None if row is None else tuple(items.values())
 
 
-def _place(row: ServiceHealth, question: MeshQuestion) -> tuple[str, bool]:
+def _record_address(row: ServiceHealth, question: MeshQuestion) -> tuple[str, bool]:
     """Return the address to put in DNS records for an instance, and True if that is its node's main address.
 
     The address is an IP address or a host name. It is "" if the registered value is neither.
     """
     node, service = row.node, row.service
     tagged = {tag: one.address for tag, one in service.tagged_addresses.items()}
-    text = _of_type(service.address, tagged, question)
+    text = _address_of_type(service.address, tagged, question)
     # If the service's address is the queried name itself, use the node's address to avoid a loop.
     is_nodes = not text or text.rstrip(".").lower() == question.name
     if is_nodes:
-        text = _of_type(node.address, node.tagged_addresses, question)
+        text = _address_of_type(node.address, node.tagged_addresses, question)
     return text if parse_address(text) or is_domain_name(text) else "", is_nodes and text == node.address
 
 
-def _of_type(text: str, tagged: Mapping[str, str], question: MeshQuestion) -> str:
+def _address_of_type(text: str, tagged: Mapping[str, str], question: MeshQuestion) -> str:
     """Choose the address to answer with: the tagged address for the queried IP version, or else `text`.
 
     `text` is the main address of the node or service. As in Consul, a query for a type other than A and AAAA gets the

@@ -86,9 +86,9 @@ class Zone:
         apex = ".".join(zone) if zone else settings.main_zone
         question = MeshQuestion(query.name, query.type, apex, self.datacenter, items_max)
         if zone is None:
-            items = yield from self._pointer(question, labels)
+            items = yield from self._ptr_record(question, labels)
             if items is not None:
-                return Reply(items=items) if items else Reply(authority=self._authority(apex, unix_s))
+                return Reply(items=items) if items else Reply(authority=self._authority_records(apex, unix_s))
             return None if settings.recursors else Reply(REFUSED)  # Mesh is not authoritative for reverse zones
         if query.type == AXFR:
             return Reply(NOTIMP)
@@ -98,7 +98,7 @@ class Zone:
                 return Reply(items=servers)
             beside = tuple(record for item in servers for record in item.additional)
             return Reply(
-                items=(Item(self._authority(apex, unix_s), beside),),
+                items=(Item(self._authority_records(apex, unix_s), beside),),
                 authority=tuple(record for item in servers for record in item.answers),
             )
         names = labels[: len(labels) - len(zone)]
@@ -109,11 +109,11 @@ class Zone:
         try:
             items = yield from lookup.items(names, FOLLOW_DEPTH_MAX)
         except _Missing:
-            return Reply(NXDOMAIN, authority=self._authority(apex, unix_s))
-        authority = () if items else self._authority(apex, unix_s)
+            return Reply(NXDOMAIN, authority=self._authority_records(apex, unix_s))
+        authority = () if items else self._authority_records(apex, unix_s)
         return Reply(NOERROR, items, authority, is_global="query" not in names)
 
-    def _authority(self, apex: str, unix_s: float) -> tuple[Record]:
+    def _authority_records(self, apex: str, unix_s: float) -> tuple[Record]:
         settings = self.settings
         return (
             authority_record(
@@ -129,7 +129,7 @@ class Zone:
     def _zone(self, labels: Sequence[str]) -> tuple[str, ...] | None:
         return next((zone for zone in self.settings.zones if tuple(labels[-len(zone) :]) == zone), None)
 
-    def _pointer(self, question: MeshQuestion, labels: Sequence[str]) -> Steps[tuple[Item, ...] | None]:
+    def _ptr_record(self, question: MeshQuestion, labels: Sequence[str]) -> Steps[tuple[Item, ...] | None]:
         """Return the PTR record for a reverse lookup, or None if no node or service has the address.
 
         If both a node and a service have the address, the record names the node.
@@ -149,7 +149,7 @@ class Zone:
         rows = yield from yield_query(ListServiceHealth(SERVERS))
         ttl = int(self.settings.node_ttl_s)
         servers: list[Item] = []
-        for row in _healthy(rows, self.settings, rng):
+        for row in _healthy_instances(rows, self.settings, rng):
             name = question.node_name(row.node.node).lower()
             if is_domain_name(name) and len(servers) < _NAME_SERVERS_MAX:
                 address = parse_address(row.node.address)
@@ -174,7 +174,7 @@ class _Lookup(msgspec.Struct, frozen=True):
     home: str  # the datacenter of this agent
 
     def items(self, labels: Sequence[str], depth: int) -> Steps[tuple[Item, ...]]:
-        kind, names, suffixes = _taken_apart(labels, self.asked.type)
+        kind, names, suffixes = _split_name(labels, self.asked.type)
         if not kind or not names:
             # Intermediate names exist but are empty, because a resolver may apply NXDOMAIN to all names below.
             if kind or (yield from self._is_intermediate(labels)):
@@ -182,16 +182,16 @@ class _Lookup(msgspec.Struct, frozen=True):
             raise _Missing
         datacenter, peer = self._cluster(kind, suffixes)
         if peer:
-            found = yield from replace(self, asked=replace(self.asked, peer=peer))._named(kind, names)
+            found = yield from replace(self, asked=replace(self.asked, peer=peer))._records_for_name(kind, names)
         elif datacenter == self.asked.datacenter:
-            found = yield from self._named(kind, names)
+            found = yield from self._records_for_name(kind, names)
         else:
             there = replace(self, asked=self._question_in(datacenter))
             try:
-                found = yield from in_datacenter(datacenter, there._named(kind, names))
+                found = yield from in_datacenter(datacenter, there._records_for_name(kind, names))
             except UnknownDatacenter:
                 raise _Missing from None
-        return (yield from self._followed(found, depth))
+        return (yield from self._resolve_targets(found, depth))
 
     def _question_in(self, datacenter: str) -> MeshQuestion:
         """Return the question for records of this datacenter, which determines their node names and addresses."""
@@ -210,7 +210,7 @@ class _Lookup(msgspec.Struct, frozen=True):
                     return bool((yield from yield_query(ListImportedServices(name))))
         return False
 
-    def _named(self, kind: str, names: Sequence[str]) -> Steps[tuple[Item, ...]]:
+    def _records_for_name(self, kind: str, names: Sequence[str]) -> Steps[tuple[Item, ...]]:
         """Return the records for a name of the form `<names>.<kind>`, such as `web.service` or `host1.node`."""
         match kind:
             case "node":
@@ -224,7 +224,7 @@ class _Lookup(msgspec.Struct, frozen=True):
             case "addr":
                 found = address_items(self.asked, _hex_address(names), int(self.settings.node_ttl_s))
             case "query":
-                found = yield from self._prepared(_prepared_name(names))
+                found = yield from self._prepared_query_records(_prepared_name(names))
             case "connect":
                 found = yield from self._service(ListServiceHealth(names[-1], connect=True))
             case "service":
@@ -265,7 +265,7 @@ class _Lookup(msgspec.Struct, frozen=True):
 
     def _instances(self, rows: Sequence[ServiceHealth], service: str) -> tuple[Item, ...]:
         ttl = self.settings.service_ttl(service)
-        items = service_items(self.asked, _healthy(rows, self.settings, self.rng), ttl, self.settings)
+        items = service_items(self.asked, _healthy_instances(rows, self.settings, self.rng), ttl, self.settings)
         if items is None:
             raise _Missing
         return items
@@ -294,7 +294,7 @@ class _Lookup(msgspec.Struct, frozen=True):
             rows += [row for row in found if row.service.kind == kind]
         return self._instances(rows, service)
 
-    def _prepared(self, name: str) -> Steps[tuple[Item, ...]]:
+    def _prepared_query_records(self, name: str) -> Steps[tuple[Item, ...]]:
         found = yield from execute(name, self.asker, self.rng)
         if found is None or not found.rows:
             raise _Missing
@@ -304,7 +304,7 @@ class _Lookup(msgspec.Struct, frozen=True):
         question = self._question_in(found.datacenter) if found.datacenter else replace(self.asked, peer=found.peer)
         return service_items(question, found.rows, ttl, self.settings) or ()
 
-    def _followed(self, items: Sequence[Item], depth: int) -> Steps[tuple[Item, ...]]:
+    def _resolve_targets(self, items: Sequence[Item], depth: int) -> Steps[tuple[Item, ...]]:
         """Resolve the host names that CNAME and SRV records point to, and add their addresses to the results.
 
         `depth` limits the length of a chain of names within the domains that Mesh serves.
@@ -342,7 +342,7 @@ class _Lookup(msgspec.Struct, frozen=True):
         return tuple(record for item in items for record in item.answers)
 
 
-def _taken_apart(labels: Sequence[str], kind: int) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
+def _split_name(labels: Sequence[str], kind: int) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
     """Split a DNS name at its lookup keyword, such as `service` or `node`.
 
     Return the keyword, the labels before it and the labels after it. All three are empty if there is no keyword. In an
@@ -392,7 +392,9 @@ def _reversed_address(labels: Sequence[str]) -> IpAddress | None:
     return None
 
 
-def _healthy(rows: Sequence[ServiceHealth], settings: DnsSettings, rng: random.Random) -> Iterator[ServiceHealth]:
+def _healthy_instances(
+    rows: Sequence[ServiceHealth], settings: DnsSettings, rng: random.Random
+) -> Iterator[ServiceHealth]:
     """Yield the healthy instances in random order, shuffling lazily."""
     left = list(rows)
     while left:

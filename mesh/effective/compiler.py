@@ -99,16 +99,16 @@ class ConfigCompiler:
         by_service: dict[str, list[Translation]] = {}
         found = (entry for entry in stored.values() if entry.kind == RESOURCE)
         for entry in sorted(found, key=_age):
-            resources[entry.name] = _translated(entry, former.resources.get(entry.name), homes, moved)
+            resources[entry.name] = _translate_entry(entry, former.resources.get(entry.name), homes, moved)
         resources |= {
-            key: _delegated(one, resources, homes) for key, one in resources.items() if one.translation.delegates
+            key: _with_delegates(one, resources, homes) for key, one in resources.items() if one.translation.delegates
         }
         for resource in resources.values():
             for name, translation in resource.names.items():
                 by_service.setdefault(name, []).append(translation)
         services = {
             name: former.services[name]
-            if name not in moved and _same(translations, former.by_service.get(name, ()))
+            if name not in moved and _are_identical(translations, former.by_service.get(name, ()))
             else service_resources(name, translations, homes.get(name, DEFAULT_NAMESPACE))
             for name, translations in by_service.items()
         }
@@ -147,7 +147,7 @@ def _with_routes(former: _State, stored: Mapping[int, ConfigEntry], namespaces: 
     if len(written) + len(left) > _PATCHED_MAX or any(entry.kind != RESOURCE for entry in (*written, *left)):
         return None
     known = former.resources
-    new = [_translated(entry, known.get(entry.name), namespaces, set()) for entry in sorted(written, key=_age)]
+    new = [_translate_entry(entry, known.get(entry.name), namespaces, set()) for entry in sorted(written, key=_age)]
     changed = [*new, *(known[entry.name] for entry in left)]
     if not all(map(_is_plain_route, changed)):
         return None
@@ -175,7 +175,7 @@ def _with_services(state: _State, names: frozenset[str]) -> _State:
             by_service.setdefault(name, []).append(translation)
     services = {
         name: service_resources(name, translations, state.homes.get(name, DEFAULT_NAMESPACE))
-        if name in names and not _same(translations, state.by_service.get(name, ()))
+        if name in names and not _are_identical(translations, state.by_service.get(name, ()))
         else state.services[name]
         for name, translations in by_service.items()
     }
@@ -195,11 +195,11 @@ def _is_plain_route(resource: _Resource) -> bool:
     return kind in ROUTE_KINDS
 
 
-def _same(these: Sequence[object], those: Sequence[object]) -> bool:
+def _are_identical(these: Sequence[object], those: Sequence[object]) -> bool:
     return len(these) == len(those) and all(map(operator.is_, these, those))
 
 
-def _translated(entry: ConfigEntry, known: _Resource | None, namespaces: Namespaces, moved: set[str]) -> _Resource:
+def _translate_entry(entry: ConfigEntry, known: _Resource | None, namespaces: Namespaces, moved: set[str]) -> _Resource:
     if known is None or (known.entry is not entry and known.entry != entry):
         document = document_of(entry)
     elif known.depends_on.isdisjoint(moved):
@@ -217,7 +217,7 @@ def _resource(
     services = translation.services
     names = {fold(one.name): translation for one in services}
     for name in tuple(names) if homes else ():
-        if rival := _rival(name, homes):
+        if rival := _ambiguous_service(name, homes):
             alone = translate({other: namespace for other, namespace in homes.items() if other != name})
             if any(fold(one.name) == rival for one in alone.services):
                 names.setdefault(rival, alone)
@@ -225,7 +225,7 @@ def _resource(
     return _Resource(entry, document, translation, names, depends_on)
 
 
-def _rival(name: str, namespaces: Namespaces) -> str:
+def _ambiguous_service(name: str, namespaces: Namespaces) -> str:
     """Return the other service that resources may mean by the same name and namespace, or ""."""
     if is_qualified(name, namespaces):
         return short if namespaces.get(short := local_name(name, namespaces)) == SEVERAL_NAMESPACES else ""
@@ -233,19 +233,19 @@ def _rival(name: str, namespaces: Namespaces) -> str:
     return qualified if is_qualified(qualified, namespaces) else ""
 
 
-def _delegated(root: _Resource, resources: Mapping[str, _Resource], namespaces: Namespaces) -> _Resource:
+def _with_delegates(root: _Resource, resources: Mapping[str, _Resource], namespaces: Namespaces) -> _Resource:
     """Return a VirtualService that is translated with its current delegates."""
     keys = root.translation.delegates
     found = {key: resources[key].document for key in keys if key in resources}
     delegates = tuple(map(found.get, keys))
-    if _same(delegates, root.delegates):
+    if _are_identical(delegates, root.delegates):
         return root
     translate = partial(translate_root, root.document, found)
     return _resource(root.entry, root.document, translate, namespaces)._replace(delegates=delegates)
 
 
 def _policies(documents: Sequence[Document], former: _State) -> WorkloadPolicies:
-    if _same(documents, former.for_workloads):
+    if _are_identical(documents, former.for_workloads):
         return former.config.policies
     policies = workload_policies(documents)
     return former.config.policies if policies == former.config.policies else policies
@@ -258,7 +258,7 @@ def service_resources(name: str, translations: Sequence[Translation], home: str)
         for service in sorted(translation.services):
             if fold(service.name) == name:
                 groups.setdefault(fold(service.namespace), []).append((service, translation))
-    found = [_collected(group, home) for _namespace, group in sorted(groups.items())]
+    found = [_combine_translations(group, home) for _namespace, group in sorted(groups.items())]
     if home != SEVERAL_NAMESPACES:
         return tuple(found)
     # Callers reach all these services through the listener for their name, which has one protocol.
@@ -267,14 +267,16 @@ def service_resources(name: str, translations: Sequence[Translation], home: str)
     return tuple(replace(one, needs_http=needs_http) for one in (shared, *found))
 
 
-def _collected(group: Sequence[tuple[ServiceRef, Translation]], namespace: str) -> ServiceResources:
+def _combine_translations(group: Sequence[tuple[ServiceRef, Translation]], namespace: str) -> ServiceResources:
     """Combine the translations for one service. Each comes with the service as it spells the name."""
     service = group[0][0]
     with_parts = [(one.parts[key], one.source) for key, one in group if key in one.parts]
     with_policy = [one for key, one in group if "" in one.policies.get(key, ()) and not one.selector]
     gateway_routes = None
     if with_parts:
-        rules = http_route.merged(service_label(service), [part for parts, _source in with_parts for part in parts])
+        rules = http_route.merge_rules(
+            service_label(service), [part for parts, _source in with_parts for part in parts]
+        )
         callers = frozenset(part.namespace for parts, _source in with_parts for part in parts)
         gateway_routes = RouteSet(
             route_table(service, rules),

@@ -10,7 +10,7 @@ from mesh.resources.document import Document
 from mesh.resources.mesh_wide import WorkloadPolicies
 from mesh.resources.names import Namespaces
 from mesh.resources.translate import Translation
-from mesh.traffic.effective import PROXY_DEFAULTS, EntryKey, TrafficConfig, differing
+from mesh.traffic.effective import PROXY_DEFAULTS, EntryKey, TrafficConfig, changed_keys
 from mesh.traffic.entries.defaults import MeshEntry
 
 MESH_WIDE_KEYS = (PROXY_DEFAULTS, MESH_ENTRY)  # the config entries that apply to every workload
@@ -52,8 +52,8 @@ class Changes(NamedTuple):
 def changes(before: EffectiveConfig, after: EffectiveConfig) -> Changes:
     """Compare two configurations."""
     return Changes(
-        differing(before.entries, after.entries),
-        differing(before.resources, after.resources),
+        changed_keys(before.entries, after.entries),
+        changed_keys(before.resources, after.resources),
         before.policies is not after.policies and before.policies != after.policies,
     )
 

@@ -12,7 +12,7 @@ from mesh.resources.gateway_api.http_route import hides
 from mesh.resources.names import DEFAULT_NAMESPACE, ROOT_NAMESPACE
 from mesh.resources.translate import Translation
 from mesh.traffic.effective import is_http_like
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.neutral import SERVICE_TRAFFIC, stored_routes
 from mesh.traffic.service_resources import DestinationSet, ExportTo, RouteSet, service_label
 
@@ -32,13 +32,16 @@ def conflicts(mine: Translation, config: EffectiveConfig, *, once: bool = False)
             yield from _subset_conflicts(mine, service, resources.destinations)
         if service in mine.routes and resources.gateway_routes and not once:
             yield from (
-                f"this resource overrides {other} for {shown(label)}" for other in resources.gateway_routes.sources
+                f"this resource overrides {other} for {display_name(label)}"
+                for other in resources.gateway_routes.sources
             )
         if service in mine.tcp_routes:
             yield from _tcp_conflicts(mine, label, config, once=once)
         if service in mine.parts:
             public = (one.sources[0] for one in resources.virtual_services if one.export_to is None)
-            yield from (f"this resource is ignored for {shown(label)} because {other} overrides it" for other in public)
+            yield from (
+                f"this resource is ignored for {display_name(label)} because {other} overrides it" for other in public
+            )
             yield from _route_kind_conflicts(mine, service, config, once=once)
     for service in (*mine.routes, *mine.parts):
         for kind in ("service-router", "service-splitter", SERVICE_TRAFFIC):
@@ -74,7 +77,7 @@ def _tcp_conflicts(mine: Translation, label: str, config: EffectiveConfig, *, on
         complete = (rule for rule in other.rules if not rule.matches or RouteMatch() in rule.matches)
         taken = {name for rule in complete for name in rule.server_names or ("",)}
         if wanted <= taken and all(other.export_to in (None, one.export_to) for one in own):
-            yield f"its TCP and TLS rules are ignored for {shown(label)} because {other.source} overrides them"
+            yield f"its TCP and TLS rules are ignored for {display_name(label)} because {other.source} overrides them"
 
 
 def _share_callers(one: ExportTo, other: ExportTo) -> bool:
@@ -91,9 +94,9 @@ def _route_kind_conflicts(
         if source.kind != mine.source.kind:
             others = config.translations[f"{source.kind}/{source.namespace}/{source.name}"].parts.get(service, ())
             if hides(others, parts):
-                yield f"this resource is ignored for {shown(label)} on the ports of {source}, which overrides it"
+                yield f"this resource is ignored for {display_name(label)} on the ports of {source}, which overrides it"
             elif hides(parts, others) and not once:
-                yield f"this resource overrides {source} for {shown(label)}"
+                yield f"this resource overrides {source} for {display_name(label)}"
 
 
 def _require_unique(
@@ -119,7 +122,7 @@ def _require_unique(
             )
         if is_duplicate:
             raise ConfigError(
-                f"{mine.source}: {source} already configures this for {shown(service_label(service))}; "
+                f"{mine.source}: {source} already configures this for {display_name(service_label(service))}; "
                 "merge the two resources"
             )
 
@@ -133,7 +136,7 @@ def undefined_hosts(mine: Translation, config: EffectiveConfig) -> Iterator[str]
     """Yield a sentence for each external host in a resource that no ServiceEntry has."""
     for service in sorted(one for one in mine.services if is_external(one.name)):
         if not any(one.is_named_by(service.name) for one in config.policies.outside):
-            yield f"no ServiceEntry defines {shown(service.name)}, and it is not the name of a mesh service"
+            yield f"no ServiceEntry defines {display_name(service.name)}, and it is not the name of a mesh service"
 
 
 def scope_notes(mine: Translation, config: EffectiveConfig) -> Iterator[str]:
@@ -147,4 +150,7 @@ def scope_notes(mine: Translation, config: EffectiveConfig) -> Iterator[str]:
                 (one.namespace for one in public_first(known) if one.is_named_by(service.name)), namespace
             )
         if namespace not in (own_namespace, ROOT_NAMESPACE):
-            yield f"this resource applies only to callers in {namespace}: {shown(service.name)} is in another namespace"
+            yield (
+                f"this resource applies only to callers in {namespace}: {display_name(service.name)} is in another "
+                f"namespace"
+            )

@@ -5,19 +5,26 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from mesh.names import fold
-from mesh.resources.istio.service_entry import Outside, label_of
-from mesh.traffic.external_hosts import canonical_host, entry_label, host_label, is_external, shown, wildcards_over
+from mesh.resources.istio.service_entry import ExternalPort, label_of
+from mesh.traffic.external_hosts import (
+    canonical_host,
+    display_name,
+    entry_label,
+    host_label,
+    is_external,
+    wildcards_over,
+)
 from mesh.traffic.service_resources import ServiceResources, parse_service
 
 ByName = Mapping[str, tuple[ServiceResources, ...]]
 
 
-def with_external_hosts(services: ByName, known: Sequence[Outside]) -> ByName:
+def with_external_hosts(services: ByName, known: Sequence[ExternalPort]) -> ByName:
     """Return the resources by name, with what each external host inherits. The oldest entry for a host counts."""
     entries, owners = _first_by_label(known), _first_by_label(public_first(known))
     found = dict(services)
     for label in dict.fromkeys((*entries, *filter(is_external, services))):
-        wildcards = [host_label(one) for one in wildcards_over(canonical_host(shown(label)))]
+        wildcards = [host_label(one) for one in wildcards_over(canonical_host(display_name(label)))]
         defined = next((one for one in (label, *wildcards) if one in entries), "")
         entry = entries.get(defined)
         wider = (entry_label(entry.entry, entry.namespace), *wildcards) if entry else wildcards
@@ -27,25 +34,27 @@ def with_external_hosts(services: ByName, known: Sequence[Outside]) -> ByName:
         own = next((one for one in same_name if fold(one.service.namespace) == service.namespace), None)
         if own is None and not inherited:
             continue
-        changed = _inheriting(own or ServiceResources(service), inherited, owners[defined].namespace if entry else "")
+        changed = _with_inherited(
+            own or ServiceResources(service), inherited, owners[defined].namespace if entry else ""
+        )
         found[fold(service.name)] = (*(one for one in same_name if one is not own), changed)
     return found
 
 
-def public_first(known: Iterable[Outside]) -> list[Outside]:
+def public_first(known: Iterable[ExternalPort]) -> list[ExternalPort]:
     """Sort the entries so that the first for a host is the one whose namespace has the host's DestinationRules."""
     return sorted(known, key=lambda one: one.export_to is not None)
 
 
-def _first_by_label(known: Iterable[Outside]) -> dict[str, Outside]:
-    found: dict[str, Outside] = {}
+def _first_by_label(known: Iterable[ExternalPort]) -> dict[str, ExternalPort]:
+    found: dict[str, ExternalPort] = {}
     for outside in known:
         for name in outside.names:
             found.setdefault(label_of(name, outside.namespace), outside)
     return found
 
 
-def _inheriting(own: ServiceResources, inherited: tuple[ServiceResources, ...], namespace: str) -> ServiceResources:
+def _with_inherited(own: ServiceResources, inherited: tuple[ServiceResources, ...], namespace: str) -> ServiceResources:
     """Add inherited resources. A DestinationRule in the entry's namespace `namespace` applies to all callers."""
 
     def placed(resources: ServiceResources) -> ServiceResources:

@@ -23,11 +23,11 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
 from mesh.proxy.sidecar_config import AccessLogConfig, LoggedSide
 from mesh.resources.istio.authorization import AccessPolicy, at_port, with_policies
-from mesh.resources.istio.service_entry import Outside
+from mesh.resources.istio.service_entry import ExternalPort
 from mesh.resources.istio.sidecar import EgressScope, in_namespace, includes_external, includes_service
 from mesh.resources.istio.telemetry import UNFILTERED
 from mesh.resources.mesh_wide import MtlsMode, Workload, WorkloadPolicies
-from mesh.resources.names import DEFAULT_NAMESPACE, is_among, selects
+from mesh.resources.names import DEFAULT_NAMESPACE, matches_any_name, selects
 from mesh.resources.token_providers import Authentication
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, EntryKey
 from mesh.traffic.entries.defaults import MeshEntry, ProxyDefaults, ServiceDefaults
@@ -108,11 +108,11 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
             return False
         return self.egress.value is None or includes_service(self.egress.value, service, namespace)
 
-    def imports(self, external: Outside) -> bool:
+    def imports(self, external: ExternalPort) -> bool:
         """Return whether a ServiceEntry is exported to the workload."""
         return all(external.is_exported_to(one.namespace) for one in (self, self.undeclared or self))
 
-    def may_dial(self, external: Outside) -> bool:
+    def may_dial(self, external: ExternalPort) -> bool:
         """Return whether a ServiceEntry is exported to the workload and in its egress scope."""
         if self.undeclared is not None and not self.undeclared.may_dial(external):
             return False
@@ -158,7 +158,7 @@ def workload_config(
 ) -> WorkloadConfig:
     """Return the settings of a service's instances that have these labels. Extensions need a `proxy_kind`."""
     matching = (one for wanted, one in policies.workloads if selects(wanted, labels))
-    targeting = (one for one in matching if not one.services or is_among(service, labels, one.services))
+    targeting = (one for one in matching if not one.services or matches_any_name(service, labels, one.services))
     selected = [*_without_shadowed_modes(targeting)]
     namespace = labels.get("namespace") or DEFAULT_NAMESPACE
     general, warnings = entries.get(PROXY_DEFAULTS), list[str]()

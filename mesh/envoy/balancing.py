@@ -86,7 +86,7 @@ def outlier_detection(builder: Builder, target: TargetConfig) -> Json | None:
         instead = "Envoy ejects after consecutive 5xx responses" if policy is None else "only outlier detection applies"
         if target.probation != HOP_FAILURE_ACCRUAL:  # that is no setting of the user's
             builder.approximate(f"failure accrual for {target.name}", instead)
-        policy = policy or _ejecting_like(target.probation)
+        policy = policy or _as_outlier_detection(target.probation)
     if target.spans_clusters:
         if policy is not None:
             instead = "its outlier detection decides when an unreachable endpoint is ejected"
@@ -125,7 +125,7 @@ def health_checks(target: TargetConfig) -> Json:
     return {"health_checks": [check], "ignore_health_on_host_removal": True}
 
 
-def _ejecting_like(failure_accrual: Probation) -> OutlierDetection:
+def _as_outlier_detection(failure_accrual: Probation) -> OutlierDetection:
     return OutlierDetection(
         consecutive_5xx=failure_accrual.failures,
         interval_s=failure_accrual.penalty_min_s,

@@ -8,7 +8,7 @@ import msgspec
 
 from mesh.envoy.bootstrap_keys import HostPort, invalid, ip_and_port, object_of, objects_of, string_of
 from mesh.envoy.bootstrap_stats import stats_fields
-from mesh.envoy.proto import ADS, extension, present, socket_address, typed
+from mesh.envoy.proto import ADS, extension, set_fields, socket_address, typed_config
 from mesh.envoy.resources import Json
 from mesh.errors import InvalidRequest
 
@@ -98,7 +98,7 @@ def bootstrap(arguments: BootstrapArguments, config: Mapping[str, object]) -> Js
         clusters.append(_cluster(_ADMIN_CLUSTER, socket_address(_reachable(host), port)))
     if arguments.prometheus.backend_port:
         clusters.append(_cluster(_PROMETHEUS_CLUSTER, socket_address("127.0.0.1", arguments.prometheus.backend_port)))
-    return present(
+    return set_fields(
         admin=_admin(arguments),
         node={
             "id": arguments.proxy_id,
@@ -106,7 +106,7 @@ def bootstrap(arguments: BootstrapArguments, config: Mapping[str, object]) -> Js
             "metadata": {"namespace": "default", "partition": "default"},
         },
         layered_runtime={"layers": [{"name": "base", "static_layer": _RUNTIME}]},
-        static_resources=present(
+        static_resources=set_fields(
             clusters=clusters + objects_of(config, "envoy_extra_static_clusters_json"),
             listeners=listeners + objects_of(config, "envoy_extra_static_listeners_json"),
         ),
@@ -119,11 +119,11 @@ def bootstrap(arguments: BootstrapArguments, config: Mapping[str, object]) -> Js
 def _admin(arguments: BootstrapArguments) -> Json:
     path = arguments.admin_access_log_path
     log = extension("envoy.access_loggers.file", "access_loggers.file.v3.FileAccessLog", {"path": path})
-    return present(address=socket_address(*arguments.admin), access_log=[log] if path else None)
+    return set_fields(address=socket_address(*arguments.admin), access_log=[log] if path else None)
 
 
 def _dynamic_resources(token: str) -> Json:
-    service = present(
+    service = set_fields(
         envoy_grpc={"cluster_name": AGENT_CLUSTER, "retry_policy": _RECONNECT},
         initial_metadata=[{"key": "x-consul-token", "value": token}] if token else None,
     )
@@ -148,8 +148,10 @@ def _cluster(name: str, address: Json) -> Json:
 
 def _agent_cluster(agent: AgentAddress) -> Json:
     address: Json = {"pipe": {"path": agent.path}} if agent.path else socket_address(agent.host, agent.port)
-    http2 = typed("upstreams.http.v3.HttpProtocolOptions", {"explicit_http_config": {"http2_protocol_options": {}}})
-    return _cluster(AGENT_CLUSTER, address) | present(
+    http2 = typed_config(
+        "upstreams.http.v3.HttpProtocolOptions", {"explicit_http_config": {"http2_protocol_options": {}}}
+    )
+    return _cluster(AGENT_CLUSTER, address) | set_fields(
         typed_extension_protocol_options={"envoy.extensions.upstreams.http.v3.HttpProtocolOptions": http2},
         transport_socket=_agent_tls(agent) if agent.ca_pem else None,
         upstream_connection_options=None if agent.path else _KEEPALIVE,
@@ -159,13 +161,13 @@ def _agent_cluster(agent: AgentAddress) -> Json:
 def _agent_tls(agent: AgentAddress) -> Json:
     name, is_address = agent.server_name, _is_ip_address(agent.server_name)
     names = [{"san_type": "IP_ADDRESS" if is_address else "DNS", "matcher": {"exact": name}}] if name else []
-    validation = present(trusted_ca={"inline_string": agent.ca_pem}, match_typed_subject_alt_names=names)
+    validation = set_fields(trusted_ca={"inline_string": agent.ca_pem}, match_typed_subject_alt_names=names)
     common = {
         "validation_context": validation,
         "alpn_protocols": ["h2"],
         "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
     }
-    return _tls("UpstreamTlsContext", present(common_tls_context=common, sni="" if is_address else name))
+    return _tls("UpstreamTlsContext", set_fields(common_tls_context=common, sni="" if is_address else name))
 
 
 def _tls(message: str, fields: Json) -> Json:
@@ -208,8 +210,8 @@ def _scrape_tls(options: PrometheusOptions) -> Json | None:
         return None
     pair = {"certificate_chain": {"filename": options.cert_file}, "private_key": {"filename": options.key_file}}
     clients = {"trusted_ca": {"inline_string": options.ca_pem}} if options.ca_pem else None
-    common = present(tls_certificates=[pair], validation_context=clients)
-    return _tls("DownstreamTlsContext", present(common_tls_context=common, require_client_certificate=bool(clients)))
+    common = set_fields(tls_certificates=[pair], validation_context=clients)
+    return _tls("DownstreamTlsContext", set_fields(common_tls_context=common, require_client_certificate=bool(clients)))
 
 
 def _listener(name: str, address: HostPort, match: Json, action: Json, tls: Json | None = None) -> Json:
@@ -229,5 +231,5 @@ def _listener(name: str, address: HostPort, match: Json, action: Json, tls: Json
             "http_filters": [extension("envoy.filters.http.router", "filters.http.router.v3.Router")],
         },
     )
-    chain = present(filters=[manager], transport_socket=tls)
+    chain = set_fields(filters=[manager], transport_socket=tls)
     return {"name": f"{name}_listener", "address": socket_address(*address), "filter_chains": [chain]}

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from mesh.envoy.bootstrap_keys import invalid, ip_and_port, object_of, objects_of, string_of
-from mesh.envoy.proto import duration, present, socket_address
+from mesh.envoy.proto import duration, set_fields, socket_address
 from mesh.envoy.resources import TYPE_PREFIX, Json
 from mesh.model.duration import parse_duration_ns
 
@@ -104,7 +104,7 @@ def stats_fields(config: Mapping[str, object], service: str, datacenter: str, en
     kinds = (("envoy_statsd_url", "statsd", "StatsdSink"), ("envoy_dogstatsd_url", "dog_statsd", "DogStatsdSink"))
     sinks = [_sink(config, key, name, message, environment) for key, name, message in kinds if string_of(config, key)]
     replaced = object_of(config, "envoy_stats_config_json")
-    return present(
+    return set_fields(
         stats_config=_stats_config(config, service, datacenter) if replaced is None else replaced,
         stats_sinks=sinks + objects_of(config, "envoy_extra_stats_sinks_json"),
         stats_flush_interval=_flush_interval(config),

@@ -55,12 +55,12 @@ class Builder:
         """Return the resources. Those that have not changed are the objects of the former render."""
         former = self.former
         return Resources(
-            _shared(self.secrets, former.secrets),
-            _shared(self.clusters, former.clusters),
-            _shared(self.endpoints, former.endpoints),
-            _shared(self.listeners, former.listeners),
-            _shared(self.routes, former.routes),
-            _shared(self.extensions, former.extensions),
+            _reuse_unchanged(self.secrets, former.secrets),
+            _reuse_unchanged(self.clusters, former.clusters),
+            _reuse_unchanged(self.endpoints, former.endpoints),
+            _reuse_unchanged(self.listeners, former.listeners),
+            _reuse_unchanged(self.routes, former.routes),
+            _reuse_unchanged(self.extensions, former.extensions),
             tuple(sorted(self._approximations)),
             self.endpoint_inputs,
             self.targets,
@@ -69,6 +69,6 @@ class Builder:
         )
 
 
-def _shared(now: dict[str, Json], before: dict[str, Json]) -> dict[str, Json]:
+def _reuse_unchanged(now: dict[str, Json], before: dict[str, Json]) -> dict[str, Json]:
     shared = {name: old if (old := before.get(name)) is one or old == one else one for name, one in now.items()}
     return before if shared == before else shared

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from mesh.envoy.balancing import circuit_breakers, health_checks, load_balancer, outlier_detection
 from mesh.envoy.builder import Builder
 from mesh.envoy.endpoints import IDENTITY_KEY, load_assignment
-from mesh.envoy.proto import ADS, duration, present, typed
+from mesh.envoy.proto import ADS, duration, set_fields, typed_config
 from mesh.envoy.resources import Json
 from mesh.envoy.tls import is_usable, mesh_upstream, originated_upstream
 from mesh.model.destinations import split_label
@@ -128,12 +128,12 @@ def _add(builder: Builder, wanted: str, target: TargetConfig, config: ListenerCo
             builder, target, has_retry_policy=use.has_retry_policy or target.retry is not None
         ),
         "upstream_connection_options": {"tcp_keepalive": probes},
-        **present(outlier_detection=outlier_detection(builder, target)),
+        **set_fields(outlier_detection=outlier_detection(builder, target)),
         **_discovery(builder, name, target, config),
         **_transport(builder, name, target, is_http=use.is_http),
     }
     if use.is_http:
-        options = typed(HTTP_OPTIONS, _http_options(builder, target, config, use))
+        options = typed_config(HTTP_OPTIONS, _http_options(builder, target, config, use))
         cluster["typed_extension_protocol_options"] = {f"envoy.extensions.{HTTP_OPTIONS}": options}
     builder.clusters[name], builder.targets[name] = cluster, target
     return name
@@ -226,7 +226,7 @@ def _transport(builder: Builder, name: str, target: TargetConfig, *, is_http: bo
         for one in expected
         if len(expected) > 1
     ]
-    return present(transport_socket=mesh_upstream(builder, expected, sni, alpn), transport_socket_matches=matches)
+    return set_fields(transport_socket=mesh_upstream(builder, expected, sni, alpn), transport_socket_matches=matches)
 
 
 def _negotiates(target: TargetConfig) -> bool:
@@ -239,7 +239,7 @@ def _http_options(builder: Builder, target: TargetConfig, config: ListenerConfig
     pool = target.pool
     idle_s = pool.idle_timeout_s or (LOCAL_IDLE_TIMEOUT_S if config.router.to_application else IDLE_TIMEOUT_S)
     age_s = pool.age_max_s or AGE_MAX_S
-    common = present(
+    common = set_fields(
         idle_timeout=duration(idle_s),
         max_connection_duration=duration(age_s if target.plain else min(age_s, builder.options.mtls_age_max_s)),
         max_requests_per_connection=pool.requests_max,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from mesh.envoy.builder import Builder
-from mesh.envoy.proto import present
+from mesh.envoy.proto import set_fields
 from mesh.envoy.resources import Json
 from mesh.envoy.tls import add_certificate, add_validation, downstream_socket, inline, sds, tls_parameters
 from mesh.proxy.sidecar_config import TerminatedTls
@@ -35,14 +35,14 @@ def terminated_downstream(builder: Builder, name: str, tls: TerminatedTls, alpn:
         sds(add_certificate(builder, f"{name}/certificate/{number}", one.chain_pem, one.key_pem))
         for number, one in enumerate(certificates)
     ]
-    common = present(tls_params=parameters, tls_certificate_sds_secret_configs=secrets, alpn_protocols=list(alpn))
+    common = set_fields(tls_params=parameters, tls_certificate_sds_secret_configs=secrets, alpn_protocols=list(alpn))
     if options.client_auth == "none":
         return downstream_socket(common, requires_certificate=False, resumes=True)
     revoked = [one.crl_pem for one in cas if one.crl_pem]
     lists = sum((one.ca_pem + one.crl_pem).count(_CRL_HEADER) for one in cas)
     if options.client_auth == "optional" and (options.client_names or options.client_hashes):
         builder.approximate("optional client certificates with names or hashes", "a certificate is required")
-    context = present(
+    context = set_fields(
         trusted_ca=inline([one.ca_pem for one in cas]),
         crl=revoked and inline(revoked),
         # Envoy rejects a certificate whose issuer has no list, so it takes two lists to pass with a revoked CA.

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final
 
-from mesh.envoy.proto import present, socket_address
+from mesh.envoy.proto import set_fields, socket_address
 from mesh.envoy.resources import Json
 from mesh.proxy.balancing.levels import distance, locality_weight
 from mesh.proxy.sidecar_config import EndpointConfig
@@ -39,7 +39,7 @@ def load_assignment(
         weights = _locality_weights(levels[rank], policy)
         for place, members in sorted(levels[rank].items()):
             parts = dict(zip(_LOCALITY_PARTS, place.split("/", 2), strict=False))
-            optional = present(priority=priority, load_balancing_weight=weights.get(place))
+            optional = set_fields(priority=priority, load_balancing_weight=weights.get(place))
             groups.append({"locality": parts, "lb_endpoints": members, **optional})
     overprovisioning = max(1, round(policy.overprovisioning * 100))
     return {"cluster_name": name, "endpoints": groups, "policy": {"overprovisioning_factor": overprovisioning}}

@@ -15,7 +15,7 @@ from mesh.envoy.http import connection_manager
 from mesh.envoy.inbound import client_cert_settings
 from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_balance, connection_limit
 from mesh.envoy.outbound import INSPECTION
-from mesh.envoy.proto import duration, extension, present
+from mesh.envoy.proto import duration, extension, set_fields
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
 from mesh.envoy.tls import LEAF, add_certificate, mesh_downstream
@@ -51,7 +51,7 @@ def add_gateway(builder: Builder, listener: GatewayListener) -> None:
         builder.approximate("the limits for each client of a gateway", "only max_inbound_connections applies")
     if "matcher" not in outcome:  # Envoy selects a named chain only through a matcher
         outcome = first([([has_address(("0.0.0.0/0", "::/0"), SOURCE)], outcome)], outcome)
-    fields = present(filter_chain_matcher=outcome["matcher"], listener_filters=filters)
+    fields = set_fields(filter_chain_matcher=outcome["matcher"], listener_filters=filters)
     if filters == [TLS_INSPECTOR] and any(map(_server_may_speak_first, configs)):
         fields |= INSPECTION
     fields |= connection_balance(builder)

@@ -10,7 +10,7 @@ from mesh.envoy.authorization.logic import all_but, regex
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import HEADERS_MAX, HTTP2_OPTIONS
 from mesh.envoy.listeners import stat_prefix
-from mesh.envoy.proto import ADS, UINT32_MAX, added_header, duration, extension, present
+from mesh.envoy.proto import ADS, UINT32_MAX, added_header, duration, extension, set_fields
 from mesh.envoy.resources import Json
 from mesh.envoy.routes import add_routes
 from mesh.envoy.telemetry import UNSERVED_FILTER, UNSERVED_MAPPER, logging_fields, logs_destination
@@ -64,7 +64,7 @@ def connection_manager(
         "stat_prefix": stat_prefix(config),
         "rds": {"route_config_name": routes_name, "config_source": ADS},
         "http_filters": [*filters, *_routing_filters(builder, config)],
-        "http_protocol_options": present(
+        "http_protocol_options": set_fields(
             accept_http_10=True,
             default_host_for_http_10=http.default_authority,
             enable_trailers=True,

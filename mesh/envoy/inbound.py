@@ -24,7 +24,7 @@ from mesh.envoy.chain_matcher import (
 )
 from mesh.envoy.http import connection_manager
 from mesh.envoy.listeners import PUBLIC_LISTENER, TLS_INSPECTOR, add_listener, connection_balance, connection_limit
-from mesh.envoy.proto import duration, extension, present
+from mesh.envoy.proto import duration, extension, set_fields
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import tcp_filters
 from mesh.envoy.tls import mesh_downstream
@@ -62,7 +62,7 @@ def add_public_listener(builder: Builder, ports: Sequence[ListenerConfig]) -> No
         outcome = lookup(PORT, redirected, outcome)
         filters.insert(0, _ORIGINAL_DESTINATION)
     may_speak_first = any(map(_passes_tls, ports))
-    fields = present(
+    fields = set_fields(
         filter_chain_matcher=outcome.get("matcher"),
         listener_filters=filters,
         listener_filters_timeout=may_speak_first and duration(_SERVER_FIRST_S),
@@ -93,16 +93,16 @@ class _Chains:
 
     def choice(self, default: ListenerConfig, ports: Sequence[ListenerConfig], *, is_redirected: bool) -> Json:
         """Return the outcome that picks the chain of a connection. One that names none of `ports` reaches `default`."""
-        secure = self._named(default, alpn_protocols("", http2=default.protocol == "http"))
+        secure = self._port_chain(default, alpn_protocols("", http2=default.protocol == "http"))
         cases = [
-            ([has(APPLICATION_PROTOCOL, contains=f"'{protocol}'")], self._named(port, (protocol,)))
+            ([has(APPLICATION_PROTOCOL, contains=f"'{protocol}'")], self._port_chain(port, (protocol,)))
             for port in ports
             if port.port_name
             for protocol in alpn_protocols(port.port_name, http2=port.protocol == "http")
         ]
         if not default.is_permissive:
             return first(cases, secure)
-        plain, sidecar = self._named(default, None), self._builder.sidecar
+        plain, sidecar = self._port_chain(default, None), self._builder.sidecar
         if _passes_tls(default):  # as in `is_mesh_tls`
             cases.append(([has_server_name(f"*.internal.{sidecar.trust_domain}")], secure))
             if is_redirected:
@@ -111,7 +111,7 @@ class _Chains:
             cases.append(([has(SERVER_NAME, safe_regex={"google_re2": {}, "regex": ".+"})], plain))
         return first([*cases, ([has(TRANSPORT, exact="tls")], secure)], plain)
 
-    def _named(self, port: ListenerConfig, alpn: tuple[str, ...] | None) -> Json:
+    def _port_chain(self, port: ListenerConfig, alpn: tuple[str, ...] | None) -> Json:
         name = PUBLIC_LISTENER if port is self._default else f"{PUBLIC_LISTENER}~{port_label(port.port_name)}"
         # Envoy drains a chain whose name changes, which is the only way to end calls that it has already authorized.
         revocations = self._builder.options.revocations.get(port.port_name, 0)
@@ -133,7 +133,7 @@ def _chain(builder: Builder, name: str, port: ListenerConfig, alpn: tuple[str, .
         filters = [connection_manager(builder, name, config, filters=authorization, settings=settings)]
     else:
         filters = [*authorization, *tcp_filters(builder, config)]
-    return present(
+    return set_fields(
         transport_socket=None
         if alpn is None
         else mesh_downstream(builder, alpn, roots=caller_roots(builder, name, config)),

@@ -3,7 +3,7 @@
 import re
 
 from mesh.envoy.authorization.claims import JWT_FILTER, claim_values, payload_key
-from mesh.envoy.proto import present
+from mesh.envoy.proto import set_fields
 from mesh.envoy.resources import Json
 from mesh.model.claims import claim_of, is_claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
@@ -13,16 +13,16 @@ def string_matcher(match: StringMatch) -> Json:
     """Return a `StringMatcher`, which cannot be inverted."""
     if match.kind in ("regex", "present") or (match.kind != "exact" and not match.value):  # Envoy rejects an empty one
         return {"safe_regex": {"regex": _pattern(match, "(?s:.*)") or "(?:)"}}
-    return {match.kind: match.value, **present(ignore_case=match.ignore_case)}
+    return {match.kind: match.value, **set_fields(ignore_case=match.ignore_case)}
 
 
 def header_matcher(named: NamedMatch) -> Json:
     """Return a `HeaderMatcher`."""
     match, name = named.match, ":authority" if named.name == "host" else named.name
     if match.kind == "present":
-        return {"name": name, "present_match": True, **present(invert_match=match.invert)}
+        return {"name": name, "present_match": True, **set_fields(invert_match=match.invert)}
     # Without `treat_missing_header_as_empty`, an inverted condition does not match a missing header.
-    inverted = present(invert_match=match.invert, treat_missing_header_as_empty=match.invert)
+    inverted = set_fields(invert_match=match.invert, treat_missing_header_as_empty=match.invert)
     return {"name": name, "string_match": string_matcher(match), **inverted}
 
 
@@ -36,10 +36,10 @@ def route_matches(match: RouteMatch) -> list[Json]:
     headers += (_without_parameter(one) for one in match.query if one.match.invert)
     common = {
         **_path(match.path),
-        **present(query_parameters=[_parameter(one) for one in match.query if not one.match.invert]),
+        **set_fields(query_parameters=[_parameter(one) for one in match.query if not one.match.invert]),
     }
-    alternatives = [[*headers, _authority(one)] for one in match.authorities] or [headers]
-    return [{**common, **present(headers=one, dynamic_metadata=claims)} for one in alternatives]
+    alternatives = [[*headers, _authority_matcher(one)] for one in match.authorities] or [headers]
+    return [{**common, **set_fields(headers=one, dynamic_metadata=claims)} for one in alternatives]
 
 
 def _claim(provider: str, path: tuple[str, ...], match: StringMatch) -> Json:
@@ -57,7 +57,7 @@ def _claim(provider: str, path: tuple[str, ...], match: StringMatch) -> Json:
         "filter": JWT_FILTER,
         "path": [{"key": one} for one in (payload_key(provider), *path)],
         "value": values[0] if len(values) == 1 else {"or_match": {"value_matchers": values}},
-        **present(invert=match.invert),
+        **set_fields(invert=match.invert),
     }
 
 
@@ -86,7 +86,7 @@ def _without_parameter(named: NamedMatch) -> Json:
     return header_matcher(NamedMatch(":path", StringMatch("regex", pattern, invert=True)))
 
 
-def _authority(match: StringMatch) -> Json:
+def _authority_matcher(match: StringMatch) -> Json:
     pattern = f"(?:{_pattern(match, '[^:]*', inner=True)})(?::[0-9]*)?"
     return header_matcher(
         NamedMatch(":authority", StringMatch("regex", pattern, ignore_case=True, invert=match.invert))

@@ -62,11 +62,11 @@ def _nearest(name: str, argument: str, length: int | None) -> _Operator:
     elif name in _OF_TIMES:
         argument = _LINE_BREAK.sub(" ", argument)
     elif name == "COALESCE":
-        argument = _coalesced(argument)
+        argument = _coalesce_argument(argument)
     return name, argument if name in _WITH_ARGUMENT else "", length if name in _WITH_LENGTH else None
 
 
-def _coalesced(argument: str) -> str:
+def _coalesce_argument(argument: str) -> str:
     """Return the argument of COALESCE with the nearest operators. It is unchanged if Envoy accepts all of them."""
     operators = msgspec.json.decode(argument)["operators"]
     listed: list[dict[str, Any]] = [{"command": one} if isinstance(one, str) else one for one in operators]

@@ -8,7 +8,7 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.http import connection_manager
 from mesh.envoy.listeners import TLS_INSPECTOR, add_listener, connection_balance, connection_limit
 from mesh.envoy.overrides import override_upstream
-from mesh.envoy.proto import duration, present
+from mesh.envoy.proto import duration, set_fields
 from mesh.envoy.resources import Json
 from mesh.envoy.tcp import CLOSE, rules_by_server_name, tcp_filters
 from mesh.envoy.telemetry import DENIED_PREFIX
@@ -31,7 +31,7 @@ def add_upstream_listener(builder: Builder, listener: ListenerConfig) -> None:
         name = f"exposed_path_{re.sub('[^a-zA-Z0-9]', '', name.removeprefix('exposed'))}"
     filters = filters_by_server_name(builder, f"{name}:{address}:{port}", config)
     chains = [
-        present(filter_chain_match=server_name != ANY_SERVER_NAME and {"server_names": [server_name]}, filters=some)
+        set_fields(filter_chain_match=server_name != ANY_SERVER_NAME and {"server_names": [server_name]}, filters=some)
         for server_name, some in filters.items()
     ]
     inspection = {"listener_filters": [TLS_INSPECTOR], **INSPECTION} if len(chains) > 1 else {}

@@ -13,7 +13,7 @@ from mesh.envoy.http import CONNECTION_MANAGER
 from mesh.envoy.listeners import CONNECTION_BALANCE, PUBLIC_LISTENER
 from mesh.envoy.options import UPSTREAM_OVERRIDES
 from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
-from mesh.envoy.proto import present, typed
+from mesh.envoy.proto import set_fields, typed_config
 from mesh.envoy.resources import Json
 from mesh.filters.cors.envoy import CORS_FILTER
 from mesh.filters.faults.envoy import FAULT_FILTER
@@ -60,10 +60,10 @@ def override_inbound(builder: Builder) -> None:
         secured = {
             **given,
             "traffic_direction": "INBOUND",
-            "filter_chains": [_secured(one, generated[0]) for one in given.get("filter_chains") or ()],
+            "filter_chains": [_with_mtls_and_rbac(one, generated[0]) for one in given.get("filter_chains") or ()],
         }
         if "default_filter_chain" in given:
-            secured["default_filter_chain"] = _secured(given["default_filter_chain"], generated[0])
+            secured["default_filter_chain"] = _with_mtls_and_rbac(given["default_filter_chain"], generated[0])
     except TypeError:
         builder.approximate(f"{key} has an invalid filter chain", NOT_APPLIED)
     except _CannotAuthorize:
@@ -78,14 +78,14 @@ def _replace_listener(builder: Builder, name: str, given: Json) -> None:
         builder.approximate(f"the override of {name} has the name of another listener", NOT_APPLIED)
         return
     balance = builder.listeners.pop(name).get(CONNECTION_BALANCE)
-    builder.listeners[given["name"]] = {**present(connection_balance_config=balance), **given}
+    builder.listeners[given["name"]] = {**set_fields(connection_balance_config=balance), **given}
 
 
 class _CannotAuthorize(Exception):
     """A filter chain has no place for the HTTP filters that authorize requests."""
 
 
-def _secured(given: object, generated: Json) -> Json:
+def _with_mtls_and_rbac(given: object, generated: Json) -> Json:
     """Return a chain of the public listener with the generated chain's mTLS and authorization before its filters."""
     chain = fields_of(given)
     filters = [fields_of(one) for one in chain.get("filters") or ()]
@@ -138,7 +138,7 @@ def _secured_manager(network_filter: Json, generated: Json) -> Json:
     common = {_AGE: generated[_COMMON][_AGE]}
     guards = {_EARLY_MUTATIONS: early, _COMMON: common | fields_of(manager.get(_COMMON) or {}), _SAFE_CLOSE: True}
     return _with_settings(
-        network_filter, {**paths, **guards, "http_filters": [*ours, *theirs], **present(upgrade_configs=upgrades)}
+        network_filter, {**paths, **guards, "http_filters": [*ours, *theirs], **set_fields(upgrade_configs=upgrades)}
     )
 
 
@@ -166,16 +166,16 @@ def _with_age_limit(cluster: Json, limit: str) -> Json:
     protocols = cluster.get(_PROTOCOLS) or {}
     options = protocols.get(_HTTP_KEY)
     if not options and not _DEPRECATED_HTTP_FIELDS.isdisjoint(cluster):
-        return _limited(cluster, limit)
-    options = options or typed(HTTP_OPTIONS, {"explicit_http_config": {"http_protocol_options": {}}})
+        return _with_limit(cluster, limit)
+    options = options or typed_config(HTTP_OPTIONS, {"explicit_http_config": {"http_protocol_options": {}}})
     if str(options.get("@type")).endswith(".TypedStruct"):
-        options = {**options, "value": _limited(options.get("value") or {}, limit)}
+        options = {**options, "value": _with_limit(options.get("value") or {}, limit)}
     else:
-        options = _limited(options, limit)
+        options = _with_limit(options, limit)
     return {**cluster, _PROTOCOLS: {**protocols, _HTTP_KEY: options}}
 
 
-def _limited(message: Json, limit: str) -> Json:
+def _with_limit(message: Json, limit: str) -> Json:
     """Return a message with `limit` in its common HTTP options, unless it has a shorter one. 0 means no limit."""
     fields = fields_of(message)
     given = fields.get(_COMMON)

@@ -11,14 +11,14 @@ ERROR_STATUSES: Final = frozenset((*range(400, 418), *range(421, 425), 426, 428,
 _DURATION_S_MAX: Final = 2**32  # Envoy rejects durations that overflow its nanosecond clock
 
 
-def typed(message: str, fields: Json | None = None) -> Json:
+def typed_config(message: str, fields: Json | None = None) -> Json:
     """Return an `Any`. `message` is the type's name below `envoy.extensions`."""
     return {"@type": f"{TYPE_PREFIX}envoy.extensions.{message}", **(fields or {})}
 
 
 def extension(name: str, message: str, fields: Json | None = None) -> Json:
-    """Return a filter, a transport socket or another named extension. `message` is as for `typed`."""
-    return {"name": name, "typed_config": typed(message, fields)}
+    """Return a filter, a transport socket or another named extension. `message` is as for `typed_config`."""
+    return {"name": name, "typed_config": typed_config(message, fields)}
 
 
 def discovered_filter(extensions: dict[str, Json], name: str, configuration: Json) -> Json:
@@ -48,7 +48,7 @@ def added_header(name: str, value: str, *, action: str = "OVERWRITE_IF_EXISTS_OR
     return {"header": {"key": name, "value": value}, "append_action": action}
 
 
-def present(**fields: object) -> Json:
+def set_fields(**fields: object) -> Json:
     """Return the fields that are set, leaving out None, 0, False and empty values."""
     return {name: value for name, value in fields.items() if value}
 

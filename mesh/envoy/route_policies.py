@@ -5,7 +5,7 @@ from typing import Final
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.matchers import header_matcher
-from mesh.envoy.proto import duration, extension, present
+from mesh.envoy.proto import duration, extension, set_fields
 from mesh.envoy.resources import Json
 from mesh.filters.cors.envoy import cors_settings
 from mesh.filters.faults.envoy import fault_settings
@@ -64,7 +64,7 @@ def attempts(builder: Builder, rule: Rule, targets: Sequence[TargetConfig], *, i
         fields["max_stream_duration"] = {"grpc_timeout_header_max": timeout}
     if policy is not None and policy.hedge_on_per_try_timeout and policy.per_try_timeout_s:
         fields["hedge_policy"] = {"hedge_on_per_try_timeout": True}
-    return {**fields, **present(hash_policy=[_hash_policy(one) for one in hash_policies])}
+    return {**fields, **set_fields(hash_policy=[_hash_policy(one) for one in hash_policies])}
 
 
 def _settings_for(
@@ -90,7 +90,7 @@ def _retry_policy(builder: Builder, given: RetryPolicy | None, targets: Sequence
             "base_interval": duration(policy.backoff_base_s or 0.001),
             "max_interval": duration(max(policy.backoff_max_s, policy.backoff_base_s, 0.001)),
         },
-        **present(
+        **set_fields(
             retriable_status_codes=list(policy.statuses),
             retriable_headers=[header_matcher(one) for one in headers],
             per_try_timeout=policy.per_try_timeout_s and duration(policy.per_try_timeout_s),
@@ -119,11 +119,11 @@ def _hash_policy(policy: HashPolicy) -> Json:
     ttl = None if policy.ttl_s is None else duration(policy.ttl_s)
     sources: dict[str, Json] = {
         "header": {"header": {"header_name": policy.name}},
-        "cookie": {"cookie": present(name=policy.name, ttl=ttl, path=policy.cookie_path)},
+        "cookie": {"cookie": set_fields(name=policy.name, ttl=ttl, path=policy.cookie_path)},
         "source_ip": {"connection_properties": {"source_ip": True}},
         "query": {"query_parameter": {"name": policy.name}},
     }
-    return {**sources[policy.kind], **present(terminal=policy.terminal)}
+    return {**sources[policy.kind], **set_fields(terminal=policy.terminal)}
 
 
 def filter_settings(builder: Builder, rule: Rule) -> Json:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import Destination, add_destinations
 from mesh.envoy.matchers import header_matcher, route_matches
-from mesh.envoy.proto import added_header, fraction, present
+from mesh.envoy.proto import added_header, fraction, set_fields
 from mesh.envoy.resources import Json
 from mesh.envoy.route_policies import attempts, filter_settings, resending_to_application
 from mesh.filters.ext_authz.envoy import rule_settings
@@ -81,7 +81,7 @@ class _Routes:
         settings = filter_settings(self._builder, rule)
         settings |= rule_settings(self._builder, self._config, rule, self._destinations)
         common = {
-            **present(name=rule.name, typed_per_filter_config=settings),
+            **set_fields(name=rule.name, typed_per_filter_config=settings),
             **header_changes(self._builder, rule.request_headers, rule.response_headers),
         }
         for written in rule.matches or (RouteMatch(),):
@@ -95,7 +95,7 @@ class _Routes:
                 self._builder.approximate(feature, "requests that match its other conditions get 403")
                 actions = [({}, {"direct_response": {"status": 403}})]
             for conditions in route_matches(match):
-                yield from ({**common, "match": _both(conditions, more), **action} for more, action in actions)
+                yield from ({**common, "match": _combine(conditions, more), **action} for more, action in actions)
 
     def _actions(self, rule: Rule, path: PathMatch | None, common: Json) -> Iterator[tuple[Json, Json]]:
         """Yield the routes of one match, each as its further conditions and its action."""
@@ -110,7 +110,7 @@ class _Routes:
                     yield {"headers": [_HAS_NO_PORT]}, {"redirect": bare}
                 yield {}, {"redirect": fields}
             case DirectResponse(status, body, content_type):
-                action: Json = {"direct_response": present(status=status, body=body and {"inline_string": body})}
+                action: Json = {"direct_response": set_fields(status=status, body=body and {"inline_string": body})}
                 if body:
                     own = added_header("content-type", content_type.replace("%", "%%"))
                     action["response_headers_to_add"] = [own, *common.get("response_headers_to_add", ())]
@@ -138,7 +138,7 @@ class _Routes:
                 **common,
                 **self._clusters(served, forward.host_rewrite, is_grpc=is_grpc),
                 **attempts(self._builder, rule, targets, is_grpc=is_grpc),
-                **present(request_mirror_policies=list(self._mirrors(rule, is_grpc=is_grpc))),
+                **set_fields(request_mirror_policies=list(self._mirrors(rule, is_grpc=is_grpc))),
             }
             if self._to_application and rule.retry is None and not is_grpc:
                 route["retry_policy"] = resending_to_application()
@@ -165,7 +165,7 @@ class _Routes:
                 fields["request_headers_to_add"] = [*fields.get("request_headers_to_add", ()), original]
                 fields["host_rewrite_literal"] = host
             clusters.append({"name": self._cluster(one.target, is_grpc=is_grpc), "weight": one.weight, **fields})
-        rewrite = present(host_rewrite_literal=is_shared and host_rewrite)
+        rewrite = set_fields(host_rewrite_literal=is_shared and host_rewrite)
         if len(clusters) == 1 and clusters[0].keys() == {"name", "weight"}:
             return {"cluster": clusters[0]["name"], **rewrite}
         return {"weighted_clusters": {"clusters": clusters}, **rewrite}
@@ -185,7 +185,7 @@ class _Routes:
             port = listener.port
         if redirect.host and port == _DEFAULT_PORTS.get(scheme):
             port = 0
-        fields = present(
+        fields = set_fields(
             scheme_redirect=redirect.scheme,
             host_redirect=redirect.host,
             port_redirect=port,
@@ -196,8 +196,8 @@ class _Routes:
         return {**fields, **rewrite, "response_code": _REDIRECT_CODES[redirect.status]}
 
 
-def _both(conditions: Json, more: Json) -> Json:
-    return {**conditions, **more, **present(headers=[*conditions.get("headers", ()), *more.get("headers", ())])}
+def _combine(conditions: Json, more: Json) -> Json:
+    return {**conditions, **more, **set_fields(headers=[*conditions.get("headers", ()), *more.get("headers", ())])}
 
 
 def _rewrite(path: PathMatch | None, replacement: str | None) -> Json:

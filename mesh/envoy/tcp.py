@@ -6,7 +6,7 @@ from mesh.envoy.authorization.server_first import connection_fields
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import add_closed_cluster, add_cluster
 from mesh.envoy.listeners import stat_prefix
-from mesh.envoy.proto import duration, extension, present
+from mesh.envoy.proto import duration, extension, set_fields
 from mesh.envoy.resources import Json
 from mesh.envoy.telemetry import DENIED_PREFIX, destination_filter, logging_fields, logs_destination
 from mesh.filters.rate_limit.envoy import token_bucket
@@ -49,7 +49,7 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
         **connection_fields(builder, config),
         **logging_fields(builder, config),
         **({} if router.to_application or config.transparent else _attempts(targets)),
-        **present(
+        **set_fields(
             max_downstream_connection_duration=age_max_s and duration(age_max_s),
             hash_policy=is_sticky and [{"source_ip": {}}],
         ),

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from mesh.envoy.builder import Builder
-from mesh.envoy.proto import ADS, extension, present, typed
+from mesh.envoy.proto import ADS, extension, set_fields, typed_config
 from mesh.envoy.resources import Json
 from mesh.names import parse_spiffe_id
 from mesh.proxy.external_match import is_ip_address
@@ -45,7 +45,7 @@ def mesh_downstream(builder: Builder, alpn: Sequence[str] = (), leaf: str = LEAF
     `leaf` is the secret that it presents. `roots` is a secret from `add_restricted_roots`.
     """
     common = {
-        **_common(_own_leaf(builder) if leaf == LEAF else leaf, alpn, builder.sidecar.incoming_tls),
+        **_common_context(_own_leaf(builder) if leaf == LEAF else leaf, alpn, builder.sidecar.incoming_tls),
         "validation_context_sds_secret_config": sds(roots or _caller_roots(builder)),
     }
     return downstream_socket(common, requires_certificate=True)
@@ -84,7 +84,7 @@ def _caller_roots(builder: Builder) -> str:
             roots[bundle.trust_domain] = bundle.roots_pem
             prefixes.append(f"spiffe://{bundle.trust_domain}/ns/default/dc/{bundle.datacenter}/svc/")
     domains = [{"name": name, "trust_bundle": inline(pems)} for name, pems in roots.items()]
-    validator = typed(f"{_TLS}.SPIFFECertValidatorConfig", {"trust_domains": domains})
+    validator = typed_config(f"{_TLS}.SPIFFECertValidatorConfig", {"trust_domains": domains})
     context = {
         "custom_validator_config": {"name": "envoy.tls.cert_validator.spiffe", "typed_config": validator},
         "match_typed_subject_alt_names": [{"san_type": "URI", "matcher": {"prefix": one}} for one in prefixes],
@@ -106,8 +106,11 @@ def mesh_upstream(builder: Builder, spiffe_ids: Sequence[str], sni: str | None, 
         name = f"roots:{bundle.datacenter}.{bundle.trust_domain}"
         roots = add_validation(builder, name, {"trusted_ca": inline(bundle.roots_pem)})
     names = [{"san_type": "URI", "matcher": {"exact": one}} for one in accepted or (_NO_IDENTITY,)]
-    common = {**_common(_own_leaf(builder), alpn, builder.sidecar.outgoing_tls), **_verifying(roots, names)}
-    fields = {"common_tls_context": common, "max_session_keys": 0, **present(sni=sni, auto_host_sni=sni is None)}
+    common = {
+        **_common_context(_own_leaf(builder), alpn, builder.sidecar.outgoing_tls),
+        **_validation_context(roots, names),
+    }
+    fields = {"common_tls_context": common, "max_session_keys": 0, **set_fields(sni=sni, auto_host_sni=sni is None)}
     return extension(_SOCKET, f"{_TLS}.UpstreamTlsContext", fields)
 
 
@@ -132,7 +135,7 @@ def originated_upstream(builder: Builder, cluster: str, tls: OriginatedTls, alpn
     certificates = (one.chain_pem + one.ca_pem + one.crl_pem for one in (tls.client, tls.ca) if one is not None)
     name, client = hashlib.sha256("".join((cluster, *certificates)).encode()).hexdigest()[:16], tls.client
     leaf = "" if client is None else add_certificate(builder, f"client:{name}", client.chain_pem, client.key_pem)
-    common, server_name = _common(leaf, alpn, TlsOptions()), tls.server_name.removesuffix(".")
+    common, server_name = _common_context(leaf, alpn, TlsOptions()), tls.server_name.removesuffix(".")
     names = tls.names or ((server_name,) if server_name else ())
     if tls.verification != "none":
         if tls.ca is None:
@@ -141,8 +144,8 @@ def originated_upstream(builder: Builder, cluster: str, tls: OriginatedTls, alpn
         else:
             revoked = {"crl": inline((tls.ca.crl_pem,)), "only_verify_leaf_cert_crl": True} if tls.ca.crl_pem else {}
             roots = add_validation(builder, f"ca:{name}", {"trusted_ca": inline((tls.ca.ca_pem,)), **revoked})
-        common |= _verifying(roots, [_subject_name(one) for one in names if tls.verification == "name"])
-    fields = present(
+        common |= _validation_context(roots, [_subject_name(one) for one in names if tls.verification == "name"])
+    fields = set_fields(
         common_tls_context=common,
         sni="" if is_ip_address(server_name) else server_name,
         auto_host_sni=not server_name,
@@ -164,21 +167,21 @@ def _own_leaf(builder: Builder) -> str:
 
 def tls_parameters(options: TlsOptions) -> Json:
     """Return the `TlsParameters` with these versions and cipher suites."""
-    return present(
+    return set_fields(
         tls_minimum_protocol_version=f"TLSv{options.min_version.replace('.', '_')}",
         tls_maximum_protocol_version=f"TLSv{options.max_version.replace('.', '_')}",
         cipher_suites=list(options.cipher_suites),
     )
 
 
-def _common(leaf: str, alpn: Sequence[str], options: TlsOptions) -> Json:
+def _common_context(leaf: str, alpn: Sequence[str], options: TlsOptions) -> Json:
     certificates, parameters = [sds(leaf)] if leaf else [], tls_parameters(options)
-    return present(tls_params=parameters, tls_certificate_sds_secret_configs=certificates, alpn_protocols=list(alpn))
+    return set_fields(tls_params=parameters, tls_certificate_sds_secret_configs=certificates, alpn_protocols=list(alpn))
 
 
-def _verifying(roots: str, names: list[Json]) -> Json:
+def _validation_context(roots: str, names: list[Json]) -> Json:
     combined = {
-        "default_validation_context": present(match_typed_subject_alt_names=names),
+        "default_validation_context": set_fields(match_typed_subject_alt_names=names),
         "validation_context_sds_secret_config": sds(roots),
     }
     return {"combined_validation_context": combined}

@@ -208,9 +208,9 @@ class _Transparent:
         yield from (((match.has_server_name(one),), outcomes[one]) for one in sorted(outcomes, key=_specificity))
         if http := [one for one in hosts if one[1].protocol == "http"]:
             self._http_ports.add(port)
-            yield _IS_HTTP, self._serve(f"external:{port}{suffix}", self._merged(http, unknown), port)
+            yield _IS_HTTP, self._serve(f"external:{port}{suffix}", self._merge_listeners(http, unknown), port)
 
-    def _merged(self, hosts: Sequence[Host], unknown: Rule) -> ListenerConfig:
+    def _merge_listeners(self, hosts: Sequence[Host], unknown: Rule) -> ListenerConfig:
         """Return one HTTP listener for several hosts, because a filter chain cannot be chosen by the Host header."""
         configs = [adapted_config(self._builder, listener) for _host, listener in hosts]
         targets = {

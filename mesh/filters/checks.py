@@ -17,7 +17,7 @@ class InvalidRoute(ConfigError):
     problem = ""
 
 
-class Place:
+class Location:
     """A location in a route table, for error messages."""
 
     __slots__ = ("_part", "_text")
@@ -26,9 +26,9 @@ class Place:
         self._text = text
         self._part = part
 
-    def inside(self, text: str) -> "Place":
+    def inside(self, text: str) -> "Location":
         """Return the location of a part."""
-        return Place(f"{self._text}, {text}", text)
+        return Location(f"{self._text}, {text}", text)
 
     def require(self, holds: object, problem: str) -> None:
         """Raise ConfigError if `holds` is false. The message contains this location and the text `problem`."""
@@ -38,7 +38,7 @@ class Place:
             raise error
 
 
-def check_pattern(text: str, place: Place) -> Pattern:
+def check_pattern(text: str, place: Location) -> Pattern:
     """Compile a regular expression, or raise InvalidRoute."""
     try:
         return Pattern(text)
@@ -47,7 +47,7 @@ def check_pattern(text: str, place: Place) -> Pattern:
         raise
 
 
-def check_text(match: StringMatch, place: Place) -> None:
+def check_text(match: StringMatch, place: Location) -> None:
     """Raise InvalidRoute if the value does not suit the kind of match."""
     if match.kind == "present":
         place.require(not match.value, f"`present` takes no value, but {match.value!r} is given")
@@ -57,16 +57,16 @@ def check_text(match: StringMatch, place: Place) -> None:
         place.require(match.value or match.kind == "exact", f"`{match.kind}` needs a non-empty value")
 
 
-def check_percent(percent: float, place: Place) -> None:
+def check_percent(percent: float, place: Location) -> None:
     """Raise InvalidRoute unless the value is from 0 to 100."""
     place.require(0.0 <= percent <= 100.0, f"{percent} is outside 0 to 100")
 
 
-def check_status(status: int, place: Place) -> None:
+def check_status(status: int, place: Location) -> None:
     """Raise InvalidRoute unless a final response can have the status."""
     place.require(200 <= status <= 599, f"{status} is outside 200 to 599")
 
 
-def check_not_negative(seconds: float | None, place: Place) -> None:
+def check_not_negative(seconds: float | None, place: Location) -> None:
     """Raise InvalidRoute for a negative or infinite duration."""
     place.require(seconds is None or 0.0 <= seconds < float("inf"), f"{seconds} is not a finite, non-negative duration")

@@ -32,7 +32,7 @@ def certificate_problem(config: EffectiveConfig, ref: CredentialRef) -> Unusable
         return None
     material = _material(config, ref)
     if material is None:
-        return missing(ref)
+        return missing_problem(ref)
     return None if ref.kind == "file-system-certificate" else unusable_certificate(ref, material)
 
 
@@ -41,7 +41,7 @@ def ca_problem(config: EffectiveConfig, ref: CredentialRef) -> Unusable | None:
     if ref.kind in ("files", "mesh"):
         return None
     material = _material(config, ref)
-    return missing(ref) if material is None else unusable_ca(ref, material)
+    return missing_problem(ref) if material is None else unusable_ca(ref, material)
 
 
 def unusable_certificate(ref: CredentialRef, material: Material) -> Unusable | None:
@@ -87,6 +87,6 @@ def _material(config: EffectiveConfig, ref: CredentialRef) -> Material | None:
     return None if entry is None else material_in(entry)
 
 
-def missing(ref: CredentialRef) -> Unusable:
+def missing_problem(ref: CredentialRef) -> Unusable:
     """Return the problem of a reference whose target is not stored."""
     return Unusable("missing", f"{ref} does not exist" + (", or has no TLS material" if ref.namespace else ""))

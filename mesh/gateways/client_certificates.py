@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from mesh.ca.key_pairs import certificates_pem, next_updates_s, revocation_lists, revocation_lists_pem
-from mesh.ca.parsing import any_serial_number, parsing
+from mesh.ca.parsing import any_serial_number, converting_errors
 from mesh.ca.svid import load_certificate
 from mesh.errors import ConfigError, InvalidIdentity
 from mesh.traffic.credentials import Credential
@@ -36,7 +36,7 @@ class ClientChain(NamedTuple):
 def read_chain(chain_der: Sequence[bytes]) -> ClientChain:
     """Read a verified chain, leaf first. Raises InvalidIdentity if a certificate is malformed."""
     certificates = [load_certificate(der) for der in chain_der]
-    with parsing("the client certificate is malformed", InvalidIdentity), any_serial_number():
+    with converting_errors("the client certificate is malformed", InvalidIdentity), any_serial_number():
         return ClientChain(
             tuple(hashlib.sha256(der).hexdigest() for der in chain_der),
             tuple((one.issuer, one.serial_number) for one in certificates),
@@ -75,7 +75,7 @@ class ClientPolicy:
             self.problem = f"client certificates cannot be verified: {error}"
 
     def _load(self, cas: Sequence[Credential]) -> None:
-        with parsing("a client CA or its revocation list cannot be parsed", ConfigError), any_serial_number():
+        with converting_errors("a client CA or its revocation list cannot be parsed", ConfigError), any_serial_number():
             bundle = "".join(certificates_pem(ca.ca_pem) for ca in cas if ca.ca_pem)
             authorities = x509.load_pem_x509_certificates(bundle.encode()) if bundle else []
             trusted = [one.public_bytes(Encoding.DER) for one in authorities]

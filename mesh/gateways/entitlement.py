@@ -32,7 +32,7 @@ class Entitlement(msgspec.Struct, frozen=True):
 UNRESTRICTED: Final = Entitlement(is_unrestricted=True)
 
 
-def admitted(
+def permitted_gateways(
     instance: Service, gateways: Iterable[Gateway], entitlement: Entitlement, problems: list[ListenerProblem]
 ) -> list[Gateway]:
     """Return the gateways that an instance may serve. Add a problem for each listener of others that select it."""

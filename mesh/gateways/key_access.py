@@ -69,7 +69,7 @@ def file_key_rules(
     proofs = {namespace: acl_name(declared_identity(name, proxy.meta)), DEFAULT_NAMESPACE: ""}  # the latter prevails
     for inside, needed in sorted(proofs.items(), key=lambda proof: not proof[1]):
         labels = labels_of(name, {**proxy.meta, "namespace": inside}, proxy.tags)
-        for ref, selector in _originating(config, labels, is_sidecar=False):
+        for ref, selector in _origination_credentials(config, labels, is_sidecar=False):
             if selector.get("app") in (name, short_name(name, inside)):
                 to_use[ref] = to_receive[ref] = needed
             elif not selector:
@@ -93,23 +93,25 @@ def refers_to(
     """Return whether the proxy presents the certificate, at a listener or to an upstream."""
     served = served_by(proxy, gateways.gateways) if proxy.kind != SIDECAR_KIND else ()
     if use == "gateway":  # only the Gateway API names both a service and its namespace
-        return ref in _at_listeners(one for one in served if one.selector is None and one.namespace)
+        return ref in _listener_credentials(one for one in served if one.selector is None and one.namespace)
     labels = labels_of(_service_of(proxy), proxy.meta, proxy.tags)
-    originating = (one for one, _selector in _originating(config, labels, is_sidecar=proxy.kind == SIDECAR_KIND))
-    return ref in _at_listeners(served) or ref in originating
+    originating = (
+        one for one, _selector in _origination_credentials(config, labels, is_sidecar=proxy.kind == SIDECAR_KIND)
+    )
+    return ref in _listener_credentials(served) or ref in originating
 
 
 def _service_of(proxy: Service) -> str:
     return proxy.proxy.destination_service_name if proxy.kind == SIDECAR_KIND and proxy.proxy else proxy.service
 
 
-def _at_listeners(gateways: Iterable[Gateway]) -> Iterator[CredentialRef]:
+def _listener_credentials(gateways: Iterable[Gateway]) -> Iterator[CredentialRef]:
     for gateway in gateways:
         for listener in gateway.listeners:
             yield from listener.tls.certificates if listener.tls else ()
 
 
-def _originating(
+def _origination_credentials(
     config: EffectiveConfig, labels: Mapping[str, str], *, is_sidecar: bool
 ) -> Iterator[tuple[CredentialRef, Mapping[str, str]]]:
     """Yield the client certificate and the selector of each DestinationRule for the calls of a proxy."""

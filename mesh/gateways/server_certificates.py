@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from cryptography import x509
 
-from mesh.ca.parsing import any_serial_number, parsing
+from mesh.ca.parsing import any_serial_number, converting_errors
 from mesh.errors import ConfigError
 from mesh.traffic.credentials import Credential
 
@@ -28,7 +28,7 @@ def leaf_of(chain_pem: str) -> Leaf:
 
     The names are the DNS subject alternative names, or the common name if there are none.
     """
-    with parsing("a certificate cannot be parsed", ConfigError), any_serial_number():
+    with converting_errors("a certificate cannot be parsed", ConfigError), any_serial_number():
         certificate = x509.load_pem_x509_certificate(chain_pem.encode())
         extensions = (one.value for one in certificate.extensions)
         alternatives = (one for one in extensions if isinstance(one, x509.SubjectAlternativeName))
@@ -73,12 +73,12 @@ class CertificateIndex:
         """
         exact = self._by_name.get(server_name, [])
         wildcard = self._by_name.get(f"*.{server_name.partition('.')[2]}", [])
-        found = _valid(exact, now_s) or _valid(wildcard, now_s) or exact or wildcard
+        found = _valid_certificates(exact, now_s) or _valid_certificates(wildcard, now_s) or exact or wildcard
         by_key: dict[str, Credential] = {}
-        for leaf, credential in found or _valid(self._default, now_s) or self._default:
+        for leaf, credential in found or _valid_certificates(self._default, now_s) or self._default:
             by_key.setdefault(leaf.key_algorithm, credential)
         return tuple(by_key.values())
 
 
-def _valid(certificates: list[tuple[Leaf, Credential]], now_s: float) -> list[tuple[Leaf, Credential]]:
+def _valid_certificates(certificates: list[tuple[Leaf, Credential]], now_s: float) -> list[tuple[Leaf, Credential]]:
     return [pair for pair in certificates if pair[0].not_before_s <= now_s <= pair[0].not_after_s]

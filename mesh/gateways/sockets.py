@@ -124,7 +124,7 @@ def virtual_hosts(members: Sequence[Member]) -> Sequence[VirtualHost]:
     claimed = {name for member in members for name in member.hostnames}
     by_domain: dict[str, VirtualHost] = {}
     for member in members:
-        for host in _owned(member, claimed):
+        for host in _owned_hosts(member, claimed):
             (domain,) = host.domains
             older = by_domain.get(domain)
             by_domain[domain] = host if older is None else replace(older, rules=(*older.rules, *host.rules))
@@ -132,7 +132,7 @@ def virtual_hosts(members: Sequence[Member]) -> Sequence[VirtualHost]:
     return [*by_domain.values(), *(VirtualHost((), name, (name,)) for name in unrouted)]
 
 
-def _owned(member: Member, claimed: set[str]) -> Iterator[VirtualHost]:
+def _owned_hosts(member: Member, claimed: set[str]) -> Iterator[VirtualHost]:
     """Yield a host for each of a listener's domains, except those that a more specific listener claims."""
     own = set(member.hostnames)
     for host in member.listener.hosts:

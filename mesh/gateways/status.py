@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from mesh.gateways.model import Condition, Gateway, Status
 from mesh.gateways.reports import CHECK_NAME, ListenerProblem, problems_in
 from mesh.model.check import ServiceHealth
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 
 UNDEFINED_HOST = "no ServiceEntry defines {}"
 _ADVISORY: Final = ("OverlappingTLSConfig", "InsecureFrontendValidationMode")  # everything is still served
@@ -40,15 +40,15 @@ def causes_in(status: Status) -> list[Condition]:
 
 def problems_of(status: Status) -> list[str]:
     """Describe each cause of a failed condition in one line."""
-    return list(map(_described, causes_in(status)))
+    return list(map(_describe_condition, causes_in(status)))
 
 
 def failures_of(status: Status) -> list[str]:
     """Describe, in one line each, the causes that keep a part from being served."""
-    return [_described(one) for one in causes_in(status) if one.type not in _ADVISORY]
+    return [_describe_condition(one) for one in causes_in(status) if one.type not in _ADVISORY]
 
 
-def _described(condition: Condition) -> str:
+def _describe_condition(condition: Condition) -> str:
     text = f"{condition.reason}: {condition.message}" if condition.message else condition.reason
     return f"{condition.subject}: {text}" if condition.subject else text
 
@@ -59,15 +59,19 @@ def gateway_status(status: Status, gateway: Gateway, instances: Sequence[Service
     found = [
         condition
         for row in running or instances  # an instance that cannot open any port is critical, and reports why
-        for problem in _reported(row)
+        for problem in _reported_problems(row)
         if problem.source == gateway.source
         for condition in _conditions(problem, row.node.node)
     ]
     subjects = ("", *(listener.name for listener in gateway.listeners))
     if not running:
         message = _not_running(gateway, instances)
-        return _with(status, (*found, *(Condition("Programmed", False, "Pending", message, one) for one in subjects)))
-    return _with(status, (*(Condition("Programmed", True, "Programmed", subject=one) for one in subjects), *found))
+        return _with_conditions(
+            status, (*found, *(Condition("Programmed", False, "Pending", message, one) for one in subjects))
+        )
+    return _with_conditions(
+        status, (*(Condition("Programmed", True, "Programmed", subject=one) for one in subjects), *found)
+    )
 
 
 def _not_running(gateway: Gateway, instances: Sequence[ServiceHealth]) -> str:
@@ -81,7 +85,7 @@ def _not_running(gateway: Gateway, instances: Sequence[ServiceHealth]) -> str:
     return f"no gateway named {gateway.service} is running{place}; start it with `mesh gateway {gateway.service}{flag}`"
 
 
-def _reported(row: ServiceHealth) -> Iterator[ListenerProblem]:
+def _reported_problems(row: ServiceHealth) -> Iterator[ListenerProblem]:
     return (problem for check in row.checks if check.name == CHECK_NAME for problem in problems_in(check.output))
 
 
@@ -102,15 +106,20 @@ def route_status(status: Status, is_registered: Callable[[str], bool]) -> Status
     missing = [backend for backend in status.backends if not is_registered(backend)]
     if not missing:
         return status
-    hosts, services = [shown(one) for one in missing if is_external(one)], [x for x in missing if not is_external(x)]
+    hosts, services = (
+        [display_name(one) for one in missing if is_external(one)],
+        [x for x in missing if not is_external(x)],
+    )
     causes = [f"no instance of {', '.join(services)} with a sidecar is registered"] if services else []
     message = "; ".join((*causes, *map(UNDEFINED_HOST.format, hosts)))
     parents = dict.fromkeys(one.subject for one in status.conditions if one.type == "ResolvedRefs") or ("",)
     status = replace(status, undefined_hosts=tuple(hosts))
-    return _with(status, (Condition("ResolvedRefs", False, "BackendNotFound", message, one) for one in parents))
+    return _with_conditions(
+        status, (Condition("ResolvedRefs", False, "BackendNotFound", message, one) for one in parents)
+    )
 
 
-def _with(status: Status, conditions: Iterable[Condition]) -> Status:
+def _with_conditions(status: Status, conditions: Iterable[Condition]) -> Status:
     """Add conditions. Each replaces the one of its type and subject, unless that one already reports a problem."""
     found = {(one.subject, one.type): one for one in status.conditions}
     for condition in conditions:

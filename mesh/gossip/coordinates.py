@@ -45,12 +45,12 @@ class CoordinateLearner:
         samples = self._latencies.setdefault(node, deque(maxlen=_LATENCY_SAMPLES))
         samples.append(round_trip_s)
         seconds = max(sorted(samples)[len(samples) // 2], _ZERO)
-        self._approach(peer, seconds)
+        self._update_position(peer, seconds)
         self._misfits.append(seconds - self.local.raw_distance_s(peer))
         adjustment = sum(self._misfits) / (2 * _ADJUSTMENT_SAMPLES)
         self.local = msgspec.structs.replace(self.local, adjustment=adjustment)
         pull = (_ORIGIN.distance_s(self.local) / _GRAVITY_S) ** 2
-        self.local = self._pushed(-pull, _ORIGIN)
+        self.local = self._apply_force(-pull, _ORIGIN)
         if not self.local.is_valid:
             self.local = Coordinate()
 
@@ -59,7 +59,7 @@ class CoordinateLearner:
         self.peers.pop(node, None)
         self._latencies.pop(node, None)
 
-    def _approach(self, peer: Coordinate, seconds: float) -> None:
+    def _update_position(self, peer: Coordinate, seconds: float) -> None:
         """Move this node's coordinate so that its distance to `peer` better matches the measured `seconds`.
 
         This is one step of the Vivaldi algorithm. The more certain the peer's coordinate, the larger the step.
@@ -69,9 +69,9 @@ class CoordinateLearner:
         share = _ERROR_SHARE * weight
         error = share * abs(distance_s - seconds) / seconds + self.local.error * (1 - share)
         self.local = msgspec.structs.replace(self.local, error=min(error, ERROR_MAX))
-        self.local = self._pushed(_FORCE_SHARE * weight * (seconds - distance_s), peer)
+        self.local = self._apply_force(_FORCE_SHARE * weight * (seconds - distance_s), peer)
 
-    def _pushed(self, force: float, other: Coordinate) -> Coordinate:
+    def _apply_force(self, force: float, other: Coordinate) -> Coordinate:
         """Return this node's coordinate, moved away from the coordinate `other` by a distance of `force` seconds.
 
         If `force` is negative, the coordinate moves towards `other`.

@@ -103,7 +103,7 @@ class Dissemination:
         address could cause a large packet to be sent to a victim.
         """
         known = self._membership.at(endpoint) is not None
-        broadcasts = self._take(self.message_bytes_max - len(message), now) if known else []
+        broadcasts = self._take_broadcasts(self.message_bytes_max - len(message), now) if known else []
         self.send(endpoint, compound([message, *broadcasts]) if broadcasts else message)
 
     def resume(self, now: float) -> None:
@@ -130,7 +130,7 @@ class Dissemination:
             self.finish(replaced, now)
         self.resume(now)
 
-    def _take(self, bytes_free: int, now: float) -> list[bytes]:
+    def _take_broadcasts(self, bytes_free: int, now: float) -> list[bytes]:
         if not self._system and not self._user:
             return []
         limit = retransmit_limit(multiplier=self._config.retransmit_multiplier, members=self._membership.live_count)
@@ -159,7 +159,7 @@ class Dissemination:
             self._config.gossip_nodes, lambda record: self._receives_broadcasts(record, now)
         )
         for record in targets:
-            broadcasts = self._take(self.message_bytes_max + COMPOUND_PART_BYTES, now)
+            broadcasts = self._take_broadcasts(self.message_bytes_max + COMPOUND_PART_BYTES, now)
             if not broadcasts:
                 break
             self.send(record.endpoint, compound(broadcasts) if len(broadcasts) > 1 else broadcasts[0])

@@ -59,7 +59,7 @@ def encode_key_request(key: bytes) -> bytes:
     return bytes((SerfKind.KEY_REQUEST,)) + pack({"Key": key})
 
 
-def holders(answers: Iterable[bytes]) -> Counter[tuple[str, int]]:
+def count_name_votes(answers: Iterable[bytes]) -> Counter[tuple[str, int]]:
     """Count the votes on which node owns a disputed member name.
 
     Each item of `answers` is one member's response to a name conflict query. Return the number of responses that name
@@ -78,7 +78,7 @@ def holders(answers: Iterable[bytes]) -> Counter[tuple[str, int]]:
 KeepKeys = Callable[[Sequence[bytes]], str]
 
 
-def keep_nowhere(keys: Sequence[bytes]) -> str:
+def skip_saving(keys: Sequence[bytes]) -> str:
     """Do nothing and report success. This is the default callback for saving a pool's gossip keys."""
     del keys
     return ""

@@ -19,7 +19,7 @@ from mesh.gossip.coordinates import CoordinateLearner, decode_coordinate, encode
 from mesh.gossip.dissemination import Dissemination
 from mesh.gossip.events import NameConflicted
 from mesh.gossip.fields import address_of, host_of
-from mesh.gossip.internal_queries import InternalQueries, KeepKeys, keep_nowhere
+from mesh.gossip.internal_queries import InternalQueries, KeepKeys, skip_saving
 from mesh.gossip.keyring import Keyring
 from mesh.gossip.lamport import Clocks
 from mesh.gossip.members import Member, NodeRecord, Status
@@ -92,7 +92,7 @@ class GossipNode:
         incarnation: int = 1,
         admit: AdmissionRule = admit_all,
         retention: RetentionRule = keep_as_configured,
-        keep_keys: KeepKeys = keep_nowhere,
+        keep_keys: KeepKeys = skip_saving,
         clocks: Clocks = _NEW_CLOCKS,
     ) -> None:
         self.counters: Counter[str] = Counter()
@@ -240,7 +240,7 @@ class GossipNode:
         self._now = now
         match message:
             case PushPull():
-                problem = self._foreigner(message)
+                problem = self._inadmissible_member(message)
                 if problem:
                     self.note("not-admitted", f"{source_host} may not join: {problem}")
                     return self.refusal(problem)
@@ -282,7 +282,7 @@ class GossipNode:
         Return "" on success, or the reason why it was rejected. If `ignore_history` is true, skip past user events.
         """
         self._now = now
-        problem = self._foreigner(message)
+        problem = self._inadmissible_member(message)
         if not problem:
             self._merge(message, source_host, now, ignore_history=ignore_history)
             if message.digest and message.nodes and message.digest != self._membership.digest():
@@ -505,7 +505,7 @@ class GossipNode:
         user_state = self._traffic.state(summary=summary)
         return self._stream_bytes(PushPull(join, entries, user_state, digest=digest))
 
-    def _foreigner(self, message: PushPull) -> str:
+    def _inadmissible_member(self, message: PushPull) -> str:
         """Check each live member in a peer's join against the admission rule. Return the first error, or ""."""
         if message.join and self._admit is not admit_all:
             for entry in message.nodes:

@@ -167,9 +167,9 @@ class Prober:
             self._port.send_together(record.endpoint, (ping, suspect))
         else:
             self._port.send(record.endpoint, ping)
-        probe.timer = self._timers.schedule(now + self._patience_s(), partial(self._ping_again, probe))
+        probe.timer = self._timers.schedule(now + self._ack_timeout_s(), partial(self._ping_again, probe))
 
-    def _patience_s(self) -> float:
+    def _ack_timeout_s(self) -> float:
         """Return the seconds to wait for an ack to one direct ping: half of the current probe timeout."""
         return self._awareness.scaled(self._config.probe_timeout_s) / 2
 
@@ -177,7 +177,7 @@ class Prober:
         """Repeat the direct ping. Usually a single packet was lost, and a retry is cheaper than indirect pings."""
         probe.is_repeated = True
         self._port.send(probe.record.endpoint, self._ping(probe.sequence, probe.record.name))
-        probe.timer = self._timers.schedule(now + self._patience_s(), partial(self._direct_timed_out, probe))
+        probe.timer = self._timers.schedule(now + self._ack_timeout_s(), partial(self._direct_timed_out, probe))
 
     def _direct_timed_out(self, probe: _Probe, now: float) -> None:
         record, local = probe.record, self._membership.local

@@ -14,7 +14,7 @@ from mesh.gossip.members import Member, NodeRecord
 from mesh.gossip.membership import Membership
 from mesh.gossip.messages import NodeState, User, encode
 from mesh.gossip.outputs import Output, QueryAnswered, QueryEnded
-from mesh.gossip.query_messages import UINT32_MAX, Query, QueryResponse, Relay, encode_filters, is_meant
+from mesh.gossip.query_messages import UINT32_MAX, Query, QueryResponse, Relay, encode_filters, matches_filters
 from mesh.gossip.serf import SerfLayer
 from mesh.gossip.serf_messages import encode_query, encode_relay
 from mesh.gossip.timers import Timer, Timers
@@ -149,7 +149,7 @@ class Queries:
             return None
         local = self._members.member(self._membership.local.name)
         assert local is not None, "the local member is never forgotten"
-        if is_meant(query.filters, local.name, local.tags):
+        if matches_filters(query.filters, local.name, local.tags):
             received = QueryReceived(query, now + query.timeout_s)
             if query.wants_ack:
                 self._respond(query, QueryResponse(query.time, query.identity, local.name, is_ack=True))
@@ -214,7 +214,7 @@ class Queries:
             self._rumours.send(relay.endpoint, encode(User(wrapped)))
 
     def _is_awaited(self, query: Query, member: Member) -> bool:
-        return member.status == "alive" and is_meant(query.filters, member.name, member.tags)
+        return member.status == "alive" and matches_filters(query.filters, member.name, member.tags)
 
     def _timeout_s(self) -> float:
         scale = math.ceil(math.log10(self._membership.live_count + 1))

@@ -149,7 +149,7 @@ def encode_filters(nodes: Sequence[str], tags: Mapping[str, str]) -> tuple[bytes
     return tuple(filters)
 
 
-def is_meant(filters: Sequence[bytes], name: str, tags: Mapping[str, str]) -> bool:
+def matches_filters(filters: Sequence[bytes], name: str, tags: Mapping[str, str]) -> bool:
     """Return True if the node's name and tags match every filter. An unknown or malformed filter never matches."""
     try:
         return all(_passes(one, name, tags) for one in filters)

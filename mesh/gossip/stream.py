@@ -159,7 +159,7 @@ class StreamDecoder:
             return None
         sealed = bytes(self._buffer[_FRAME_HEADER_BYTES : _FRAME_HEADER_BYTES + length])
         self._buffer.clear()
-        return _whole(keyring.open(sealed, frame + self._label), compressed_allowed=True)
+        return _decode_complete(keyring.open(sealed, frame + self._label), compressed_allowed=True)
 
 
 class _Body:
@@ -213,10 +213,12 @@ class _Body:
         if self._header is None:
             value: object = self._unpacker.unpack()
             if self._kind == Kind.COMPRESS:
-                return _whole(decompress_body(value, bytes_max=DECOMPRESSED_BYTES_MAX), compressed_allowed=False)
+                return _decode_complete(
+                    decompress_body(value, bytes_max=DECOMPRESSED_BYTES_MAX), compressed_allowed=False
+                )
             self._header = Fields("stream message", value)
             if self._kind in (Kind.PING, Kind.ACK):
-                return _small(self._kind, value)
+                return _decode_ping_or_ack(self._kind, value)
             if self._kind == Kind.ERROR:
                 return StreamError(self._header.raw(b"Error", PAYLOAD_BYTES_MAX).decode("utf-8", "replace"))
             length_name = b"UserMsgLen" if self._kind == Kind.USER else b"UserStateLen"
@@ -249,7 +251,7 @@ class _Body:
         )
 
 
-def _whole(data: bytes, *, compressed_allowed: bool) -> StreamMessage:
+def _decode_complete(data: bytes, *, compressed_allowed: bool) -> StreamMessage:
     """Decode the message in `data`. Raise WireError if it is incomplete."""
     if not data:
         raise WireError("empty", "the stream message is empty")
@@ -259,7 +261,7 @@ def _whole(data: bytes, *, compressed_allowed: bool) -> StreamMessage:
     return message
 
 
-def _small(kind: int, value: object) -> Ping | Ack:
+def _decode_ping_or_ack(kind: int, value: object) -> Ping | Ack:
     message = decode(bytes((kind,)) + pack(value))
     assert isinstance(message, Ping | Ack)
     return message

@@ -19,7 +19,7 @@ from mesh.http.receiver import (
     InvalidMessage,
     Receiver,
     read_content_length,
-    too_large,
+    too_large_error,
     without_nominated,
 )
 
@@ -179,7 +179,7 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
         self._feed_parser(piece)
         self._tail = (self._tail + piece)[-3:]
         if self._head_bytes > self.head_bytes_max or len(self._raw) > HEADERS_MAX:
-            raise too_large(self.head_bytes_max)
+            raise too_large_error(self.head_bytes_max)
         return len(data)
 
     def _skip_blank(self, data: bytes, position: int) -> int:

@@ -16,7 +16,7 @@ from mesh.http.receiver import (
     InvalidMessage,
     Receiver,
     read_content_length,
-    too_large,
+    too_large_error,
     without_nominated,
 )
 
@@ -115,7 +115,7 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
         head = data if not position and end == len(data) else data[position:end]
         self._head_bytes = len(head)
         if self._head_bytes > self.head_bytes_max:
-            raise too_large(self.head_bytes_max)
+            raise too_large_error(self.head_bytes_max)
         fast_head, self._chunked = read_response(head)
         if fast_head is not None:
             self._finish_head(fast_head)
@@ -154,7 +154,7 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
         if data.count(b"\n") != data.count(b"\r\n"):
             raise InvalidMessage(502, "a line of the response's head ends without CR")
         if len(data) > self.head_bytes_max:
-            raise too_large(self.head_bytes_max)
+            raise too_large_error(self.head_bytes_max)
         self._partial = data
         self._head_bytes = len(data)
 

@@ -188,7 +188,7 @@ class Receiver(ABC, Generic[Parser]):
         """
         raw = self._raw
         if len(raw) > HEADERS_MAX or self._head_bytes > self.head_bytes_max:
-            raise too_large(self.head_bytes_max)
+            raise too_large_error(self.head_bytes_max)
         plain: list[tuple[bytes, bytes]] = []
         special: list[tuple[bytes, bytes]] = []
         for spelling, value in raw:
@@ -216,7 +216,7 @@ def _learn_name(spelling: bytes) -> bytes:
     return name
 
 
-def too_large(bytes_max: int = HEAD_BYTES_MAX) -> InvalidMessage:
+def too_large_error(bytes_max: int = HEAD_BYTES_MAX) -> InvalidMessage:
     """Return the exception that rejects a message with status 431, because its headers are too many or too long."""
     return InvalidMessage(431, f"{TOO_LARGE} {HEADERS_MAX} fields or {bytes_max} bytes")
 

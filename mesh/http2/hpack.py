@@ -109,7 +109,7 @@ class Decoder:
                 del fields[FIELDS_MAX:]
         if self.malformed or self._tainted:
             fields = [_trimmed(field) for field in fields]
-            self.malformed = not all(_is_good_name(name) and _is_good_value(value) for name, value in fields)
+            self.malformed = not all(_is_valid_name(name) and _is_valid_value(value) for name, value in fields)
         return fields
 
     def _integer(self, block: bytes, value: int, limit: int) -> int:
@@ -162,7 +162,7 @@ class Decoder:
     def _literal(self, block: bytes, index: int) -> Field:
         name = self._entry(index)[0] if index else self._text(block)
         value = self._text(block)
-        if not (_is_good_value(value) and (index or _is_good_name(name))):  # an indexed name was checked on insertion
+        if not (_is_valid_value(value) and (index or _is_valid_name(name))):  # an indexed name was checked on insertion
             self.malformed = True  # `decode` checks again after trimming
         return name, value
 
@@ -210,11 +210,11 @@ def _trimmed(field: Field) -> Field:
     return name, value
 
 
-def _is_good_name(name: bytes) -> bool:
+def _is_valid_name(name: bytes) -> bool:
     return is_name(name[1:] if name[:1] == b":" else name)
 
 
-def _is_good_value(value: bytes) -> bool:
+def _is_valid_value(value: bytes) -> bool:
     """Return True if the value has no surrounding whitespace and no control characters other than tab."""
     return not value or (value[0] > 0x20 and value[-1] > 0x20 and is_text(value))
 

@@ -18,7 +18,7 @@ from mesh.http.events import Rejected
 from mesh.http.fields import response_has_body
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.path import DEFAULT_POLICY, PathPolicy
-from mesh.http.receiver import too_large as refusal_of_size
+from mesh.http.receiver import too_large_error as refusal_of_size
 from mesh.http2.frames import (
     ENABLE_CONNECT_PROTOCOL,
     ENABLE_PUSH,

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from typing import Final
 
-from mesh.http.receiver import too_large as size_error
+from mesh.http.receiver import too_large_error as size_error
 from mesh.http2 import frames
 from mesh.http2.frames import ConnectionFault, goaway_frame, read_settings, unpadded, window_frame
 from mesh.http2.heads import read_trailers
@@ -135,15 +135,15 @@ class Receiver(Sender, ABC):
                 return
             self._preface = b""
         if self._rest:  # copy only the bytes that complete the buffered frame
-            at = self._missing(data)
+            at = self._missing_bytes(data)
             begun = self._rest + data[:at]
             self._rest = b""
             self._feed_frames(begun, 0, deliveries)
         if at < len(data):
             self._feed_frames(data, at, deliveries)
-        self._give_back()
+        self._replenish_window()
 
-    def _missing(self, data: bytes) -> int:
+    def _missing_bytes(self, data: bytes) -> int:
         """Return the number of bytes that are needed to complete the buffered frame."""
         head = self._rest[: frames.FRAME_HEAD_BYTES]
         head += data[: frames.FRAME_HEAD_BYTES - len(head)]
@@ -233,7 +233,7 @@ class Receiver(Sender, ABC):
         self.send_control(window_frame(stream.number, stream.withheld))
         stream.withheld = 0
 
-    def _give_back(self) -> None:
+    def _replenish_window(self) -> None:
         """Send a WINDOW_UPDATE for the connection once the peer has used half of its flow control window.
 
         The update is sent even if paused streams have unconsumed data, so that slow readers do not stall other streams.
@@ -273,12 +273,12 @@ class Receiver(Sender, ABC):
             stream.paused = False
             if stream.receiving and stream.withheld >= self._stream_window // 2:
                 self._return_window(stream)
-            self._give_back()
+            self._replenish_window()
 
     def reset(self, stream: Stream, code: int) -> None:
         """Reset the stream with the error `code`, and send any connection WINDOW_UPDATE that its data held back."""
         super().reset(stream, code)
-        self._give_back()
+        self._replenish_window()
 
     def leave(self, stream: Stream) -> None:
         """Mark the rest of the body that the peer is sending as unwanted.
@@ -287,7 +287,7 @@ class Receiver(Sender, ABC):
         unconsumed data held back is sent.
         """
         super().leave(stream)
-        self._give_back()
+        self._replenish_window()
 
     def _end_received(self, delivery: Delivery) -> None:
         stream = delivery.stream

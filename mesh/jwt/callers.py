@@ -16,7 +16,7 @@ import msgspec
 from mesh.errors import Code, ConfigError
 from mesh.http.head import NO_CLAIMS, Claims, Headers, RequestHead
 from mesh.jwt.keys import Key, read_keys
-from mesh.jwt.rules import TokenPlace, TokenRule
+from mesh.jwt.rules import JwtSource, TokenRule
 from mesh.jwt.tokens import InvalidJwt, Token, verify
 from mesh.model.claims import claim_of, values_of
 
@@ -24,7 +24,7 @@ REMEMBERED_BYTES_MAX = 4 * 1024 * 1024  # per cache (valid and rejected JWTs): a
 REJECTED_CACHE_S = 10.0  # rejections are cached only briefly, because the clock may be corrected
 TOKENS_MAX = 8  # per request
 
-_Found = tuple[TokenPlace, bytes, bytes]  # the location, the raw header value, and the JWT
+_Found = tuple[JwtSource, bytes, bytes]  # the location, the raw header value, and the JWT
 
 
 class Identified:
@@ -151,7 +151,7 @@ class Callers:
         self._keys = tuple(map(_keys_of, self._rules))
         self._needed_claims = tuple((name.encode(), found) for name in asked if (found := claim_of(name)) is not None)
         places = {place for rule in rules for place in rule.places}
-        self._headers: dict[bytes, tuple[TokenPlace, ...]] = {}
+        self._headers: dict[bytes, tuple[JwtSource, ...]] = {}
         for place in sorted(places, key=lambda one: (one.kind, one.name, one.prefix)):
             if place.kind == "header":
                 name = place.name.encode()
@@ -164,7 +164,7 @@ class Callers:
             for name in (rule.payload_header, *(header for header, _ in rule.claim_headers))
             if name
         )
-        self._nobody = Identified(self._jwt_headers)
+        self._anonymous = Identified(self._jwt_headers)
         self._known = _Memory()
         self._refused = _Memory()  # separate, so that invalid JWTs cannot evict valid ones
 
@@ -184,7 +184,7 @@ class Callers:
         """Validate the request's JWTs at the Unix time `now_s`, using cached results where possible."""
         found = self._find(request)
         if not found:
-            return self._nobody
+            return self._anonymous
         known = self._known.entries.get(found) or self._refused.entries.get(found)
         if known is None or now_s > known.until_s:
             known = self._verify(found, now_s)
@@ -198,7 +198,9 @@ class Callers:
         headers, cookies = self._headers, self._cookies
         for name, value in request.headers:
             if name in headers:
-                found += [(place, value, token) for place in headers[name] if (token := _behind(place.prefix, value))]
+                found += [
+                    (place, value, token) for place in headers[name] if (token := _after_prefix(place.prefix, value))
+                ]
             if cookies and name == b"cookie":
                 for part in value.split(b";"):
                     key, _, text = part.strip().partition(b"=")
@@ -263,7 +265,7 @@ class Callers:
             yield name, values
 
 
-def _behind(prefix: str, value: bytes) -> bytes:
+def _after_prefix(prefix: str, value: bytes) -> bytes:
     """Return the part of a header value after `prefix`, such as `Bearer `, or b"" if the prefix is missing.
 
     The prefix is compared case-insensitively, like an HTTP authentication scheme.

@@ -12,7 +12,7 @@ HEADERS_UNSEEN = frozenset(
 )  # handled by the HTTP codec, so they cannot carry JWTs or claims
 
 
-class TokenPlace(msgspec.Struct, frozen=True):
+class JwtSource(msgspec.Struct, frozen=True):
     """A location of a JWT in a request: a header with an optional prefix, a query parameter or a cookie."""
 
     kind: Literal["header", "query", "cookie"]
@@ -20,7 +20,7 @@ class TokenPlace(msgspec.Struct, frozen=True):
     prefix: str = ""
 
 
-DEFAULT_LOCATIONS = (TokenPlace("header", "authorization", "Bearer "), TokenPlace("query", "access_token"))
+DEFAULT_LOCATIONS = (JwtSource("header", "authorization", "Bearer "), JwtSource("query", "access_token"))
 
 
 class TokenRule(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class TokenRule(msgspec.Struct, frozen=True):
     issuer: str = ""
     audiences: tuple[str, ...] = ()
     keys: str = ""
-    places: tuple[TokenPlace, ...] = DEFAULT_LOCATIONS
+    places: tuple[JwtSource, ...] = DEFAULT_LOCATIONS
     skew_s: float = SKEW_S
     refuses: bool = True
     keeps: bool = False

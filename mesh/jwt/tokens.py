@@ -56,7 +56,7 @@ def verify(token: bytes, rule: TokenRule, keys: Sequence[Key], now_s: float) -> 
         raise InvalidJwt("Jwt header [alg] is not supported")
     if "crit" in header:
         raise InvalidJwt("Jwt header [crit] asks for what is not supported")
-    signature = _decoded(parts[2], "signature")
+    signature = _decode_segment(parts[2], "signature")
     if rule.issuer and claims.get("iss") != rule.issuer:
         raise InvalidJwt(UNKNOWN_ISSUER, code=Code.JWT_UNKNOWN_ISSUER)
     until_s = _check_times(claims, rule.skew_s, now_s)
@@ -83,7 +83,7 @@ _SHARED: Final = ("HS256", "HS384", "HS512")  # these need a shared secret, whic
 NO_KEYS: Final = "Jwks remote fetch is failed"
 
 
-def _decoded(segment: bytes, what: str) -> bytes:
+def _decode_segment(segment: bytes, what: str) -> bytes:
     if _SEGMENT.fullmatch(segment) is None:
         raise InvalidJwt(f"Jwt {what} is an invalid Base64url encoded")
     try:
@@ -93,7 +93,7 @@ def _decoded(segment: bytes, what: str) -> bytes:
 
 
 def _object(segment: bytes, what: str) -> dict[str, object]:
-    data = _decoded(segment, what)
+    data = _decode_segment(segment, what)
     try:
         found = msgspec.json.decode(data)
     except (msgspec.DecodeError, RecursionError, UnicodeError):
@@ -130,11 +130,11 @@ def _check_audience(claims: dict[str, object], audiences: Sequence[str]) -> None
         return
     given = claims.get("aud")
     named = given if isinstance(given, list) else [given]
-    wanted = {_bare(one) for one in audiences}
-    if not any(isinstance(one, str) and _bare(one) in wanted for one in named):
+    wanted = {_normalize_audience(one) for one in audiences}
+    if not any(isinstance(one, str) and _normalize_audience(one) in wanted for one in named):
         raise InvalidJwt("Audiences in Jwt are not allowed", status=403)
 
 
-def _bare(audience: str) -> str:
+def _normalize_audience(audience: str) -> str:
     """Strip the scheme and the trailing slash from an audience, as Envoy does before comparing."""
     return audience.removeprefix("https://").removeprefix("http://").removesuffix("/")

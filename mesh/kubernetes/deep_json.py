@@ -17,10 +17,10 @@ def decoded_to_depth(data: bytes | msgspec.Raw, as_type: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=as_type)
     except RecursionError:
-        return msgspec.json.decode(_cut(bytes(data)), type=as_type)
+        return msgspec.json.decode(_cut_deep_values(bytes(data)), type=as_type)
 
 
-def _cut(data: bytes) -> bytes:
+def _cut_deep_values(data: bytes) -> bytes:
     parts, depth, kept_from = [], 0, 0
     for token in _TOKEN.finditer(data):
         if token[0] in (b"[", b"{"):

@@ -17,7 +17,7 @@ Severity = Literal["note", "warning", "error"]
 UNKNOWN_FIELD: Final = "unknown field; check its spelling, or remove it"
 
 
-class Place(NamedTuple):
+class InputPosition(NamedTuple):
     """A position in the input. `field` is a path such as `spec.routes[0]`, in the file's own spelling."""
 
     file: str
@@ -46,7 +46,7 @@ class Manifest(msgspec.Struct, frozen=True):
     """A resource or config entry for `mesh apply`. `comment` is printed above it, and `origin` is its main source."""
 
     body: Json
-    origin: Place
+    origin: InputPosition
     comment: str = ""
 
 
@@ -64,7 +64,11 @@ class Field:
     """
 
     def __init__(
-        self, value: object, locate: Callable[[Keys], Place], keys: Keys = (), read: dict[Keys, bool] | None = None
+        self,
+        value: object,
+        locate: Callable[[Keys], InputPosition],
+        keys: Keys = (),
+        read: dict[Keys, bool] | None = None,
     ) -> None:
         self.value = value
         self.keys = keys
@@ -79,7 +83,7 @@ class Field:
         return self._child(name, self._mapping().get(name))
 
     @property
-    def place(self) -> Place:
+    def place(self) -> InputPosition:
         """The position in the input."""
         return self._locate(self.keys)
 

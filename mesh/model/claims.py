@@ -56,7 +56,7 @@ def provider_of(name: str) -> str:
     return found[0] if found is not None else ""
 
 
-def claim_in_words(name: str) -> str:
+def describe_claim(name: str) -> str:
     """Describe the pseudo-header name of a JWT claim for users, for example as `claim perms.role of okta`.
 
     An ordinary header name is returned unchanged.

@@ -12,6 +12,6 @@ def canonical(value: object) -> bytes:
     return _CANONICAL.encode(value)
 
 
-def same(one: object, other: object) -> bool:
+def strictly_equal(one: object, other: object) -> bool:
     """Return whether two values are strictly equal. Unlike with `==`, 1, 1.0 and True all differ."""
     return _CANONICAL.encode(one) == _CANONICAL.encode(other)

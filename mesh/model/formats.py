@@ -178,7 +178,7 @@ def _new_fields() -> dict[type, tuple[_Field, ...]]:
         match found:
             case inspect.StructType(cls=cls, fields=fields):
                 if cls not in table:
-                    described = [(_described(cls, field), may_hold_new(field.type)) for field in fields]
+                    described = [(_describe_field(cls, field), may_hold_new(field.type)) for field in fields]
                     table[cls] = tuple(one for one, holds_new in described if holds_new or one.level or one.values)
                 return bool(table[cls])
             case inspect.UnionType(types=types) | inspect.TupleType(item_types=types):
@@ -193,7 +193,7 @@ def _new_fields() -> dict[type, tuple[_Field, ...]]:
     return table
 
 
-def _described(cls: type, field: inspect.Field) -> _Field:
+def _describe_field(cls: type, field: inspect.Field) -> _Field:
     name = f"{cls.__name__}.{field.name}"
     default = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
     values = {value: _LEVELS[f"{name}={value}"] for value in _choices(field.type) if f"{name}={value}" in _LEVELS}

@@ -13,7 +13,7 @@ _MAPPED_PREFIX: Final = 96  # the bits of ::ffff:0:0, under which IPv4 addresses
 
 
 @lru_cache(maxsize=ADDRESSES_CACHED_MAX)
-def _parsed(text: str) -> tuple[str, int, int]:
+def _parse_address(text: str) -> tuple[str, int, int]:
     """Return an address' canonical text, its width in bits and its value, or empty values if it is invalid."""
     try:
         address: IPv4Address | IPv6Address = ip_address(text)
@@ -26,7 +26,7 @@ def _parsed(text: str) -> tuple[str, int, int]:
 
 def canonical_address(text: str) -> str:
     """Return the usual spelling of an IP address, or "" if the text is none."""
-    return _parsed(text)[0] if len(text) <= _ADDRESS_LENGTH_MAX else ""
+    return _parse_address(text)[0] if len(text) <= _ADDRESS_LENGTH_MAX else ""
 
 
 def canonical_network(text: str) -> Network:
@@ -52,11 +52,11 @@ class Networks:
         """Return whether one of the networks contains the address. None contains an invalid one."""
         if not self._prefixes:
             return False
-        _, width, value = _parsed(address)
+        _, width, value = _parse_address(address)
         return any(own == width and value >> bits in prefixes for (own, bits), prefixes in self._prefixes.items())
 
 
 def subscriber_of(address: str) -> int:
     """Return a number for the party that has an address. One IPv6 subscriber has at least a /64 network."""
-    _, width, value = _parsed(address)
+    _, width, value = _parse_address(address)
     return value if width <= 32 else -1 - (value >> 64)

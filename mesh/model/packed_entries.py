@@ -6,13 +6,13 @@ from msgspec.structs import replace
 
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import ConfigEntry
-from mesh.wire import Codec, inflated
+from mesh.wire import Codec, decompress_limited
 
 PACKED_ABOVE_BYTES = 256 * 1024  # smaller commands stay uncompressed, which older servers can also read
 _ENTRIES: Codec[tuple[ConfigEntry, ...]] = Codec(tuple[ConfigEntry, ...])
 
 
-def packed(command: EntriesApply) -> EntriesApply:
+def pack_entries(command: EntriesApply) -> EntriesApply:
     """Return the command with its config entries compressed, or unchanged if they take at most 256 KiB."""
     data = _ENTRIES.encode(command.written)
     return command if len(data) <= PACKED_ABOVE_BYTES else replace(command, written=(), packed=zlib.compress(data, 1))
@@ -25,5 +25,5 @@ def written_by(command: EntriesApply) -> tuple[ConfigEntry, ...]:
     """
     if not command.packed:
         return command.written
-    data = inflated(command.packed, "the compressed config entries of a write")
+    data = decompress_limited(command.packed, "the compressed config entries of a write")
     return (*command.written, *_ENTRIES.decode(data))

@@ -37,7 +37,7 @@ def pattern_cost(text: str) -> int:
 
     The estimate takes linear time and also works for an invalid expression.
     """
-    size, optional = _expanded(text, _element_cost)
+    size, optional = _expanded_cost(text, _element_cost)
     return _SETUP_COST + size + optional * optional // _OPTIONAL_PAIRS_PER_UNIT
 
 
@@ -47,11 +47,11 @@ def search_width(text: str) -> int:
     The cost is the number of positions in the pattern that RE2 may have to track at the same time. Literal characters
     count only if they are repeated, because RE2 abandons them at the first mismatch.
     """
-    size, _ = _expanded(text, lambda source: int(source == "." or len(source) > 1))
+    size, _ = _expanded_cost(text, lambda source: int(source == "." or len(source) > 1))
     return size
 
 
-def _expanded(text: str, cost_of: Callable[[str], int]) -> tuple[int, int]:
+def _expanded_cost(text: str, cost_of: Callable[[str], int]) -> tuple[int, int]:
     """Estimate a regular expression's cost as if each repetition, such as `x{2,5}`, were written out in full.
 
     `cost_of` returns the cost of one element of the expression. Return the total cost and the number of optional

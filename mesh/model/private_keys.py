@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.equality import same
+from mesh.model.equality import strictly_equal
 
 HIDDEN_KEY: Final = "hidden"
 INLINE_CERTIFICATE: Final = "inline-certificate"
@@ -54,4 +54,4 @@ def without_private_key(entry: ConfigEntry) -> ConfigEntry:
 def same_contents(one: ConfigEntry, other: ConfigEntry) -> bool:
     """Return whether two valid entries have the same body and metadata. Equal certificates have equal keys."""
     one, other = without_private_key(one), without_private_key(other)
-    return same((one.body, one.meta), (other.body, other.meta))
+    return strictly_equal((one.body, one.meta), (other.body, other.meta))

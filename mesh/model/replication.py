@@ -12,7 +12,7 @@ from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.equality import canonical
 from mesh.model.intention import Intention, IntentionAction
 from mesh.model.private_keys import INLINE_CERTIFICATE, private_key_of
-from mesh.wire import Codec, inflated
+from mesh.wire import Codec, decompress_limited
 
 DIGEST_BYTES: Final = 16
 
@@ -59,7 +59,7 @@ def packed_replicas(replicas: Iterable[Replica]) -> bytes:
 
 def unpacked_replicas(data: bytes) -> tuple[Replica, ...]:
     """Decompress replicas. Raises ProtocolError if the data is corrupt."""
-    return _REPLICAS.decode(inflated(data, "the replicated config entries")) if data else ()
+    return _REPLICAS.decode(decompress_limited(data, "the replicated config entries")) if data else ()
 
 
 class Primary(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -32,7 +32,7 @@ _WEIGHTS: dict[type, Callable[[Any], int]] = {
 }
 
 
-def finished(steps: Sliced[ResultT]) -> ResultT:
+def run_to_end(steps: Sliced[ResultT]) -> ResultT:
     """Run all remaining steps without a pause, and return the result."""
     try:
         while True:
@@ -66,7 +66,7 @@ def batches(rows: Sequence[RowT], start: int = 0) -> Iterator[Sequence[RowT]]:
         start += len(batch)
 
 
-def each(rows: Sequence[RowT], visit: Callable[[RowT], object]) -> Sliced[None]:
+def visit_in_steps(rows: Sequence[RowT], visit: Callable[[RowT], object]) -> Sliced[None]:
     """Call `visit` with each row, in steps."""
     for batch in batches(rows):
         for row in batch:
@@ -74,7 +74,7 @@ def each(rows: Sequence[RowT], visit: Callable[[RowT], object]) -> Sliced[None]:
         yield
 
 
-def mapped(rows: Sequence[RowT], convert: Callable[[RowT], ResultT]) -> Sliced[list[ResultT]]:
+def map_in_steps(rows: Sequence[RowT], convert: Callable[[RowT], ResultT]) -> Sliced[list[ResultT]]:
     """Return the result of `convert` for each row, in steps."""
     results: list[ResultT] = []
     for batch in batches(rows):
@@ -83,7 +83,7 @@ def mapped(rows: Sequence[RowT], convert: Callable[[RowT], ResultT]) -> Sliced[l
     return results
 
 
-def kept(rows: Sequence[RowT], is_wanted: Callable[[RowT], object]) -> Sliced[list[RowT]]:
+def filter_in_steps(rows: Sequence[RowT], is_wanted: Callable[[RowT], object]) -> Sliced[list[RowT]]:
     """Return the rows for which `is_wanted` is true, in steps."""
     results: list[RowT] = []
     for batch in batches(rows):
@@ -92,7 +92,7 @@ def kept(rows: Sequence[RowT], is_wanted: Callable[[RowT], object]) -> Sliced[li
     return results
 
 
-def ordered(rows: Sequence[RowT], keys: Sequence[Any]) -> Sliced[list[RowT]]:
+def sort_in_steps(rows: Sequence[RowT], keys: Sequence[Any]) -> Sliced[list[RowT]]:
     """Sort rows by their keys, in steps. `keys[n]` is the key of `rows[n]`. Rows with equal keys keep their order.
 
     The positions are split into ranges at sampled keys, and each range is sorted in one step.

@@ -6,7 +6,7 @@ import msgspec
 
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.check import Check, CheckStatus, NodeHealth, ServiceHealth, worst_status
-from mesh.model.slices import Sliced, batches, finished
+from mesh.model.slices import Sliced, batches, run_to_end
 from mesh.names import fold
 
 EXTERNAL_SOURCE = "external-source"  # the service metadata key that names the registering system
@@ -87,7 +87,7 @@ class CatalogSummary(msgspec.Struct, frozen=True):
 
 def catalog_summary(nodes: Sequence[NodeHealth]) -> CatalogSummary:
     """Summarize the given nodes and their services."""
-    return finished(catalog_summary_in_steps(nodes))
+    return run_to_end(catalog_summary_in_steps(nodes))
 
 
 def catalog_summary_in_steps(nodes: Sequence[NodeHealth]) -> Sliced[CatalogSummary]:
@@ -109,7 +109,9 @@ def instances_in_steps(nodes: Sequence[NodeHealth]) -> Sliced[list[ServiceHealth
     return rows
 
 
-def summarized(name: str, instances: Sequence[ServiceHealth], sidecars: Sequence[ServiceHealth]) -> ServiceSummary:
+def summarize_service(
+    name: str, instances: Sequence[ServiceHealth], sidecars: Sequence[ServiceHealth]
+) -> ServiceSummary:
     """Return the summary of one service. The health checks of its sidecars count as checks of the service."""
     checks: dict[tuple[str, str], Check] = {}
     for row in (*instances, *sidecars):
@@ -125,7 +127,7 @@ def summarized(name: str, instances: Sequence[ServiceHealth], sidecars: Sequence
         sources=tuple(sorted({row.service.meta.get(EXTERNAL_SOURCE, "") for row in instances} - {""})),
         checks=status_counts(check.status for check in checks.values()),
         instances=status_counts(_states(instances, sidecars)),
-        failing=_failing(checks.values()),
+        failing=_failing_check(checks.values()),
         proxy_modes=tuple(sorted({row.service.proxy.mode for row in sidecars if row.service.proxy is not None})),
         connect_native=any(row.service.connect_native for row in instances),
     )
@@ -133,7 +135,7 @@ def summarized(name: str, instances: Sequence[ServiceHealth], sidecars: Sequence
 
 def summaries(rows: Iterable[ServiceHealth]) -> dict[str, ServiceSummary]:
     """Summarize instances by service name. A service that has only sidecars is included, with no instances."""
-    return finished(summaries_in_steps(list(rows)))
+    return run_to_end(summaries_in_steps(list(rows)))
 
 
 def summaries_in_steps(rows: Sequence[ServiceHealth]) -> Sliced[dict[str, ServiceSummary]]:
@@ -148,7 +150,7 @@ def summaries_in_steps(rows: Sequence[ServiceHealth]) -> Sliced[dict[str, Servic
         yield
     found = {}
     for name in sorted(instances.keys() | sidecars.keys()):
-        found[name] = summarized(name, instances.get(name, []), sidecars.get(name, []))
+        found[name] = summarize_service(name, instances.get(name, []), sidecars.get(name, []))
         yield
     return found
 
@@ -172,7 +174,7 @@ def _states(instances: Sequence[ServiceHealth], sidecars: Sequence[ServiceHealth
         yield max(own, before.get((row.node.node, fold(row.service.service_id)), own), key=_SEVERITY.__getitem__)
 
 
-def _failing(checks: Iterable[Check]) -> FailingCheck | None:
+def _failing_check(checks: Iterable[Check]) -> FailingCheck | None:
     rows = [check for check in checks if check.status != "passing"]
     if not rows:
         return None

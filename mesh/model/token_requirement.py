@@ -71,7 +71,7 @@ def _require_known(given: Stored, known: Sequence[str], where: str) -> None:
             raise Refused(f"{where}.{name} is not supported")
 
 
-def failures(found: Sequence[tuple[NamedMatch, ...]]) -> list[tuple[NamedMatch, ...]]:
+def negate_requirement(found: Sequence[tuple[NamedMatch, ...]]) -> list[tuple[NamedMatch, ...]]:
     """Negate a parsed JWT requirement, so that it can be used in rules that deny requests.
 
     `found` has one tuple of claim conditions per JWT provider. A request fails the requirement if it meets all

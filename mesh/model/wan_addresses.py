@@ -14,10 +14,10 @@ ResultT = TypeVar("ResultT")
 
 def by_wan_addresses(answer: ResultT) -> ResultT:
     """Replace the address of each node and service in a result with its `wan` tagged address, if it has one."""
-    return cast(ResultT, _translated(answer))
+    return cast(ResultT, _translate(answer))
 
 
-def _translated(result: object) -> object:
+def _translate(result: object) -> object:
     match result:
         case Node():
             return replace(result, address=result.tagged_addresses.get(WAN) or result.address)
@@ -25,9 +25,9 @@ def _translated(result: object) -> object:
             wan = result.tagged_addresses.get(WAN)
             return result if wan is None else replace(result, address=wan.address, port=wan.port or result.port)
         case ServiceNode() | ServiceHealth():
-            return replace(result, node=_translated(result.node), service=_translated(result.service))
+            return replace(result, node=_translate(result.node), service=_translate(result.service))
         case NodeServices() | NodeHealth():
-            return replace(result, node=_translated(result.node), services=_translated(result.services))
+            return replace(result, node=_translate(result.node), services=_translate(result.services))
         case tuple():
-            return tuple(map(_translated, result))
+            return tuple(map(_translate, result))
     return result

@@ -25,7 +25,7 @@ from mesh.model.remotes import (
 )
 from mesh.model.slices import Sliced
 from mesh.names import fold
-from mesh.peering.lifecycle import stored
+from mesh.peering.lifecycle import store_command
 from mesh.peering.messages import (
     ADDRESSES_MAX,
     GATEWAYS_MAX,
@@ -100,7 +100,7 @@ class Importer:
         self._skipped_address, self._has_cluster = next(iter(reasons), ""), True
         # Without any address, the former ones are the best guess.
         addresses = tuple(one for one, problem in of_servers.items() if not problem) or peering.server_addresses
-        command = stored(self._store, replace(peering, server_addresses=addresses))
+        command = store_command(self._store, replace(peering, server_addresses=addresses))
         if command.cluster is None:
             return None
         gateways = tuple(sorted(one for one, problem in of_gateways.items() if not problem))
@@ -120,43 +120,45 @@ class Importer:
             raise ProtocolError(f"an update has more than {UPDATE_ROWS_MAX} services or instances")
         if len({fold(change.name) for change in given}) < len(given):
             raise ProtocolError("an update changes a service twice")
-        valid = [change for change in map(self._validated, given) if change is not None]
-        if self._excess(self._effective(valid)):
+        valid = [change for change in map(self._validate_change, given) if change is not None]
+        if self._excess(self._effective_changes(valid)):
             yield from self._sweep()  # the imports of earlier streams must not keep the current ones out
-        changes = self._effective(valid)
+        changes = self._effective_changes(valid)
         if excess := self._excess(changes):
             raise LimitExceeded(f"the exported services exceed the limit of {excess}; export fewer")
-        self._note_carried(valid)
+        self._record_imported(valid)
         yield from self._batches(changes)
 
-    def _validated(self, change: ServiceChange) -> ImportChange | None:
+    def _validate_change(self, change: ServiceChange) -> ImportChange | None:
         name = change.name
         if not is_service_name(name):
             problem = "" if change.is_removed else f"skipped the service {name[:80]!r}: its name is invalid"
-            self._note(name[:80], _NO_INSTANCE, problem)
+            self._record_skipped(name[:80], _NO_INSTANCE, problem)
             return None
         if change.is_removed:
             self._skipped = {key: reason for key, reason in self._skipped.items() if key[0] != fold(name)}
             return ImportChange(name, is_removed=True)
         rows: dict[InstanceKey, ServiceHealth | None] = dict.fromkeys(change.removals)
         for key in change.removals:
-            self._note(name, key, "")
+            self._record_skipped(name, key, "")
         for instance in change.upserts:
             key = fold(instance.node), fold(instance.service_id)
             problem = instance_problem(instance, allows_loopback=self._allows_loopback)
-            self._note(name, key, problem and f"skipped the instance {instance.service_id[:80]!r} of {name}: {problem}")
+            self._record_skipped(
+                name, key, problem and f"skipped the instance {instance.service_id[:80]!r} of {name}: {problem}"
+            )
             rows[key] = None if problem else _row(name, instance, self._datacenter)
         upserts = tuple(row for row in rows.values() if row is not None)
         return ImportChange(name, change.protocol, upserts, tuple(key for key, row in rows.items() if row is None))
 
-    def _note(self, service: str, key: InstanceKey, reason: str) -> None:
+    def _record_skipped(self, service: str, key: InstanceKey, reason: str) -> None:
         at = fold(service), (key[0][:128], key[1][:512])
         if not reason:
             self._skipped.pop(at, None)
         elif len(self._skipped) < SKIPPED_MAX:
             self._skipped[at] = reason
 
-    def _note_carried(self, changes: Sequence[ImportChange]) -> None:
+    def _record_imported(self, changes: Sequence[ImportChange]) -> None:
         if self._carried is None:
             return
         for change in changes:
@@ -167,7 +169,7 @@ class Importer:
                 keys.difference_update(change.removals)
                 keys.update(map(instance_key, change.upserts))
 
-    def _effective(self, changes: Iterable[ImportChange]) -> list[ImportChange]:
+    def _effective_changes(self, changes: Iterable[ImportChange]) -> list[ImportChange]:
         """Return the parts of the changes that differ from the state. After a reconnection, few do."""
         found = []
         for change in changes:

@@ -25,7 +25,7 @@ class OwnCluster(NamedTuple):
     is_shared: bool = False
 
 
-def stored(store: Store, peering: Peering, secrets: PeeringSecrets | None = None) -> PeeringSet:
+def store_command(store: Store, peering: Peering, secrets: PeeringSecrets | None = None) -> PeeringSet:
     """Return the command that stores a changed peering and keeps its remote cluster in line with it."""
     cluster = None
     if peering.trust_domain and not peering.has_ended:
@@ -42,16 +42,18 @@ def stored(store: Store, peering: Peering, secrets: PeeringSecrets | None = None
 
 def with_token(store: Store, name: str, meta: Mapping[str, str], *, new_id: str, secret: str) -> PeeringSet:
     """Store a new token's secret, which replaces any unused one. An established peering keeps working."""
-    former = _reusable(store, name, is_dialer=False)
+    former = _reusable_peering(store, name, is_dialer=False)
     if former is None:
-        return stored(store, Peering(name, new_id, "PENDING", meta=dict(meta)), PeeringSecrets(secret))
+        return store_command(store, Peering(name, new_id, "PENDING", meta=dict(meta)), PeeringSecrets(secret))
     secrets = replace(store.peerings.secrets[name], establishment=secret)
-    return stored(store, replace(former, meta=dict(meta) or former.meta), secrets)
+    return store_command(store, replace(former, meta=dict(meta) or former.meta), secrets)
 
 
-def dialing(store: Store, own: OwnCluster, name: str, meta: Mapping[str, str], token: Token, *, new_id: str) -> Peering:
+def peering_from_token(
+    store: Store, own: OwnCluster, name: str, meta: Mapping[str, str], token: Token, *, new_id: str
+) -> Peering:
     """Return the peering that a token would establish. Raise Refused if the token is for the wrong cluster."""
-    former = _reusable(store, name, is_dialer=True)
+    former = _reusable_peering(store, name, is_dialer=True)
     datacenter, trust_domain = token.identity
     if problem := _identity_problem(store, own, name, datacenter, trust_domain):
         raise Refused(f"cannot establish the peering {name!r}: the token's cluster {problem}")
@@ -67,7 +69,7 @@ def dialing(store: Store, own: OwnCluster, name: str, meta: Mapping[str, str], t
     )
 
 
-def redeemed(store: Store, own: OwnCluster, name: str, token_secret: str, introduction: Introduction) -> PeeringSet:
+def redeem_token(store: Store, own: OwnCluster, name: str, token_secret: str, introduction: Introduction) -> PeeringSet:
     """Replace a token's secret with the dialer's stream secret. Raise Refused, with a reason for the dialer, if not."""
     secrets = store.peerings.secrets.get(name)
     if secrets is None or not hmac.compare_digest(secrets.establishment, token_secret):
@@ -84,27 +86,27 @@ def redeemed(store: Store, own: OwnCluster, name: str, token_secret: str, introd
         datacenter=datacenter,
         trust_domain=trust_domain,
     )
-    return stored(store, peering, PeeringSecrets(stream=introduction.secret))
+    return store_command(store, peering, PeeringSecrets(stream=introduction.secret))
 
 
 def with_state(store: Store, peering: Peering, state: PeeringState, problem: str = "") -> PeeringSet | None:
     """Set the state of a peering, or return None if it has that state already or has ended."""
     if peering.has_ended or (peering.state, peering.problem) == (state, problem):
         return None
-    return stored(store, replace(peering, state=state, problem=problem))
+    return store_command(store, replace(peering, state=state, problem=problem))
 
 
-def disabled(store: Store, name: str) -> PeeringSet | None:
+def disable_peering(store: Store, name: str) -> PeeringSet | None:
     """Stop trusting a peer, or return None if it is not trusted. Its next stream delivers the trust bundle again."""
     peering, cluster = store.peerings.rows.get(name), store.remotes.clusters.get(Origin(peer=name))
     if peering is None or cluster is None or not cluster.roots_pem:
         return None
     problem = "peering.enabled is false on the leader"
-    command = stored(store, replace(peering, state="FAILING", problem=problem))
+    command = store_command(store, replace(peering, state="FAILING", problem=problem))
     return replace(command, cluster=replace(cluster, roots_pem=(), problem=problem))
 
 
-def _reusable(store: Store, name: str, *, is_dialer: bool) -> Peering | None:
+def _reusable_peering(store: Store, name: str, *, is_dialer: bool) -> Peering | None:
     """Return the peering that a new token continues, or None if it starts a new one."""
     former = store.peerings.rows.get(name)
     if former is None or former.state == "TERMINATED":

@@ -8,7 +8,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from mesh.ca.parsing import any_serial_number, parsing
+from mesh.ca.parsing import any_serial_number, converting_errors
 from mesh.ca.svid import check_issuer
 from mesh.errors import InvalidIdentity, ProtocolError
 from mesh.model.ports import PORT_PROTOCOLS, PORTS_MAX
@@ -74,7 +74,7 @@ def checked_roots(roots_pem: Sequence[str]) -> tuple[str, ...]:
         raise ProtocolError(f"the roots of a trust bundle may have at most {BUNDLE_BYTES_MAX} bytes in all")
     roots = []
     try:
-        with parsing("it is malformed or not self-signed", InvalidIdentity), any_serial_number():
+        with converting_errors("it is malformed or not self-signed", InvalidIdentity), any_serial_number():
             for pem in roots_pem:
                 root = x509.load_pem_x509_certificate(pem.encode())
                 check_issuer(root, intermediates_below=0, now_s=root.not_valid_before_utc.timestamp())

@@ -38,14 +38,14 @@ def split(before: SidecarConfig, after: SidecarConfig) -> tuple[SidecarConfig, l
     return _with_chains(after, emptied), edits
 
 
-def joined(before: SidecarConfig, sent: SidecarConfig, edits: Iterable[ChainEdit]) -> SidecarConfig:
+def join_config(before: SidecarConfig, sent: SidecarConfig, edits: Iterable[ChainEdit]) -> SidecarConfig:
     """Return the configuration that `split` took apart."""
     former, chains = chains_by_key(before), chains_by_key(sent)
     filled: dict[_ChainKey, FilterChain] = {}
     for edit in edits:
         base, chain = former[edit.chain], chains[edit.chain]
         routes = replace(chain.routes, hosts=_edited_hosts(base.routes.hosts, edit.hosts))
-        filled[edit.chain] = replace(chain, routes=routes, targets=_expanded(base.targets, edit.targets))
+        filled[edit.chain] = replace(chain, routes=routes, targets=_expand_parts(base.targets, edit.targets))
     return _with_chains(sent, filled)
 
 
@@ -79,7 +79,7 @@ def _runs(positions: list[int], items: Sequence[_Item]) -> tuple[Run | _Item, ..
     return tuple(parts)
 
 
-def _expanded(before: Sequence[_Item], parts: Sequence[Run | _Item]) -> tuple[_Item, ...]:
+def _expand_parts(before: Sequence[_Item], parts: Sequence[Run | _Item]) -> tuple[_Item, ...]:
     items: list[_Item] = []
     for part in parts:
         if isinstance(part, tuple):
@@ -107,8 +107,8 @@ def _edited_hosts(before: tuple[VirtualHost, ...], edits: tuple[Run | HostEdit, 
     parts: list[Run | VirtualHost] = []
     for edit in edits:
         if isinstance(edit, HostEdit):
-            rules = _expanded(() if edit.base is None else before[edit.base].rules, edit.rules)
+            rules = _expand_parts(() if edit.base is None else before[edit.base].rules, edit.rules)
             parts.append(replace(edit.host, rules=rules))
         else:
             parts.append(edit)
-    return _expanded(before, parts)
+    return _expand_parts(before, parts)

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from mesh.ca.svid import load_certificate
 from mesh.http.head import Headers
 from mesh.proxy.client_cert_header import HEADER as HEADER
-from mesh.proxy.client_cert_header import without as without
+from mesh.proxy.client_cert_header import remove_header as remove_header
 
 ForwardClientCert = Literal["sanitize", "forward", "append_forward", "sanitize_set", "always_forward"]
 ClientCertField = Literal["subject", "uri", "dns", "cert"]
@@ -93,15 +93,15 @@ def compile_edit(mode: ForwardClientCert) -> Edit | None:
         case "always_forward":
             return lambda headers, _: headers
         case "forward":
-            return lambda headers, own: headers if own else without(headers)
+            return lambda headers, own: headers if own else remove_header(headers)
         case "sanitize_set":
-            return lambda headers, own: (*without(headers), (HEADER, own)) if own else without(headers)
+            return lambda headers, own: (*remove_header(headers), (HEADER, own)) if own else remove_header(headers)
         case "append_forward":
             return _append
 
 
 def _append(headers: Headers, own: bytes) -> Headers:
     if not own:
-        return without(headers)
+        return remove_header(headers)
     before = [value for name, value in headers if name == HEADER and value]
-    return (*without(headers), (HEADER, b",".join((*before, own))))
+    return (*remove_header(headers), (HEADER, b",".join((*before, own))))

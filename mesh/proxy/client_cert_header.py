@@ -8,7 +8,7 @@ HEADER: Final = b"x-forwarded-client-cert"
 _HEADER_BYTES: Final = len(HEADER)
 
 
-def without(headers: Headers) -> Headers:
+def remove_header(headers: Headers) -> Headers:
     """Remove the header in every spelling that an application may accept: CGI and WSGI treat `_` as `-`.
 
     This runs for every request, so it returns the same object quickly if the header is absent.

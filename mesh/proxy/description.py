@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 from mesh.traffic.policy import RetryPolicy
 from mesh.traffic.route import WHOLE_PATH, DirectResponse, Forward, Redirect, RouteTable, Rule
 from mesh.traffic.tcp_route import TcpRule
@@ -157,7 +157,7 @@ def described_routes(table: RouteTable, *, proxy_id: str, listener: str, target:
         for number, rule in enumerate(host.rules, 1):
             yield RouteDescription(
                 proxy_id, listener, host.name, host.domains, rule.name or f"#{number}",
-                tuple(map(match_in_words, rule.matches)), action_in_words(rule), tuple(extras_in_words(rule)),
+                tuple(map(describe_match, rule.matches)), describe_action(rule), tuple(describe_extras(rule)),
             )  # fmt: skip
 
 
@@ -171,17 +171,17 @@ def _path(match: PathMatch) -> str:
     return f"path {match.kind} {match.value}{' (ignoring case)' if match.ignore_case else ''}"
 
 
-def _named(kind: str, matches: Iterable[NamedMatch]) -> Iterable[str]:
+def _describe_matches(kind: str, matches: Iterable[NamedMatch]) -> Iterable[str]:
     return (f"{kind} {match.name} {_text(match.match)}" for match in matches)
 
 
-def match_in_words(match: RouteMatch) -> str:
+def describe_match(match: RouteMatch) -> str:
     """Describe the requests that a match selects."""
     parts = [_path(match.path)] if match.path is not None else []
     if match.methods:
         parts.append(f"method {','.join(match.methods)}")
-    parts.extend(_named("header", match.headers))
-    parts.extend(_named("query", match.query))
+    parts.extend(_describe_matches("header", match.headers))
+    parts.extend(_describe_matches("query", match.query))
     parts.extend(f"authority {_text(authority)}" for authority in match.authorities)
     for name, values in (
         ("scheme", match.schemes),
@@ -203,7 +203,7 @@ def _rewritten_part(rule: Rule) -> str:
     return "path" if all(is_whole) else "matched path or prefix"
 
 
-def rewrites_in_words(rule: Rule) -> Iterable[str]:
+def describe_rewrites(rule: Rule) -> Iterable[str]:
     """Describe how a rule changes the path and the host of the requests that it forwards."""
     if not isinstance(rule.action, Forward):
         return
@@ -218,7 +218,7 @@ def rewrites_in_words(rule: Rule) -> Iterable[str]:
         yield f"host becomes {host}"
 
 
-def action_in_words(rule: Rule) -> str:
+def describe_action(rule: Rule) -> str:
     """Describe a rule's action."""
     match rule.action:
         case Forward(targets=targets):
@@ -226,7 +226,7 @@ def action_in_words(rule: Rule) -> str:
             shares = [
                 target.target if len(targets) == 1 else f"{target.target} {target.weight}/{whole}" for target in targets
             ]
-            return ", ".join((f"to {shown(', '.join(shares))}", *rewrites_in_words(rule)))
+            return ", ".join((f"to {display_name(', '.join(shares))}", *describe_rewrites(rule)))
         case Redirect(status=status, scheme=scheme, host=host, path=path, prefix_rewrite=prefix):
             where = " ".join(part for part in (scheme, host, path, prefix or "") if part)
             return f"redirect {status} {where}".rstrip()
@@ -234,28 +234,28 @@ def action_in_words(rule: Rule) -> str:
             return f"respond with {status}"
 
 
-def retries_in_words(policy: RetryPolicy) -> str:
+def describe_retries(policy: RetryPolicy) -> str:
     """Describe the number of retries and their conditions."""
     return f"retries {policy.retries} on {','.join(policy.conditions)}"
 
 
-def extras_in_words(rule: Rule) -> Iterable[str]:
+def describe_extras(rule: Rule) -> Iterable[str]:
     """Describe a rule's other settings, such as timeouts, retries and faults."""
     if rule.timeouts.request_s is not None:
         yield f"timeout {rule.timeouts.request_s:g}s" if rule.timeouts.request_s else "no timeout"
     if rule.timeouts.idle_s is not None:
         yield f"idle timeout {rule.timeouts.idle_s:g}s"
     if rule.retry is not None:
-        yield retries_in_words(rule.retry)
+        yield describe_retries(rule.retry)
     for settings in (*rule.side_targets, rule.delay, rule.abort, rule.cors, rule.rate_limit):
         if settings is not None:
             yield settings.describe()
     yield from filter(None, (rule.request_headers.describe("request"), rule.response_headers.describe("response")))
 
 
-def tcp_action_in_words(rule: TcpRule) -> str:
+def describe_tcp_action(rule: TcpRule) -> str:
     """Describe where a TCP or TLS rule sends its connections."""
-    return action_in_words(Rule(Forward(rule.targets))) if rule.targets else "close the connection"
+    return describe_action(Rule(Forward(rule.targets))) if rule.targets else "close the connection"
 
 
 def described_tcp_routes(rules: Iterable[TcpRule], *, proxy_id: str, listener: str) -> list[RouteDescription]:
@@ -267,8 +267,8 @@ def described_tcp_routes(rules: Iterable[TcpRule], *, proxy_id: str, listener: s
             "",
             rule.server_names,
             rule.name,
-            tuple(match_in_words(match) for match in rule.matches if match.source_metadata) or ("every connection",),
-            tcp_action_in_words(rule),
+            tuple(describe_match(match) for match in rule.matches if match.source_metadata) or ("every connection",),
+            describe_tcp_action(rule),
             (),
         )
         for rule in rules

@@ -39,12 +39,12 @@ _NEVER: Final = frozenset((b"proxy",))  # it would become HTTP_PROXY in a CGI en
 _ABOUT_CLIENT: Final = CLIENT_HEADERS | {b"x-request-id"}
 
 
-def _treatment(name: bytes, underscores: str) -> int:
+def _header_action(name: bytes, underscores: str) -> int:
     if b"_" in name:
         # CGI and WSGI servers read `x_real_ip` as `x-real-ip`.
         if underscores == "reject":
             return _REJECTED
-        return _KEPT if underscores == "allow" and _treatment(name.replace(b"_", b"-"), "") == _KEPT else _REMOVED
+        return _KEPT if underscores == "allow" and _header_action(name.replace(b"_", b"-"), "") == _KEPT else _REMOVED
     if name in _NEVER or name.startswith(_NEVER_PREFIXES):
         return _REMOVED
     if name in (_FOR, _PROTO, _HOST, _PORT):
@@ -54,7 +54,7 @@ def _treatment(name: bytes, underscores: str) -> int:
 
 def is_reported_by_proxies(name: bytes) -> bool:
     """Return whether a trusted proxy can set this header, other than X-Forwarded-For."""
-    return name != _FOR and _treatment(name, "") in (_FROM_PROXIES, _REPLACED)
+    return name != _FOR and _header_action(name, "") in (_FROM_PROXIES, _REPLACED)
 
 
 class UnderscoreInName(Exception):
@@ -71,10 +71,10 @@ class Peer:
         self.forwarded = forwarded
         self.origin = Origin(address, address)
         self.is_trusted = forwarded.trusted.has(address)
-        self.headers = _describing(address.encode(), address.encode(), forwarded.scheme, forwarded.port)
+        self.headers = _forwarding_headers(address.encode(), address.encode(), forwarded.scheme, forwarded.port)
 
 
-def _describing(client: bytes, hops: bytes, scheme: bytes, port: bytes) -> Headers:
+def _forwarding_headers(client: bytes, hops: bytes, scheme: bytes, port: bytes) -> Headers:
     return (_FOR, hops), (_PROTO, scheme), (_PORT, port), (b"x-envoy-external-address", client)
 
 
@@ -97,7 +97,7 @@ class ForwardedHeaders:
         for name, _ in headers:
             if treatments.get(name, -1) != _KEPT:
                 reported = {}
-                headers = self._filtered(headers, reported, is_trusted=peer.is_trusted)
+                headers = self._filter_headers(headers, reported, is_trusted=peer.is_trusted)
                 break
         head = request.copy()
         if reported:
@@ -112,13 +112,13 @@ class ForwardedHeaders:
             head.headers += ((_HOST, host),)
         return head
 
-    def _filtered(self, headers: Headers, reported: dict[bytes, bytes], *, is_trusted: bool) -> Headers:
+    def _filter_headers(self, headers: Headers, reported: dict[bytes, bytes], *, is_trusted: bool) -> Headers:
         """Return the headers to keep, and put a trusted proxy's X-Forwarded headers into `reported`."""
         kept: list[tuple[bytes, bytes]] = []
         for name, value in headers:
             treatment = self._treatments.get(name, -1)
             if treatment < 0:
-                treatment = _treatment(name, self._underscores)
+                treatment = _header_action(name, self._underscores)
                 if len(self._treatments) >= NAMES_CACHED_MAX:
                     self._treatments.clear()
                 if len(name) <= _NAME_BYTES_CACHED_MAX:
@@ -150,7 +150,7 @@ class ForwardedHeaders:
         else:
             port = self.port if scheme == self.scheme else _DEFAULT_PORTS[scheme]
         head.origin = Origin(hops[0], hops[-1])
-        head.headers = headers + _describing(hops[-1].encode(), ",".join(reversed(hops)).encode(), scheme, port)
+        head.headers = headers + _forwarding_headers(hops[-1].encode(), ",".join(reversed(hops)).encode(), scheme, port)
 
 
 def _address_in(entry: bytes) -> str:

@@ -996,16 +996,16 @@ class RetryAttempts:
     def hedge(self) -> None:
         """Start a hedged attempt alongside the exchange's own, which has timed out but continues."""
         self._hedged = True
-        self._hedge_beside(self._exchange)
+        self._start_hedge_anyway(self._exchange)
 
     # ---- hedged attempts
 
     def hedge_timed_out(self, hedged_try: "HedgedAttempt") -> None:
         """Start another hedged attempt alongside one that has timed out."""
         hedged_try.hedged = True
-        self._hedge_beside(hedged_try)
+        self._start_hedge_anyway(hedged_try)
 
-    def _hedge_beside(self, attempt: Attempt) -> None:
+    def _start_hedge_anyway(self, attempt: Attempt) -> None:
         """Hedge regardless of the retry conditions, which do not apply while the attempt is still running."""
         self._exchange.skip_endpoint(attempt)
         if self._verdict() == "retry":

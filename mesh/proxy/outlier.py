@@ -98,13 +98,13 @@ class OutlierRecord:
         """Record a response with this status. For gRPC see `status_of_grpc`."""
         errors = self._detector.policy.error_statuses
         if status in errors if errors else 500 <= status <= 599:
-            self._erred(status, now)
+            self._record_error(status, now)
         else:
             self._requests += 1
             self._successes += 1
             self._consecutive_5xx = self._consecutive_gateway = 0
 
-    def _erred(self, status: int, now: float) -> None:
+    def _record_error(self, status: int, now: float) -> None:
         self._requests += 1
         policy = self._detector.policy
         if status in _GATEWAY_ERRORS:
@@ -145,7 +145,7 @@ class OutlierRecord:
         if kind == "overflow":
             return
         if not self._detector.split:
-            self._erred(503, now)
+            self._record_error(503, now)
             return
         self._local_requests += 1
         self._consecutive_local += 1
@@ -279,7 +279,7 @@ class OutlierDetector:
     def _ejection_max_s(self) -> float:
         return max(self.policy.max_ejection_time_s, self.policy.base_ejection_time_s)
 
-    def _enforced(self, kind: EjectionKind) -> bool:
+    def _is_enforced(self, kind: EjectionKind) -> bool:
         policy = self.policy
         percent = {
             "consecutive_5xx": policy.enforcing_consecutive_5xx,
@@ -302,7 +302,7 @@ class OutlierDetector:
         if ejected_percent > policy.max_ejection_percent and not (policy.always_eject_one_host and stats.active == 0):
             stats.overflow += 1
             return
-        if not self._enforced(kind):
+        if not self._is_enforced(kind):
             return
         stats.active += 1
         stats.enforced[kind] += 1

@@ -21,7 +21,7 @@ C = TypeVar("C")
 W = TypeVar("W")
 
 
-def is_worn(age_s: float, requests: int, policy: PoolPolicy) -> bool:
+def is_past_limits(age_s: float, requests: int, policy: PoolPolicy) -> bool:
     """Return whether a connection has reached its maximum age or number of requests."""
     return age_s > (policy.age_max_s or AGE_MAX_S) or requests >= (policy.requests_max or REQUESTS_PER_CONNECTION_MAX)
 
@@ -141,8 +141,8 @@ class ConnectionPool(Generic[C, W]):
         self._spare.pop(connection, None)
 
     def worn(self, age_s: float, requests: int, policy: PoolPolicy) -> bool:
-        """Return the result of `is_worn`."""
-        return is_worn(age_s, requests, policy)
+        """Return the result of `is_past_limits`."""
+        return is_past_limits(age_s, requests, policy)
 
     def put_idle(self, connection: C, age_s: float, requests: int, policy: PoolPolicy, *, costly: bool = False) -> bool:
         """Return a connection to the pool.

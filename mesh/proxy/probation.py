@@ -120,7 +120,7 @@ class FailureAccrualGate:
         is the minimum length of the first penalty.
         """
         if self.state == "open":
-            return self._counted(outcome, now, asked_s)
+            return self._count_outcome(outcome, now, asked_s)
         if not probe or self.state != "probation":
             return False  # a late response to a request from before the gate shut
         good = outcome == "success" or (outcome == "limited" and self._window is None)
@@ -146,7 +146,7 @@ class FailureAccrualGate:
         self.wakes_at = _NEVER
         return True
 
-    def _counted(self, outcome: Outcome, now: float, requested_s: float) -> bool:
+    def _count_outcome(self, outcome: Outcome, now: float, requested_s: float) -> bool:
         policy, window = self._policy, self._window
         self._failures = self._failures + 1 if outcome == "failure" else 0
         if window is not None:

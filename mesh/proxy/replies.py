@@ -75,17 +75,17 @@ def response_too_large(reason: str) -> Reply:
     return Reply(502, text, "UPE", (), UPSTREAM_PROTOCOL_ERROR.details, grpc_status=RESOURCE_EXHAUSTED)
 
 
-def _wrong_protocol(text: bytes) -> Reply:
+def _wrong_protocol_reply(text: bytes) -> Reply:
     return Reply(502, text, "UPE", (), "upstream_reset_before_response_started{protocol_error}")
 
 
-NOT_HTTP1 = _wrong_protocol(
+NOT_HTTP1 = _wrong_protocol_reply(
     b"the application speaks HTTP/2 only, but the service's protocol is http: set it to http2 or grpc"
 )
-NOT_HTTP2 = _wrong_protocol(
+NOT_HTTP2 = _wrong_protocol_reply(
     b"the application speaks HTTP/1.1 only, but the service's protocol is http2 or grpc: set it to http"
 )
-NO_GRPC = _wrong_protocol(b"the application speaks HTTP/1.1 only, but gRPC needs HTTP/2")
+NO_GRPC = _wrong_protocol_reply(b"the application speaks HTTP/1.1 only, but gRPC needs HTTP/2")
 CONNECT_FAILED = _reset("UF", "remote connection failure", unreached=True)
 CONNECT_TIMED_OUT = _reset("UF", "connection timeout", unreached=True)
 TIMED_OUT = Reply(504, b"upstream request timeout", "UT", (), "response_timeout", grpc_status=DEADLINE_EXCEEDED)

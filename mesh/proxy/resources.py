@@ -6,7 +6,7 @@ from operator import attrgetter
 import msgspec
 from msgspec.structs import replace
 
-from mesh.proxy.chain_edits import joined, split
+from mesh.proxy.chain_edits import join_config, split
 from mesh.proxy.directory import changed_directory, directory_changes
 from mesh.proxy.sidecar_config import (
     ChainEdit,
@@ -18,7 +18,7 @@ from mesh.proxy.sidecar_config import (
     SidecarConfig,
     SidecarProtocol,
     WorkerConfig,
-    altered,
+    changed_sidecars,
 )
 from mesh.proxy.sidecar_config import ListenerKey as ListenerKey  # to be had here, too
 from mesh.traffic.route import RouteTable
@@ -163,7 +163,7 @@ def bound_keys(*sidecars: SidecarConfig) -> frozenset[ListenerKey]:
     return frozenset[ListenerKey]().union(*[sidecar.sockets for sidecar in sidecars])
 
 
-def without(sidecar: SidecarConfig, keys: Collection[ListenerKey]) -> SidecarConfig:
+def without_listeners(sidecar: SidecarConfig, keys: Collection[ListenerKey]) -> SidecarConfig:
     """Return the sidecar without its listeners on these addresses and ports."""
     if not keys or sidecar.sockets.isdisjoint(keys):
         return sidecar
@@ -203,21 +203,21 @@ def collisions(
 
 def listener_changes(before: WorkerConfig, after: WorkerConfig) -> ListenerChanges:
     """Return the changes from one configuration to another. A listener that is in both stays bound."""
-    changed, gone = altered(before.sidecars, after.sidecars)
+    changed, gone = changed_sidecars(before.sidecars, after.sidecars)
     wanted = tuple([new for _, new in changed])
     former = (*[old for old, _ in changed if old is not None], *gone)
     old, new = bound_keys(*former), bound_keys(*wanted)
     return ListenerChanges(tuple(sorted(new - old)), tuple(sorted(old - new)), wanted, former)
 
 
-def merged(before: WorkerConfig, change: ConfigChange) -> WorkerConfig:
+def apply_change(before: WorkerConfig, change: ConfigChange) -> WorkerConfig:
     """Return the configuration that results from applying `change` to `before`."""
     sidecars = {sidecar.proxy_id: sidecar for sidecar in before.sidecars}
     for proxy_id in change.removed:
         sidecars.pop(proxy_id, None)
     for sidecar in change.sidecars:
         edits = [edit for edit in change.edits if edit.proxy_id == sidecar.proxy_id]
-        sidecars[sidecar.proxy_id] = joined(sidecars[sidecar.proxy_id], sidecar, edits) if edits else sidecar
+        sidecars[sidecar.proxy_id] = join_config(sidecars[sidecar.proxy_id], sidecar, edits) if edits else sidecar
     directory = changed_directory(before.directory, change.directory)
     return replace(before, version=change.version, sidecars=tuple(sidecars.values()), directory=directory)
 
@@ -231,7 +231,7 @@ def difference(before: WorkerConfig, after: WorkerConfig) -> ConfigChange | None
         return None
     if len(set(map(attrgetter("proxy_id"), after.sidecars))) < len(after.sidecars):
         return None
-    changed, gone = altered(before.sidecars, after.sidecars)
+    changed, gone = changed_sidecars(before.sidecars, after.sidecars)
     removed = sorted(sidecar.proxy_id for sidecar in gone)
     sent: list[SidecarConfig] = []
     edits: list[ChainEdit] = []

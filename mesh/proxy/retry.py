@@ -162,7 +162,7 @@ class RetryRules:
         elif head.status in self._statuses:
             # A rate-limited response is retried only with the condition `envoy-ratelimited`.
             return head.header(_RATELIMITED) is None
-        return head.status in self._statuses or (bool(self._matches) and self._matched(head.headers))
+        return head.status in self._statuses or (bool(self._matches) and self._matches_any(head.headers))
 
     def _has_retriable_header(self, head: ResponseHead) -> bool:
         headers = head.headers
@@ -170,9 +170,9 @@ class RetryRules:
             return self._ratelimited
         if head.status in self._statuses or head.header(b"grpc-status") in self._grpc:
             return True
-        return any(name in self._header_names for name, _ in headers) or self._matched(headers)
+        return any(name in self._header_names for name, _ in headers) or self._matches_any(headers)
 
-    def _matched(self, headers: Headers) -> bool:
+    def _matches_any(self, headers: Headers) -> bool:
         return any(matches(headers) for matches in self._matches)
 
     def pause_s(

@@ -67,7 +67,7 @@ class _Unmerged(Generic[Item]):
 
     def narrow(self, _head: RequestHead, _source: str) -> "_Found[Item]":
         """Return the candidates, merged in order."""
-        return tuple((entry.check, entry.item) for entry in _merged(self.orders, self.conditions, self.items))
+        return tuple((entry.check, entry.item) for entry in _merge_entries(self.orders, self.conditions, self.items))
 
 
 class _Deferred:
@@ -121,7 +121,7 @@ def _reader(key: _Key) -> Value:
             return lambda head, _: query_value(head.query, name)
 
 
-def _narrowed(entries: Sequence[_Entry[Item]], depth: int = SPLIT_DEPTH_MAX) -> _Found[Item]:
+def _partition_candidates(entries: Sequence[_Entry[Item]], depth: int = SPLIT_DEPTH_MAX) -> _Found[Item]:
     """Return the candidates in order, partitioned wherever that at least halves the longest list."""
     if len(entries) >= SPLIT_FROM and depth:
         allowed = [_values(entry.match) for entry in entries]
@@ -149,8 +149,8 @@ def _narrowed(entries: Sequence[_Entry[Item]], depth: int = SPLIT_DEPTH_MAX) -> 
                 rest.append(entry)
                 for entries_of_value in lists.values():
                     entries_of_value.append(entry)
-            table = {value: _narrowed(lists[value], depth - 1) for value in sorted(lists)}
-            return _Split(_reader(key), table, _narrowed(rest, depth - 1))
+            table = {value: _partition_candidates(lists[value], depth - 1) for value in sorted(lists)}
+            return _Split(_reader(key), table, _partition_candidates(rest, depth - 1))
     return tuple((entry.check, entry.item) for entry in entries)
 
 
@@ -204,7 +204,7 @@ def _keys(path: PathMatch | None) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]
     return (value,), (value + b"/",)
 
 
-def _merged(orders: list[list[int]], conditions: list["_Conditions"], items: list[Item]) -> list[_Entry[Item]]:
+def _merge_entries(orders: list[list[int]], conditions: list["_Conditions"], items: list[Item]) -> list[_Entry[Item]]:
     """Return the entries at these positions in rule order, up to the first that always matches."""
     entries: list[_Entry[Item]] = []
     for order in sorted({order for one in orders for order in one}):
@@ -302,7 +302,7 @@ class RouteIndex(Generic[Item]):
         self._budget -= sum([len(one) for one in orders])
         found: _Found[Item]
         if self._budget >= 0:
-            found = _narrowed(_merged(orders, self._conditions, self._items))
+            found = _partition_candidates(_merge_entries(orders, self._conditions, self._items))
         else:
             found = _Unmerged(orders, self._conditions, self._items)
         if path in self._exact:

@@ -177,11 +177,13 @@ def _compile_rewrite(action: Forward | Redirect | DirectResponse, path: PathMatc
     return None if action.regex_rewrite is None else compile_regex_rewrite(action.regex_rewrite)
 
 
-def _with(headers: Headers, name: bytes, value: bytes) -> Headers:
+def _with_header(headers: Headers, name: bytes, value: bytes) -> Headers:
     return (*[header for header in headers if header[0] != name], (name, value))
 
 
-def rewritten(route: Route, target: RouteTarget, head: RequestHead, context: EditContext | None = None) -> RequestHead:
+def rewrite_head(
+    route: Route, target: RouteTarget, head: RequestHead, context: EditContext | None = None
+) -> RequestHead:
     """Return the head to send to the target, or the same object if nothing changes.
 
     As in Envoy, headers are edited first, and then the path and host are rewritten. Each rewrite adds a header with the
@@ -196,9 +198,9 @@ def rewritten(route: Route, target: RouteTarget, head: RequestHead, context: Edi
     path, query = head.path, head.query
     if rewrite is not None:
         path, query = with_query(rewrite(path), query)
-        headers = _with(headers, _ORIGINAL_PATH, head.target)
+        headers = _with_header(headers, _ORIGINAL_PATH, head.target)
     if host:
-        headers = _with(headers, _ORIGINAL_HOST, head.authority)
+        headers = _with_header(headers, _ORIGINAL_HOST, head.authority)
     head = head.with_headers(headers)
     head.path, head.query, head.authority = path, query, host or head.authority
     return head

@@ -503,7 +503,7 @@ class ConfigChange(msgspec.Struct, frozen=True):
 Altered = tuple[SidecarConfig | None, SidecarConfig]  # a sidecar's previous and current configuration
 
 
-def altered(
+def changed_sidecars(
     before: Iterable[SidecarConfig], after: Iterable[SidecarConfig]
 ) -> tuple[list[Altered], tuple[SidecarConfig, ...]]:
     """Return the new and changed sidecars, and the removed ones."""

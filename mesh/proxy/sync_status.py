@@ -52,7 +52,7 @@ def service_of(proxy: Service) -> str:
     return (proxy.proxy and proxy.proxy.destination_service_name) or proxy.service
 
 
-def unreported(registered: Iterable[Service]) -> Iterator[ProxySync]:
+def unreported_proxies(registered: Iterable[Service]) -> Iterator[ProxySync]:
     """Yield what the catalog shows of the proxies of an agent that sent no report."""
     for one in registered:
         if one.kind:
@@ -89,7 +89,7 @@ def with_roots(
     )
 
 
-def trusting_others(nodes: Iterable[NodeProxies], root_ids: Collection[str]) -> dict[str, str]:
+def proxies_trusting_other_roots(nodes: Iterable[NodeProxies], root_ids: Collection[str]) -> dict[str, str]:
     """Return, by node, a proxy that may still trust a CA root other than these."""
     return {
         one.node: f"{proxy.proxy_id} still trusts an old root; see `mesh proxy-status`"
@@ -99,7 +99,7 @@ def trusting_others(nodes: Iterable[NodeProxies], root_ids: Collection[str]) -> 
     }
 
 
-def behind_root(nodes: Iterable[NodeProxies], root_id: str, *, signing: bool) -> dict[str, str]:
+def proxies_lacking_root(nodes: Iterable[NodeProxies], root_id: str, *, signing: bool) -> dict[str, str]:
     """Return, by node, why a proxy may not trust a CA root yet or, with `signing`, may have a leaf from another."""
 
     def reason(proxy: ProxySync) -> str:

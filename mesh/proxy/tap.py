@@ -159,8 +159,8 @@ def record_of(
         request_id=_text(exchange.forwarded.header(b"x-request-id") or b""),
         decision=exchange.decision,
         grpc_status=_text(status_of_call(exchange.request, response, trailers) or b""),
-        request_headers=_shown(head.headers) if headers else (),
-        response_headers=_shown(response.headers) if headers and response is not None else (),
+        request_headers=_visible_headers(head.headers) if headers else (),
+        response_headers=_visible_headers(response.headers) if headers and response is not None else (),
     )
 
 
@@ -168,7 +168,7 @@ def _text(value: bytes) -> str:
     return value[:VALUE_BYTES_MAX].decode("utf-8", "backslashreplace")
 
 
-def _shown(headers: Headers) -> tuple[tuple[str, str], ...]:
+def _visible_headers(headers: Headers) -> tuple[tuple[str, str], ...]:
     return tuple(
         (_text(name), _HIDDEN if name.lower() in SENSITIVE else _text(value))
         for name, value in headers[:HEADERS_SHOWN_MAX]

@@ -133,12 +133,12 @@ def _read_b3_multiple(named: Mapping[bytes, bytes]) -> RemoteContext | None:
     return None
 
 
-def replaced(headers: Headers, form: TraceForm, place: Headers) -> Headers:
+def replace_context(headers: Headers, form: TraceForm, place: Headers) -> Headers:
     """Return the headers with a new context in the same trace. Other forms are removed, as they would conflict."""
     gone = _ALL_BUT_STATE if form == "w3c" else TRACE_HEADERS
     return (*(pair for pair in headers if pair[0] not in gone), *place)
 
 
-def begun(headers: Headers, place: Headers) -> Headers:
+def begin_trace(headers: Headers, place: Headers) -> Headers:
     """Return the headers with the context of a new trace."""
     return (*(pair for pair in headers if pair[0] not in TRACE_HEADERS), *place)

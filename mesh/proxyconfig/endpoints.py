@@ -21,7 +21,7 @@ def matching_instances(rows: Sequence[ServiceHealth], expression: str, datacente
     """Return the instances that a subset's filter selects. Raise ConfigError if it cannot be applied."""
     try:
         wanted = _filter_of(expression) if expression else None
-        return [row for row in rows if wanted is None or wanted.matches(_filterable(row, datacenter))]
+        return [row for row in rows if wanted is None or wanted.matches(_filterable_row(row, datacenter))]
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
 
@@ -60,7 +60,7 @@ def locality_of(node_meta: Mapping[str, str]) -> str:
     return f"{region}/{zone}" if region and zone else region
 
 
-def _filterable(row: ServiceHealth, datacenter: str) -> dict[str, object]:
+def _filterable_row(row: ServiceHealth, datacenter: str) -> dict[str, object]:
     """Return a row in the API's JSON form, against which subset filters are evaluated."""
     node, service = row.node, row.service
     return {

@@ -15,10 +15,10 @@ from mesh.names import fold
 from mesh.proxy.sidecar_config import DynamicHosts
 from mesh.proxyconfig.origination import Origination
 from mesh.resources.istio.egress import deciding_intention, denying_intention, dialed_hosts
-from mesh.resources.istio.service_entry import Outside, Place, label_of
+from mesh.resources.istio.service_entry import ExternalEndpoint, ExternalPort, label_of
 from mesh.resources.names import Labels, labels_of
 from mesh.traffic.credentials import Credential, CredentialRef
-from mesh.traffic.external_hosts import canonical_host, is_external, is_host_name, shown, wildcards_over
+from mesh.traffic.external_hosts import canonical_host, display_name, is_external, is_host_name, wildcards_over
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class ExternalHost:
     """One host of an entry at one port. `outside` may have other hosts too, or a wildcard that covers this one."""
 
     name: str
-    outside: Outside
+    outside: ExternalPort
 
     @property
     def label(self) -> str:
@@ -39,12 +39,12 @@ class ExternalHost:
         return self.name.startswith("*")
 
     @property
-    def places(self) -> tuple[Place, ...]:
+    def places(self) -> tuple[ExternalEndpoint, ...]:
         """The fixed destinations. There are none for a wildcard without endpoints."""
         outside = self.outside
         if outside.has_endpoints or (outside.address and not outside.is_resolved):
             return outside.places
-        return () if self.is_wildcard else (Place(self.name, outside.target_port),)
+        return () if self.is_wildcard else (ExternalEndpoint(self.name, outside.target_port),)
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Egress:
     `workload` limits the hosts that it can see. Intentions deny hidden hosts too.
     """
 
-    known: Sequence[Outside]
+    known: Sequence[ExternalPort]
     caller: str
     calls: Sequence[Intention]
     workload: WorkloadConfig
@@ -79,14 +79,14 @@ class Egress:
             found.setdefault(fold(one.destination), []).append(one)
         return found
 
-    def _denying(self, names: tuple[str, ...]) -> Intention | None:
+    def _denying_intention(self, names: tuple[str, ...]) -> Intention | None:
         calls = [one for name in names for one in self._calls_by_host.get(fold(name), ())]
-        return denying_intention(Outside(names, "", 0, ()), self.caller, calls) if calls else None
+        return denying_intention(ExternalPort(names, "", 0, ()), self.caller, calls) if calls else None
 
     def ports(self, label: str) -> list[ExternalHost]:
         """Return the ports of a host: those of its own entries in order of precedence, then those of wildcards."""
         found = list(self._by_label.get(fold(label), ()))
-        name = shown(label)
+        name = display_name(label)
         for wildcard in wildcards_over(name) if is_external(label) else ():
             taken = {one.outside.port for one in found}
             wider = self._by_label.get(label_of(wildcard, ""), ())
@@ -107,14 +107,14 @@ class Egress:
         """
         named = (label_of(one.destination, "") for one in self.calls if is_host_name(fold(one.destination)))
         for label in dict.fromkeys((*self._by_label, *filter(is_external, configured), *named)):
-            if label in self._by_label or is_host_name(shown(label)):
+            if label in self._by_label or is_host_name(display_name(label)):
                 yield from (one for one in self.ports(label) if self.workload.may_dial(one.outside))
 
     def intention(self, host: ExternalHost) -> Intention | None:
         """Return the intention that denies the caller's connections to a host, or that has L7 permissions."""
         # Hosts that share an address are denied together, unless each call names its host.
         is_shared = host.outside.protocol == "tcp" and not host.is_wildcard
-        return self._denying((host.name, *(host.outside.names if is_shared else ())))
+        return self._denying_intention((host.name, *(host.outside.names if is_shared else ())))
 
     def own_intention(self, host: ExternalHost) -> Intention | None:
         """Return the intention that decides about a host, whether it allows or denies."""
@@ -123,16 +123,16 @@ class Egress:
         )
 
     @cached_property
-    def restricted(self) -> tuple[tuple[Outside, Intention], ...]:
+    def restricted(self) -> tuple[tuple[ExternalPort, Intention], ...]:
         """The entries that intentions deny or limit to some requests, hidden or not, with names under wildcards."""
         wildcards = [one for one in self.known if any(name.startswith("*") for name in one.names)]
         covered = [
-            replace(one, names=(name,), places=one.places or (Place(name, one.target_port),))
+            replace(one, names=(name,), places=one.places or (ExternalEndpoint(name, one.target_port),))
             for name in sorted(filter(is_host_name, self._calls_by_host))
             for one in wildcards
             if not set(wildcards_over(name)).isdisjoint(map(canonical_host, one.names))
         ]
-        found = ((one, self._denying(one.names)) for one in (*self.known, *covered))
+        found = ((one, self._denying_intention(one.names)) for one in (*self.known, *covered))
         return tuple((outside, intention) for outside, intention in found if intention is not None)
 
     def _restricted_addresses(self, port: int, host: str) -> tuple[str, ...]:
@@ -144,7 +144,7 @@ class Egress:
         """Return the names of the hosts, other than `host`, that intentions restrict."""
         names = (canonical_host(name) for one, _intention in self.restricted for name in one.names)
         own = (name for name in dict.fromkeys(names) if name != host and "*" not in name)
-        return tuple(name for name in own if self._denying((name,)))
+        return tuple(name for name in own if self._denying_intention((name,)))
 
     def dynamic(self, host: ExternalHost, *, follows_dialed: bool) -> DynamicHosts:
         """Return the settings of a target that finds the destination for each call."""

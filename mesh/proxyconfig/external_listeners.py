@@ -93,7 +93,9 @@ class ExternalListeners:
             if rendered is None or rendered[0] != known:
                 warned = len(self._warnings)
                 listener = self.listener(host, Upstream(host.name), key, outside.port)
-                listener = self._matched(replace(listener, role="virtual", connections_max=CONNECTIONS_MAX), host)
+                listener = self._with_host_match(
+                    replace(listener, role="virtual", connections_max=CONNECTIONS_MAX), host
+                )
                 listener = self._without_unlisted_names(listener, host)
                 rendered = known, self._without_restricted_names(listener, host), self._warnings[warned:]
             else:
@@ -149,7 +151,7 @@ class ExternalListeners:
             originates_tls=listener.protocol == "http" and _encrypts(listener),
         )
 
-    def _matched(self, listener: OutboundListener, host: ExternalHost) -> OutboundListener:
+    def _with_host_match(self, listener: OutboundListener, host: ExternalHost) -> OutboundListener:
         """Add how a transparent proxy recognizes the host, and have its calls keep their address where that is safe."""
         outside, target, match = host.outside, listener.target, listener.external
         assert match is not None, "`listener` sets it"

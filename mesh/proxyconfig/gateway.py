@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from mesh.effective.config import EffectiveConfig
 from mesh.filters.ext_authz.render import grpc_targets, provider_labels, with_providers
 from mesh.gateways.compiler import GatewayCompiler, served_by, serves
-from mesh.gateways.entitlement import UNRESTRICTED, Entitlement, admitted
+from mesh.gateways.entitlement import UNRESTRICTED, Entitlement, permitted_gateways
 from mesh.gateways.hostnames import ANY_HOST
 from mesh.gateways.model import Gateway, GatewaySet, Listener, ListenerTls, Status
 from mesh.gateways.reports import ListenerProblem
@@ -39,7 +39,7 @@ from mesh.proxyconfig.gateway_backends import (
     routed_connections,
     routed_host,
 )
-from mesh.proxyconfig.gateway_callers import CallerAccess, ChainBackends, backends_of, combined, routed_backends
+from mesh.proxyconfig.gateway_callers import CallerAccess, ChainBackends, backends_of, combine_backends, routed_backends
 from mesh.proxyconfig.gateway_settings import EGRESS_DEFAULTS, GatewaySettings, gateway_settings
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.off_mesh import tls_settings
@@ -152,13 +152,13 @@ class GatewayRenderer:
         remotes: Sequence[RemoteCluster] = (),
     ) -> GatewayNeeds:
         """Return what `render` will ask for. The entries that its targets have looked up can lead to more services."""
-        return self._planned(config, service, entitlement, remotes).needs
+        return self._build_plan(config, service, entitlement, remotes).needs
 
     def render(self, facts: GatewayInputs, former: SidecarConfig | None = None) -> RenderedGateway:
         """Render the instance's configuration. An invalid access log format keeps its value from `former`."""
         own, proxy = facts.proxy, facts.proxy.service.proxy
         assert proxy is not None, "the service comes from `as_proxy`"
-        plan = self._planned(own.config, own.service, facts.entitlement, own.remotes)
+        plan = self._build_plan(own.config, own.service, facts.entitlement, own.remotes)
         rendering = _Rendering(facts, plan, self._targets, self._caller_access(facts))
         warnings = rendering.warnings
         settings = gateway_settings(proxy.config, public_address(own, proxy), warnings)
@@ -205,7 +205,7 @@ class GatewayRenderer:
         sources = (one.source for one in compiled.gateways if serves(service, one))
         return {f"{one}: {text}" for one in sources for text in failures_of(compiled.statuses.get(one, Status()))}
 
-    def _planned(
+    def _build_plan(
         self, config: EffectiveConfig, service: Service, entitlement: Entitlement, remotes: Sequence[RemoteCluster]
     ) -> _Plan:
         datacenters = datacenters_of(remotes)
@@ -218,7 +218,7 @@ class GatewayRenderer:
         ):
             return former
         problems: list[ListenerProblem] = []
-        gateways = served_by(service, admitted(service, compiled.gateways, entitlement, problems))
+        gateways = served_by(service, permitted_gateways(service, compiled.gateways, entitlement, problems))
         sockets = sockets_of(gateways, problems)
         shifts = canary_shifts(config)
         known = former.routes if former is not None and former.shifts == shifts else {}
@@ -285,7 +285,7 @@ def _chain_backends(
         called = [domain for domain, one in hosts.items() if one.backends] if is_http else group.server_names
         is_named = all(egress.ports(host_label(one)) for one in called)
         by_domain = {domain: routed_backends(one.host.rules, by_target) for domain, one in hosts.items()}
-        by_domain = by_domain if is_http else {ANY_HOST: combined(list(by_target.values()))}
+        by_domain = by_domain if is_http else {ANY_HOST: combine_backends(list(by_target.values()))}
         yield name, ChainBackends(by_domain, is_http, any(external) and all(external) and (is_named or mesh_tls))
 
 
@@ -374,7 +374,7 @@ class _Rendering:
             name,
             "http" if is_http else "tcp",
             server_names=() if ANY_HOST in group.server_names else group.server_names,
-            tls=None if listener.tls is None or mesh_tls else self._terminated(listener.tls, group.members),
+            tls=None if listener.tls is None or mesh_tls else self._termination_settings(listener.tls, group.members),
             mesh_tls=mesh_tls,
             routes=routes.table,
             tcp_routes=routes.tcp,
@@ -385,12 +385,12 @@ class _Rendering:
             head_bytes_max=max(member.listener.head_bytes_max for member in group.members),
         )
 
-    def _terminated(self, tls: ListenerTls, members: list[Member]) -> TerminatedTls:
+    def _termination_settings(self, tls: ListenerTls, members: list[Member]) -> TerminatedTls:
         """Return the usable certificates. Handshakes fail if there are none, or if clients cannot be verified."""
-        certificates = self._usable(tls.certificates, members, has_key=True)
+        certificates = self._usable_credentials(tls.certificates, members, has_key=True)
         if certificates and all(one.kind != "mesh" for one in tls.certificates):
             self._check_names(CertificateIndex(certificates), members)
-        client_cas = self._usable(tls.client_cas, members, has_key=False)
+        client_cas = self._usable_credentials(tls.client_cas, members, has_key=False)
         if tls.options.client_auth != "none" and not client_cas:
             certificates = ()
         return TerminatedTls(certificates, client_cas, tls.options)
@@ -404,7 +404,7 @@ class _Rendering:
             if not name.startswith("*") and not certificates.covers(name)
         )
 
-    def _usable(
+    def _usable_credentials(
         self, references: Iterable[CredentialRef], members: list[Member], *, has_key: bool
     ) -> tuple[Credential, ...]:
         usable = []

@@ -22,7 +22,7 @@ from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_se
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.resources.names import Labels
 from mesh.traffic.chain import Chain, compile_backend, followed_services, imported_services
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.remote_chains import with_all_datacenters
 from mesh.traffic.route import Forward, Rule, SideTarget, VirtualHost, WeightedTarget
@@ -42,7 +42,9 @@ class Backend(NamedTuple):
     @property
     def name(self) -> str:
         """The name of the rendered target. It does not depend on the catalog, so routes do not either."""
-        return shown(f"{self.target}:{self.port}" if self.port and self.target != INVALID_BACKEND else self.target)
+        return display_name(
+            f"{self.target}:{self.port}" if self.port and self.target != INVALID_BACKEND else self.target
+        )
 
 
 class _Routed(NamedTuple):
@@ -67,16 +69,16 @@ def routed_host(given: VirtualHost, former: RoutedHost | None, shifts: Mapping[s
     if former is not None and (former.given is given or former.given == given):
         return former
     known = {} if former is None else former.rules
-    rules = {id(rule): known.get(id(rule)) or _routed(rule, shifts) for rule in given.rules}
+    rules = {id(rule): known.get(id(rule)) or _route_rule(rule, shifts) for rule in given.rules}
     backends = dict.fromkeys(backend for one in rules.values() for backend in one.backends)
     return RoutedHost(given, replace(given, rules=tuple(one.rule for one in rules.values())), tuple(backends), rules)
 
 
-def _routed(given: Rule, shifts: Mapping[str, Shift]) -> _Routed:
+def _route_rule(given: Rule, shifts: Mapping[str, Shift]) -> _Routed:
     rule = shifted_rule(given, shifts) if shifts else given
     action, targets = rule.action, rule.action.targets if isinstance(rule.action, Forward) else ()
     if isinstance(action, Forward):
-        action = replace(action, targets=_renamed(targets))
+        action = replace(action, targets=_rename_targets(targets))
     named = replace(rule, action=action).with_side_targets(lambda target, port: (Backend(target, port).name, 0))
     return _Routed(given, named, tuple(_backends((*targets, *rule.side_targets))))
 
@@ -85,14 +87,14 @@ def routed_connections(rules: Iterable[TcpRule]) -> tuple[tuple[TcpRule, ...], t
     """Return TCP rules whose targets have their rendered names, and their backends."""
     rules = tuple(rules)
     backends = tuple(backend for rule in rules for backend in _backends(rule.targets))
-    return tuple(replace(rule, targets=_renamed(rule.targets)) for rule in rules), backends
+    return tuple(replace(rule, targets=_rename_targets(rule.targets)) for rule in rules), backends
 
 
 def _backends(targets: Iterable[WeightedTarget | SideTarget]) -> list[Backend]:
     return [Backend(one.target, one.port) for one in targets]
 
 
-def _renamed(targets: Iterable[WeightedTarget]) -> tuple[WeightedTarget, ...]:
+def _rename_targets(targets: Iterable[WeightedTarget]) -> tuple[WeightedTarget, ...]:
     return tuple(replace(one, target=Backend(one.target, one.port).name, port=0) for one in targets)
 
 
@@ -229,7 +231,7 @@ class GatewayTargets:
             return TargetConfig(backend.name, (), plain=True, unavailable_status=status)
         if options.policy is not None:
             own = chain.policies.get(fold(chain.target.name), TargetPolicy())
-            chain = replace(chain, policies={fold(chain.target.name): _overridden(own, options.policy)})
+            chain = replace(chain, policies={fold(chain.target.name): _override_fields(own, options.policy)})
         here, settings = self._settings
         known = UpstreamInputs(
             chain,
@@ -246,7 +248,7 @@ class GatewayTargets:
         return replace(target, name=backend.name, unavailable_status=status, http2=http2)
 
 
-def _overridden(own: TargetPolicy, wanted: TargetPolicy) -> TargetPolicy:
+def _override_fields(own: TargetPolicy, wanted: TargetPolicy) -> TargetPolicy:
     """Return `own` with each field that `wanted` sets."""
     unset = TargetPolicy()
     fields = (name for name in unset.__struct_fields__ if getattr(wanted, name) != getattr(unset, name))

@@ -77,10 +77,10 @@ def routed_backends(rules: Iterable[Rule], by_target: Mapping[str, Backends]) ->
                 own, name = by_target[one.target], host_in(one.host_rewrite or action.host_rewrite)
                 hosts = (ExternalHost(name, at.outside) if name and covers(at.name, name) else at for at in own.hosts)
                 found.append(Backends(tuple(hosts), own.services, (name,) if name else (), rewrites_path))
-    return combined(found)
+    return combine_backends(found)
 
 
-def combined(parts: Sequence[Backends]) -> Backends:
+def combine_backends(parts: Sequence[Backends]) -> Backends:
     """Return the backends of all these routes."""
     return Backends(
         tuple(host for one in parts for host in one.hosts),
@@ -130,7 +130,7 @@ class CallerAccess:
 
     def is_restricted(self, host: str) -> bool:
         """Return whether an intention limits some caller of this host, or of a name under this wildcard."""
-        return any(_limits(rule) for name in self._names_under(host) for rule in self._of(name).values())
+        return any(_limits(rule) for name in self._names_under(host) for rule in self._rules_of(name).values())
 
     def is_closed(self, backend: str) -> bool:
         """Return whether no caller may use an external host or a service through the gateway."""
@@ -144,18 +144,21 @@ class CallerAccess:
         return rule is not None and _limits(rule) and not rule.permissions
 
     def _sources(self, destinations: Iterable[str]) -> set[str]:
-        return {WILDCARD, *(source for name in {self._gateway, WILDCARD, *destinations} for source in self._of(name))}
+        return {
+            WILDCARD,
+            *(source for name in {self._gateway, WILDCARD, *destinations} for source in self._rules_of(name)),
+        }
 
     def _names_under(self, pattern: str) -> list[str]:
         return [name for name in self._intentions if covers(pattern, name) and (name == pattern or is_host_name(name))]
 
-    def _of(self, destination: str) -> Mapping[str, SourceRule]:
+    def _rules_of(self, destination: str) -> Mapping[str, SourceRule]:
         if destination not in self._deciding:
             self._deciding[destination] = deciding_intentions(source_rules(self._intentions.get(destination, ())))
         return self._deciding[destination]
 
     def _intention(self, source: str, destination: str) -> SourceRule | None:
-        return self._of(destination).get(source) or self._of(destination).get(WILDCARD)
+        return self._rules_of(destination).get(source) or self._rules_of(destination).get(WILDCARD)
 
     def _domains(self, routes: ChainBackends) -> dict[str, _Names]:
         """Return the names that decide about the calls for each domain, the most specific domain first.

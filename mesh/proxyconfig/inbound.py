@@ -29,7 +29,7 @@ from mesh.proxyconfig.connection_settings import timeout_s
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
 from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.remote_trust import calling_peers
-from mesh.proxyconfig.upstreams import needs_http2, supported
+from mesh.proxyconfig.upstreams import listener_protocol, needs_http2
 from mesh.resources.token_providers import providers_in, providers_named, tests_jwt_claims, with_keys
 from mesh.traffic.consul import path_match_of
 from mesh.traffic.effective import Entries, is_http_like
@@ -89,7 +89,7 @@ def _port_listener(
 ) -> InboundListener:
     service, settings, application_port = proxy.destination_service_name, LenientTable(proxy.config), port.port
     spoken = inbound_protocol(inputs.config, inputs.workload, proxy, port)
-    protocol = supported(spoken, service, warnings)
+    protocol = listener_protocol(spoken, service, warnings)
     rules = inputs.workload.rules(
         source_rules(inputs.intentions),
         port=application_port,

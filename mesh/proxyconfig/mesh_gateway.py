@@ -44,7 +44,7 @@ from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.gateway_settings import networks_in
 from mesh.proxyconfig.inbound import public_address
-from mesh.proxyconfig.remote_endpoints import dialable
+from mesh.proxyconfig.remote_endpoints import dialable_gateways
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.server_names import instance_server_name, service_server_name
 from mesh.traffic.entries.routing import ServiceResolver
@@ -252,7 +252,7 @@ def _hop(
     *,
     local_only: bool,
 ) -> TargetConfig:
-    usable = dialable([one for one in addresses if (one.address, one.port) not in excluded])
+    usable = dialable_gateways([one for one in addresses if (one.address, one.port) not in excluded])
     endpoints = dict.fromkeys(EndpointConfig(f"{one.address}:{one.port}", one.address, one.port) for one in usable)
     return replace(_HOP, name=name, endpoints=tuple(endpoints), server_names=(server_name,), local_only=local_only)
 

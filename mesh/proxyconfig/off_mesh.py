@@ -21,7 +21,7 @@ from mesh.state.filter import Filter
 from mesh.traffic.chain import Chain, ChainTarget
 from mesh.traffic.client_tls import ClientTls
 from mesh.traffic.effective import is_http_like
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.fields import LenientTable
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.policy import LoadBalancing
@@ -130,14 +130,19 @@ class OffMesh:
 
     def tls(self, at_port: PortTarget) -> ClientTls | None:
         """Return the TLS settings of a target. A BackendTLSPolicy comes first, and one for the port before others."""
-        names = ("", *(one.outside.port_name for one in self._at(at_port)), at_port.port.name, *self._named(at_port))
+        names = (
+            "",
+            *(one.outside.port_name for one in self._at(at_port)),
+            at_port.port.name,
+            *self._host_names(at_port),
+        )
         fitting = [one for one in self._chain.backend_tls if one.port_name in names]
         if fitting:
             return min(fitting, key=lambda one: not one.port_name).tls
         policy = self._policy(at_port)
         return policy.tls if isinstance(policy, TlsPolicy) else None
 
-    def _named(self, at_port: PortTarget) -> Iterator[str]:
+    def _host_names(self, at_port: PortTarget) -> Iterator[str]:
         for row in self._registered.get(at_port.target.instances[0].service, ()):
             ports = row.service.ports
             yield from (one.name for one in ports if one.dialed in at_port.numbers or len(ports) == 1)
@@ -164,7 +169,7 @@ class OffMesh:
         host = own or next(iter(self._at(at_port)), None)
         if host is None:
             self._warnings.append(f"no ServiceEntry that this service can see has {base.name}, so calls to it fail")
-            return replace(base, service=shown(base.service))
+            return replace(base, service=display_name(base.service))
         policy, tls, egress = self._policy(at_port), self.tls(at_port), self._egress
         has_localities = any(one.locality for one in host.places)
         base = replace(
@@ -182,7 +187,7 @@ class OffMesh:
         intention = egress.intention(host)
         if intention is not None and not (own and intention.permissions and is_http_like(protocol)):
             return replace(base, unavailable_status=DENIED_STATUS)
-        base = replace(base, endpoints=_places(host, at_port.target.instances[0].filter))
+        base = replace(base, endpoints=_endpoints_of(host, at_port.target.instances[0].filter))
         if not host.places and not host.outside.has_endpoints and (host.is_wildcard or own):
             base = replace(base, dynamic=egress.dynamic(host, follows_dialed=False))
         identities = host.outside.identities
@@ -195,7 +200,7 @@ class OffMesh:
         names = host.outside.subject_alt_names
         if host.is_wildcard and base.dynamic is None and not (tls and tls.sni):
             names = names or (host.name,)
-        return self._originating(base, tls, "" if host.is_wildcard else host.name, names)
+        return self._origination_target(base, tls, "" if host.is_wildcard else host.name, names)
 
     def direct(self, base: TargetConfig, at_port: PortTarget, endpoints: tuple[EndpointConfig, ...]) -> TargetConfig:
         """Return the target of a registered service that is called at its own addresses."""
@@ -212,14 +217,16 @@ class OffMesh:
         name = short_name(group.service, own_namespace)
         namespace = own_namespace if name != group.service else group.namespace or egress.workload.namespace
         host = f"{name}.{namespace}.svc.cluster.local"
-        return self._originating(replace(base, endpoints=endpoints), self.tls(at_port), host, ())
+        return self._origination_target(replace(base, endpoints=endpoints), self.tls(at_port), host, ())
 
     def to_gateway(self, base: TargetConfig, at_port: PortTarget) -> TargetConfig:
         """Return the target of a gateway's listener that does not take mTLS. Timeouts are the gateway's matter."""
         base = replace(_without_mtls(base), request_timeout_s=0.0)
-        return self._originating(base, self.tls(at_port), shown(self._chain.service).removeprefix("*."), ())
+        return self._origination_target(
+            base, self.tls(at_port), display_name(self._chain.service).removeprefix("*."), ()
+        )
 
-    def _originating(
+    def _origination_target(
         self, base: TargetConfig, tls: ClientTls | None, host: str, names: tuple[str, ...]
     ) -> TargetConfig:
         if tls is None or not tls.originates:
@@ -247,7 +254,7 @@ def _without_mtls(target: TargetConfig) -> TargetConfig:
     return replace(target, plain=True, expected_spiffe_ids=(), expected_namespaces=(), sni="", port_name="")
 
 
-def _places(host: ExternalHost, subset_filter: str) -> tuple[EndpointConfig, ...]:
+def _endpoints_of(host: ExternalHost, subset_filter: str) -> tuple[EndpointConfig, ...]:
     wanted = Filter(subset_filter) if subset_filter else None
     found = {
         f"{one.address}:{one.port}": one

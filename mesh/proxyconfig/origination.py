@@ -64,18 +64,20 @@ class Origination(NamedTuple):
             return (own,)
         return own, CredentialRef("Secret", tls.secret + _CA_SUFFIX, self.namespace)
 
-    def _loaded(self, reference: CredentialRef) -> Credential:
+    def _load_credential(self, reference: CredentialRef) -> Credential:
         return self.contents.get(reference) or Credential(problem=f"{reference} has not been loaded")
 
     def _certificate(self, reference: CredentialRef) -> Credential:
-        found = self._loaded(reference)
+        found = self._load_credential(reference)
         if not found.key_pem:
             return Credential(problem=found.problem or f"{reference} has no private key")
         return Credential(found.chain_pem, found.key_pem)
 
     def _bundle(self, references: tuple[CredentialRef, ...]) -> Credential:
         """Return the usable CAs together. The system's never replace those that are missing."""
-        found = [one for one in map(self._loaded, references) if one.ca_pem]
+        found = [one for one in map(self._load_credential, references) if one.ca_pem]
         if not found:
-            return Credential(problem=self._loaded(references[0]).problem or f"{references[0]} has no CA certificate")
+            return Credential(
+                problem=self._load_credential(references[0]).problem or f"{references[0]} has no CA certificate"
+            )
         return Credential(ca_pem="\n".join(one.ca_pem for one in found), crl_pem="".join(one.crl_pem for one in found))

@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from mesh.acl.ports import Held, address_of, is_name, leads_to
+from mesh.acl.ports import HeldPort, address_of, is_name, leads_to
 from mesh.acl.tenants import AGENT, Tenants
 from mesh.names import fold
 from mesh.proxy.sidecar_config import EndpointConfig, FilterChain, OutboundListener, SidecarConfig, TargetConfig
@@ -73,7 +73,7 @@ class PlainTargets:
         return replace(target, endpoints=endpoints)
 
     def _endpoint(
-        self, target: TargetConfig, endpoint: EndpointConfig, taken: Collection[Held], owner: str | None
+        self, target: TargetConfig, endpoint: EndpointConfig, taken: Collection[HeldPort], owner: str | None
     ) -> EndpointConfig | None:
         for held in taken:
             if leads_to(endpoint.address, (address_of(held.use),), self._is_local):
@@ -86,11 +86,11 @@ class PlainTargets:
         return replace(endpoint, denied=tuple(sorted(one for one in addresses if not is_name(one))))
 
 
-def _reason(target: TargetConfig, endpoint: EndpointConfig, held: Held) -> str:
-    whose, permission = (
+def _reason(target: TargetConfig, endpoint: EndpointConfig, held: HeldPort) -> str:
+    owner, permission = (
         ("the agent", "agent:write") if held.owner == AGENT else (f"service {held.owner}", "service:write on both")
     )
     return (
-        f"{target.name} is not called at {endpoint.address}: port {endpoint.port} is used by {whose} on this host. "
+        f"{target.name} is not called at {endpoint.address}: port {endpoint.port} is used by {owner} on this host. "
         f"Correct the address, or register it as a service on this agent with a token that has {permission}"
     )

@@ -10,7 +10,7 @@ from mesh.names import fold
 from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import is_http_like
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 from mesh.traffic.ports import Port, ServicePorts
 from mesh.traffic.route import Forward, RouteTable, Rule, WeightedTarget
 from mesh.traffic.service_ports import for_port, rules_for_port
@@ -27,7 +27,7 @@ class PortTarget(NamedTuple):
     @property
     def name(self) -> str:
         """The name by which routes refer to it."""
-        return self.port.target_name(shown(self.target.name))
+        return self.port.target_name(display_name(self.target.name))
 
 
 class PortRoutes(NamedTuple):
@@ -73,13 +73,15 @@ class ChainPorts:
         self._targets = {target.name: target for target in (chain.target, *chain.targets)}
         self._ports: dict[tuple[tuple[str, str], ...], ServicePorts] = {}
         # A service without instances, such as the name of a redirect, has the ports of the service behind it.
-        self.own = self._of((Instances(chain.service),) if instances.get(chain.service) else chain.target.instances)
+        self.own = self._ports_of(
+            (Instances(chain.service),) if instances.get(chain.service) else chain.target.instances
+        )
 
     def of(self, target: ChainTarget) -> ServicePorts:
         """Return the ports of a target's services, including those that it fails over to."""
-        return self._of(target.instances)
+        return self._ports_of(target.instances)
 
-    def _of(self, groups: Sequence[Instances]) -> ServicePorts:
+    def _ports_of(self, groups: Sequence[Instances]) -> ServicePorts:
         # A remote cluster must not change the ports or the protocols of a service that has local instances.
         local = [group for group in groups if not group.elsewhere and self._instances.get(group.service)]
         key = tuple((group.label, group.namespace) for group in local or groups)
@@ -105,11 +107,11 @@ class ChainPorts:
         chain = self._chain
         if self.lacks(dialed):
             return PortRoutes(RouteTable(), (), (PortTarget(chain.target, dialed, ()),))
-        first = self._at_port(chain.target, dialed, 0)
+        first = self._choose_port(chain.target, dialed, 0)
         targets = {first.name: first}
 
         def name_of(target: str, number: int) -> str:
-            found = self._at_port(self._targets[target], dialed, number)
+            found = self._choose_port(self._targets[target], dialed, number)
             return targets.setdefault(found.name, found).name
 
         def renamed(weighted: Sequence[WeightedTarget]) -> tuple[WeightedTarget, ...]:
@@ -133,7 +135,7 @@ class ChainPorts:
         others = sorted(targets.keys() - {first.name})
         return PortRoutes(table, tcp_rules, (first, *(targets[name] for name in others)))
 
-    def _at_port(self, target: ChainTarget, dialed: Port, number: int) -> PortTarget:
+    def _choose_port(self, target: ChainTarget, dialed: Port, number: int) -> PortTarget:
         """Choose the port of a target for traffic that was sent to `dialed`. `number` is the route's, or 0."""
         if self._off_mesh is not None and (found := self._off_mesh(target, dialed, number)):
             return found
@@ -143,7 +145,7 @@ class ChainPorts:
             port = ports.numbered(number)
         elif is_other:
             port = ports.corresponding(dialed)
-        elif dialed.is_implicit and (same := self._same_number(ports, dialed)):
+        elif dialed.is_implicit and (same := self._port_with_dialed_number(ports, dialed)):
             port = same
         elif dialed.is_implicit:
             port = replace(ports.default, numbers=dialed.numbers)
@@ -151,7 +153,7 @@ class ChainPorts:
             port = ports.named(dialed.name) if dialed.name else dialed
         return PortTarget(target, port, (*port.numbers, *(ports.application_ports() if port.is_implicit else ())))
 
-    def _same_number(self, ports: ServicePorts, dialed: Port) -> Port | None:
+    def _port_with_dialed_number(self, ports: ServicePorts, dialed: Port) -> Port | None:
         """Return the port with the dialed number, if a service with one port is replaced by one with several."""
         if self.own.has_several or not ports.has_several:
             return None

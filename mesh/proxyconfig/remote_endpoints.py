@@ -58,12 +58,12 @@ class RemoteGroup:
         self.mode = mode or group.gateway_mode or "none"
         self.gateways: tuple[GatewayAddress, ...] | None = ()
         if self.cluster is None:
-            self.problem = _unknown(group.origin, remotes)
+            self.problem = _unknown_text(group.origin, remotes)
             return
-        theirs = dialable(self.cluster.gateways)
+        theirs = dialable_gateways(self.cluster.gateways)
         if self.mode == "none" and group.is_peer and theirs:
             self.mode = "remote"  # a peer that has gateways does not send the addresses of its instances
-        self.gateways = {"remote": theirs, "local": dialable(remotes.gateways)}.get(self.mode)
+        self.gateways = {"remote": theirs, "local": dialable_gateways(remotes.gateways)}.get(self.mode)
         self.problem = f"uses its last known instances: {self.cluster.problem}" if self.cluster.problem else ""
         fix = f"which the MeshGateway mode {self.mode} needs; run `mesh gateway`, with ACLs on a token with mesh:write"
         if self.gateways is not None and not any(one.healthy for one in theirs):
@@ -88,7 +88,7 @@ class RemoteGroup:
         if len(rows) > INSTANCES_MAX:
             warnings.append(f"{where} has more than {INSTANCES_MAX} instances; the others are not used")
             rows = sorted(rows, key=lambda row: row.status == "critical")[:INSTANCES_MAX]
-        by_instance = [tuple(self._of_instance(row, priority)) for row in rows if not is_unmeshed(row.service)]
+        by_instance = [tuple(self._instance_endpoints(row, priority)) for row in rows if not is_unmeshed(row.service)]
         if self.problem:
             warnings.append(f"{where} {self.problem}")
         elif not rows and priority == 0:
@@ -101,7 +101,7 @@ class RemoteGroup:
             )
         return [endpoint for some in by_instance for endpoint in some]
 
-    def _of_instance(self, row: ServiceHealth, priority: int) -> Iterator[EndpointConfig]:
+    def _instance_endpoints(self, row: ServiceHealth, priority: int) -> Iterator[EndpointConfig]:
         """Yield the endpoints of an instance. It has none if it cannot be reached."""
         cluster, group = self.cluster, self._group
         if cluster is None or (row.service.kind == TERMINATING_KIND and group.filter):
@@ -131,7 +131,7 @@ class RemoteGroup:
             )
 
 
-def _unknown(origin: Origin, remotes: Remotes) -> str:
+def _unknown_text(origin: Origin, remotes: Remotes) -> str:
     stored = next((one for one in remotes.clusters if one.origin == origin), None)
     if stored is not None:
         return f"is unreachable: {stored.problem or 'its trust bundle has not arrived yet'}"
@@ -139,7 +139,7 @@ def _unknown(origin: Origin, remotes: Remotes) -> str:
     return f"is unreachable: the {origin} is unknown; compare its name with `{command}`"
 
 
-def dialable(gateways: Sequence[GatewayAddress]) -> tuple[GatewayAddress, ...]:
+def dialable_gateways(gateways: Sequence[GatewayAddress]) -> tuple[GatewayAddress, ...]:
     """Return the healthy gateways that have a valid address, or the unhealthy ones if there are no others."""
     valid = [one for one in gateways if 1 <= one.port <= 65535 and is_server_name(one.address)]
     return tuple([one for one in valid if one.healthy] or valid)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from cryptography import x509
 
 from mesh.ca.leaf import pem_to_der
-from mesh.ca.parsing import parsing
+from mesh.ca.parsing import converting_errors
 from mesh.ca.svid import load_certificate
 from mesh.errors import InvalidIdentity
 from mesh.model.ca import CaRoots
@@ -63,7 +63,7 @@ def remote_bundles(
 def _key_of(pem: str) -> _Key | None:
     """Return the key ID and the public key of a certificate, or None unless `pem` is exactly one that has a key ID."""
     try:
-        with parsing("not a CA certificate", InvalidIdentity):
+        with converting_errors("not a CA certificate", InvalidIdentity):
             (der,) = pem_to_der(pem)
             certificate = load_certificate(der)
             key_id = certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest

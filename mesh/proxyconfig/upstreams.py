@@ -140,7 +140,7 @@ class UpstreamRender:
             known = ", ".join(ports.own.names) or "none"
             self._warnings.append(f"upstream {name}: no instance has the port {dialed.label}; its named ports: {known}")
         spoken = self.protocol(dialed, is_declared=service_port is None)
-        protocol = supported(spoken, name, self._warnings)
+        protocol = listener_protocol(spoken, name, self._warnings)
         if self._chain.routes.hosts and protocol != "http" and not ports.own.has_several:
             self._warnings.append(
                 f"upstream {name}: its routes need protocol http, so all traffic goes to {self._chain.target.name}"
@@ -171,7 +171,7 @@ class UpstreamRender:
             address,
             port,
             first,
-            supported(spoken, self._name, self._warnings),
+            listener_protocol(spoken, self._name, self._warnings),
             routes=routed.routes,
             targets=tuple(others),
             rate_limit=self._settings.rate_limit,
@@ -204,7 +204,7 @@ class UpstreamRender:
 
         `own` is the target's external host if the listener is for that host.
         """
-        meshed, off_mesh, target = self._meshed(at_port, protocol), self._off_mesh, at_port.target
+        meshed, off_mesh, target = self._mesh_target(at_port, protocol), self._off_mesh, at_port.target
         if off_mesh is None or target.instances[0].elsewhere or target.instances[0].query is not None:
             return meshed
         if own is not None or is_external(target.name) or off_mesh.hosts(target):
@@ -249,7 +249,7 @@ class UpstreamRender:
             and 1 <= (port := port_of(row.service, at_port.port.numbers)) <= 65535
         )
 
-    def _meshed(self, at_port: PortTarget, protocol: str) -> TargetConfig:
+    def _mesh_target(self, at_port: PortTarget, protocol: str) -> TargetConfig:
         here, target, port = self._here, at_port.target, at_port.port
         policy = self._settings.target_policy(self._chain, target, at_port.numbers)
         target = for_policy(target, policy)
@@ -369,7 +369,7 @@ def _limits(wanted: Limits) -> LimitsConfig:
     )
 
 
-def supported(protocol: str, service: str, warnings: list[str]) -> SidecarProtocol:
+def listener_protocol(protocol: str, service: str, warnings: list[str]) -> SidecarProtocol:
     """Return the listener protocol, http or tcp, that carries `protocol`. Warn about an unknown one."""
     if is_http_like(protocol):
         return "http"

@@ -24,7 +24,7 @@ from mesh.proxy.sidecar_config import (
     SidecarConfig,
     TargetConfig,
     WorkerConfig,
-    altered,
+    changed_sidecars,
 )
 from mesh.traffic.policy import (
     LoadBalancing,
@@ -224,7 +224,7 @@ def check_tcp_rule(where: str, rule: TcpRule, targets: frozenset[str]) -> None:
         _check_numbers(f"{where}, rule {rule.name!r}", (("weight", weighted.weight, 1, COUNT_MAX),))
 
 
-def _routed(listener: OutboundListener) -> tuple[RouteTable, tuple[str, ...]]:
+def _route_inputs(listener: OutboundListener) -> tuple[RouteTable, tuple[str, ...]]:
     """Return the inputs of route validation: the listener's routes and the names of its targets."""
     return listener.routes, (listener.target.name, *(target.name for target in listener.targets))
 
@@ -246,7 +246,7 @@ def check_outbound(
     names = frozenset(target.name for target in targets)
     for rule in listener.tcp_routes:
         check_tcp_rule(outbound, rule, names)
-    if passed is None or _routed(listener) != _routed(passed):
+    if passed is None or _route_inputs(listener) != _route_inputs(passed):
         check_route_table(outbound, listener.routes, names, listener.target.name, caller, listener.bind_port)
 
 
@@ -381,7 +381,7 @@ def check(config: WorkerConfig, passed: WorkerConfig | None = None) -> None:
     if not 0.0 <= config.trace_sampling <= 1.0:
         raise ConfigError(f"trace_sampling is {config.trace_sampling}, but must be a fraction from 0 to 1")
     _check_unique("sidecars, proxy id", map(attrgetter("proxy_id"), config.sidecars))
-    changed, _ = altered(passed.sidecars if passed is not None else (), config.sidecars)
+    changed, _ = changed_sidecars(passed.sidecars if passed is not None else (), config.sidecars)
     for former, sidecar in changed:
         _check_sidecar(sidecar, former)
     _check_sockets(config.sidecars, changed)

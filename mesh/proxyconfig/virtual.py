@@ -150,7 +150,7 @@ class VirtualListeners:
         settings = {fold(upstream_label(one, here.datacenter)): one for one in declared if not one.destination_port}
         taken = {(service.address, 0) for service in services}
         assigned = {
-            one.service: [address for address in one.manual if _take(taken, address, 0)]
+            one.service: [address for address in one.manual if _claim_address(taken, address, 0)]
             for one in services
             if one.manual
         }
@@ -184,16 +184,16 @@ class VirtualListeners:
                         rendered = rendered._replace(warnings=())  # peers also export services only for discovery
                 self._kept[service] = sources, rendered
             warnings.extend(rendered.warnings)
-            tagged = tuple(one for one in rendered.declared if one not in reserved and _take(taken, one, 0))
+            tagged = tuple(one for one in rendered.declared if one not in reserved and _claim_address(taken, one, 0))
             aliases = (*assigned.get(name, ()), *tagged)
             yield replace(rendered.listener, aliases=aliases, claimed=tagged) if aliases else rendered.listener
             for listener in rendered.further:
                 port = listener.bind_port
                 if listener.claimed and listener.bind_address in assigned.get(name, ()):
                     listener = replace(listener, claimed=())
-                if owned.isdisjoint(listener.claimed) and _take(taken, listener.bind_address, port):
+                if owned.isdisjoint(listener.claimed) and _claim_address(taken, listener.bind_address, port):
                     shared = aliases if listener.bind_address == service.address else ()
-                    free = tuple(alias for alias in shared if _take(taken, alias, port))
+                    free = tuple(alias for alias in shared if _claim_address(taken, alias, port))
                     claimed = tuple(alias for alias in free if alias in tagged)
                     yield replace(listener, aliases=free, claimed=claimed) if free else listener
 
@@ -290,7 +290,7 @@ def _direct_listeners(name: str, render: UpstreamRender, rows: Sequence[ServiceH
                 yield OutboundListener(endpoint.address, by_endpoint[endpoint.id], alone, role="virtual", service=name)
 
 
-def _take(taken: set[tuple[str, int]], address: str, port: int) -> bool:
+def _claim_address(taken: set[tuple[str, int]], address: str, port: int) -> bool:
     """Claim an address and port. Return False if they were already taken."""
     if (address, port) in taken:
         return False

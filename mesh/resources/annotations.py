@@ -54,7 +54,7 @@ def _problem(name: str, value: object) -> str:
     if not isinstance(value, str):
         return "the value is not a string; put it in quotes"
     try:
-        linkerd.annotated(Rule(DirectResponse(500)), {name: value})
+        linkerd.apply_annotations(Rule(DirectResponse(500)), {name: value})
     except ConfigError as error:
         return str(error)
     return ""

@@ -8,7 +8,7 @@ import msgspec
 
 from mesh.ca.key_pairs import certificates_pem
 from mesh.errors import ConfigError, InvalidField
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote
 from mesh.traffic.fields import Table
 
 GROUP: Final = "cert-manager.io"
@@ -33,8 +33,8 @@ _LABELS = ByName(_TEXT)
 _NO_PODS = Unsupported("the gateways respond to challenges themselves, so remove this field")
 
 
-def _ignored(schema: Schema, reason: str) -> Noted:
-    return Noted(schema, f"it has no effect: {reason}", waits=True)
+def _ignored(schema: Schema, reason: str) -> WithNote:
+    return WithNote(schema, f"it has no effect: {reason}", waits=True)
 
 
 def _texts(*names: str) -> dict[str, Schema]:
@@ -50,7 +50,7 @@ _SELECTOR = Fields({"dnsNames": Many(_TEXT), "dnsZones": Many(_TEXT), "matchLabe
 _ANY_GATEWAY = "its settings have no effect: every HTTP listener of every gateway responds to challenges"
 _SOLVER = Fields(
     {
-        "http01": Noted(Fields({"gatewayHTTPRoute": _ROUTE, "ingress": _INGRESS}), _ANY_GATEWAY, waits=True),
+        "http01": WithNote(Fields({"gatewayHTTPRoute": _ROUTE, "ingress": _INGRESS}), _ANY_GATEWAY, waits=True),
         "dns01": Unsupported("Mesh solves only HTTP-01 challenges; use `http01`"),
         "selector": _ignored(_SELECTOR, "every name is validated with HTTP-01"),
     }

@@ -111,7 +111,7 @@ def config_entry_of(
                 f"a {kind} in {namespace} can configure only one Service of that namespace, not {name!r} in "
                 f"{own_namespace}; create it in that Service's namespace, or in Mesh's"
             )
-        entry_name = _qualified(name, own_namespace, "spec.destination")
+        entry_name = _qualified_name(name, own_namespace, "spec.destination")
     elif not is_mesh_wide:
         raise ConfigError(f"a {kind} affects the whole mesh; create it in Mesh's namespace or in istio-system")
     for path in _REFERENCES.get(kind, ()):
@@ -143,10 +143,10 @@ def _qualify(reference: Json, field: str, own_name: str, own_namespace: str, whe
         del reference["partition"]
     namespace = str(reference.pop("namespace", None) or "")
     if name := str(reference.get(field) or (own_name if namespace else "")):
-        reference[field] = _qualified(name, namespace or (WILDCARD if name == WILDCARD else own_namespace), where)
+        reference[field] = _qualified_name(name, namespace or (WILDCARD if name == WILDCARD else own_namespace), where)
 
 
-def _qualified(name: str, namespace: str, where: str) -> str:
+def _qualified_name(name: str, namespace: str, where: str) -> str:
     if (name == WILDCARD) != (namespace == WILDCARD):
         raise InvalidField(
             where, "`*` stands for all services of all namespaces; name each service, or use an AuthorizationPolicy"

@@ -21,10 +21,10 @@ def added_destinations(document: Document) -> int:
     """
     if document.kind == "DestinationRule":
         return added_policies(document.table)
-    return sum(_added(document, *fields) for fields in _FIELDS.get(document.kind, ()))
+    return sum(_added_size(document, *fields) for fields in _FIELDS.get(document.kind, ()))
 
 
-def _added(document: Document, hosts: str, rules: str, matches: str, destinations: str) -> int:
+def _added_size(document: Document, hosts: str, rules: str, matches: str, destinations: str) -> int:
     counts = [
         (_length(one.plain(), matches), _length(one.plain(), destinations)) for one in document.table.tables(rules)
     ]

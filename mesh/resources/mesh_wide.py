@@ -19,7 +19,7 @@ from mesh.resources.istio import telemetry
 from mesh.resources.istio.authorization import AccessPolicy, stored_policy
 from mesh.resources.istio.destination_rule import limit
 from mesh.resources.istio.schemas import PEER_AUTHENTICATION
-from mesh.resources.istio.service_entry import Endpoint, Outside, endpoint_of, outside_of
+from mesh.resources.istio.service_entry import Endpoint, ExternalPort, endpoint_of, external_ports
 from mesh.resources.istio.sidecar import EgressScope, egress_scope, includes_service
 from mesh.resources.istio.target_refs import require_targets, target_services
 from mesh.resources.names import ROOT_NAMESPACE
@@ -73,7 +73,7 @@ class WorkloadPolicies(msgspec.Struct, frozen=True):
 
     workloads: tuple[tuple[dict[str, str], Workload], ...] = ()
     policies: tuple[AccessPolicy, ...] = ()
-    outside: tuple[Outside, ...] = ()
+    outside: tuple[ExternalPort, ...] = ()
     authentications: tuple[Authentication, ...] = ()
     access_log: Sourced[AccessLogConfig] | None = None
     mesh_only: Sourced[bool] | None = None
@@ -101,7 +101,7 @@ def workload_policies(documents: Iterable[Document]) -> WorkloadPolicies:
     return WorkloadPolicies(
         tuple(_workloads(about_workloads)),
         tuple(replace(stored_policy(one)[0], source=one.origin) for one in of_kind.get("AuthorizationPolicy", ())),
-        tuple(_outside(of_kind.get("ServiceEntry", ()), of_kind.get("WorkloadEntry", ()))),
+        tuple(_external_ports(of_kind.get("ServiceEntry", ()), of_kind.get("WorkloadEntry", ()))),
         tuple(replace(authentication_of(one), source=one.origin) for one in of_kind.get("RequestAuthentication", ())),
         access_log,
         mesh_only,
@@ -161,14 +161,14 @@ def _closed_if_invalid(document: Document) -> Document:
 # A stored resource that this version cannot compile is skipped.
 
 
-def _outside(documents: Iterable[Document], workloads: Iterable[Document]) -> Iterator[Outside]:
+def _external_ports(documents: Iterable[Document], workloads: Iterable[Document]) -> Iterator[ExternalPort]:
     known: dict[str, list[Endpoint]] = {}  # by namespace
     for workload in workloads:
         with suppress(ConfigError):
             known.setdefault(workload.namespace, []).append(endpoint_of(workload.table))
     for document in documents:
         with suppress(ConfigError):
-            yield from outside_of(document, known.get(document.namespace, ()))
+            yield from external_ports(document, known.get(document.namespace, ()))
 
 
 def _workloads(documents: Iterable[Document]) -> Iterator[tuple[dict[str, str], Workload]]:

@@ -142,7 +142,7 @@ def labels_of(service: str, metadata: Mapping[str, str], tags: Iterable[str] = (
     return labels
 
 
-def is_among(service: str, labels: Mapping[str, str], names: Collection[str]) -> bool:
+def matches_any_name(service: str, labels: Mapping[str, str], names: Collection[str]) -> bool:
     """Return whether one of these case-folded names is the name or the short name of an instance's service."""
     return fold(service) in names or fold(short_name(service, labels.get("namespace", ""))) in names
 

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import inspect
 
 from mesh.resources.kinds import CERTIFICATE_KINDS, KINDS, MESH_SETTINGS, Kind
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported, described
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote, walk_fields
 from mesh.traffic.neutral import INTERNAL_FIELDS, ServiceTraffic
 
 _HEAD = """# Resource reference
@@ -66,7 +66,7 @@ def _root(kind: Kind) -> str:
     return "spec" if kind.group else ""
 
 
-def _require_same(owner: str, fields: set[str], descriptions: _Descriptions) -> None:
+def _require_descriptions(owner: str, fields: set[str], descriptions: _Descriptions) -> None:
     if missing := sorted(name for name in fields if not descriptions.get(name)):
         raise LookupError(f"{owner}: add a description for {', '.join(missing)}")
     if stale := sorted(descriptions.keys() - fields):
@@ -81,8 +81,8 @@ class _Tables:
         self.shared_rows: dict[str, list[str]] = {}
 
     def rows(self, owner: str, shape: Schema, root: str, descriptions: _Descriptions) -> list[str]:
-        found = list(_supported(shape, root, descriptions))
-        _require_same(owner, {path for path, _shape, _required, _note in found}, descriptions)
+        found = list(_supported_fields(shape, root, descriptions))
+        _require_descriptions(owner, {path for path, _shape, _required, _note in found}, descriptions)
         rows = []
         for path, inner, is_required, note in found:
             text = descriptions[path]
@@ -102,19 +102,19 @@ class _Tables:
         return f"[{name}](#{name.lower().replace(' ', '-')})"
 
 
-def _supported(
+def _supported_fields(
     schema: Schema, path: str, descriptions: _Descriptions, *, required: bool = False, note: str = ""
 ) -> Iterator[tuple[str, Schema, bool, str]]:
     """Yield the path, shape, required flag and note of each leaf and of each object that has a description."""
     match schema:
         case Leaf():
             yield path, schema, required, note
-        case Noted():
-            yield from _supported(schema.shape, path, descriptions, required=required, note=schema.note)
+        case WithNote():
+            yield from _supported_fields(schema.shape, path, descriptions, required=required, note=schema.note)
         case Many():
-            yield from _supported(schema.item, f"{path}[]", descriptions, required=required, note=note)
+            yield from _supported_fields(schema.item, f"{path}[]", descriptions, required=required, note=note)
         case ByName():
-            yield from _supported(schema.value, f"{path}.<name>", descriptions, required=required, note=note)
+            yield from _supported_fields(schema.value, f"{path}.<name>", descriptions, required=required, note=note)
         case Fields():
             if path in descriptions:
                 yield path, schema, required, note
@@ -122,7 +122,7 @@ def _supported(
                 return  # a shared type has its own table
             for name, inner in schema.fields.items():
                 below = f"{path}.{name}" if path else name
-                yield from _supported(inner, below, descriptions, required=name in schema.required, note=note)
+                yield from _supported_fields(inner, below, descriptions, required=name in schema.required, note=note)
 
 
 def _kind(kind: Kind, rows: list[str]) -> Iterator[str]:
@@ -131,7 +131,7 @@ def _kind(kind: Kind, rows: list[str]) -> Iterator[str]:
         yield from (f"`apiVersion`: {', '.join(f'`{version}`' for version in kind.api_versions)}.", "")
     yield from (*_COLUMNS, *rows, "")
     rejected: dict[tuple[str, str], list[str]] = {}
-    for path, schema in described(kind.spec, _root(kind)):
+    for path, schema in walk_fields(kind.spec, _root(kind)):
         if isinstance(schema, Unsupported):
             accepted = ", ".join(f"`{msgspec.json.encode(value).decode()}`" for value in schema.harmless)
             rejected.setdefault((accepted or "none", schema.advice), []).append(path)
@@ -185,7 +185,7 @@ def _struct(struct: type, descriptions: _Descriptions) -> Iterator[str]:
     fields = {} if info.tag is None else {"type": f"`{info.tag}` | required"}
     for field in _public(info.fields):
         fields[field.name] = f"{_type(field.type)} | {'required' if field.required else f'`{_default(field)}`'}"
-    _require_same(struct.__name__, {"_about", *fields}, descriptions)
+    _require_descriptions(struct.__name__, {"_about", *fields}, descriptions)
     yield from (f"### {struct.__name__}", "", descriptions["_about"], "")
     yield from ("| Field | Type | Default | Description |", "|---|---|---|---|")
     yield from (f"| `{name}` | {cells} | {descriptions[name]} |" for name, cells in fields.items())

@@ -18,7 +18,7 @@ def split_host(edits: HeaderEdits) -> tuple[HeaderEdits, str]:
     return replace(edits, set=set_, add=add), host
 
 
-def combined(first: HeaderEdits, second: HeaderEdits) -> HeaderEdits:
+def combine_edits(first: HeaderEdits, second: HeaderEdits) -> HeaderEdits:
     """Return edits that do all removals, then the additions of `first`, then those of `second`."""
     replaced = {name for name, _value in second.set}
     return HeaderEdits(

@@ -65,7 +65,7 @@ class Unsupported(msgspec.Struct, frozen=True):
     harmless: tuple[object, ...] = ()
 
 
-class Noted(msgspec.Struct, frozen=True):
+class WithNote(msgspec.Struct, frozen=True):
     """An accepted field with a note. The note is printed by `mesh apply`, or only in the reference if `told` is false.
 
     If `waits` is true, the field has no effect yet and stays only in the manifest's source.
@@ -77,7 +77,7 @@ class Noted(msgspec.Struct, frozen=True):
     told: bool = True
 
 
-Schema: TypeAlias = Leaf | Many | ByName | Fields | Unsupported | Noted
+Schema: TypeAlias = Leaf | Many | ByName | Fields | Unsupported | WithNote
 
 
 class Remark(msgspec.Struct, frozen=True):
@@ -110,16 +110,16 @@ def validate_schema(shape: Fields, value: object) -> ValidationResult:
     return ValidationResult(kept if isinstance(kept, dict) else None, tuple(validator.faults), tuple(validator.notes))
 
 
-def described(shape: Schema, path: str = "") -> Iterator[tuple[str, Leaf | Unsupported | Noted]]:
+def walk_fields(shape: Schema, path: str = "") -> Iterator[tuple[str, Leaf | Unsupported | WithNote]]:
     """Yield each field of a schema with its path, in which `[]` is a list item and `<name>` a user-defined key."""
     match shape:
         case Fields(fields=fields):
             for name, inner in fields.items():
-                yield from described(inner, f"{path}.{name}" if path else name)
+                yield from walk_fields(inner, f"{path}.{name}" if path else name)
         case Many(item=item):
-            yield from described(item, f"{path}[]")
+            yield from walk_fields(item, f"{path}[]")
         case ByName(value=value):
-            yield from described(value, f"{path}.<name>")
+            yield from walk_fields(value, f"{path}.<name>")
         case _:
             yield path, shape
 
@@ -147,7 +147,7 @@ class _Validator:
                 return self._reject(keys, problem) if problem else value
             case Unsupported(advice=advice, harmless=harmless):
                 return _MISSING if value in harmless else self._reject(keys, advice)
-            case Noted(shape=inner, note=note, waits=waits, told=header_name):
+            case WithNote(shape=inner, note=note, waits=waits, told=header_name):
                 kept = self.value(inner, value, keys)
                 if kept is not _MISSING and header_name:
                     self.notes.append(Remark(keys, note))
@@ -156,7 +156,7 @@ class _Validator:
                 return self._many(shape, value, keys)
             case ByName(value=inner):
                 if not isinstance(value, Mapping):
-                    return self._reject(keys, f"{_shown(value)} is not an object")
+                    return self._reject(keys, f"{_format_value(value)} is not an object")
                 return self._members(dict.fromkeys(value, inner), value, keys, ("*",))
             case Fields():
                 return self._fields(shape, value, keys)
@@ -167,7 +167,7 @@ class _Validator:
 
     def _many(self, schema: Many, value: object, keys: Keys) -> object:
         if not isinstance(value, Sequence) or isinstance(value, str):
-            return self._reject(keys, f"{_shown(value)} is not a list")
+            return self._reject(keys, f"{_format_value(value)} is not a list")
         kept = [self.value(schema.item, one, (*keys, number)) for number, one in enumerate(value)]
         found = [one for one in kept if one is not _MISSING]
         if len(found) < len(kept) and (schema.whole or not found):
@@ -176,7 +176,7 @@ class _Validator:
 
     def _fields(self, shape: Fields, value: object, keys: Keys) -> object:
         if not isinstance(value, Mapping):
-            return self._reject(keys, f"{_shown(value)} is not an object")
+            return self._reject(keys, f"{_format_value(value)} is not an object")
         given = {name: one for name, one in value.items() if one is not None}
         missing = [name for name in shape.required if name not in given]
         if missing:
@@ -196,7 +196,7 @@ class _Validator:
         for name, one in given.items():
             inner, faults = schemas.get(name), len(self.faults)
             if inner is None:
-                problem = unknown(name, schemas) if faults < _HINTS_MAX else "unknown field"
+                problem = unknown_field_text(name, schemas) if faults < _HINTS_MAX else "unknown field"
                 found: object = self._reject((*keys, name), problem)
             else:
                 found = self.value(inner, one, (*keys, name))
@@ -207,7 +207,7 @@ class _Validator:
         return kept if is_whole or not essential else _MISSING
 
 
-def unknown(name: str, known: Mapping[str, object]) -> str:
+def unknown_field_text(name: str, known: Mapping[str, object]) -> str:
     """Return the error message for an unknown field."""
     close = difflib.get_close_matches(name, known, n=1)
     return (
@@ -221,15 +221,17 @@ def leaf_problem(leaf: Leaf, value: object) -> str:
         case "text" | "regex" | "duration":
             if leaf.kind == "duration" and not isinstance(value, str):
                 example = f"{value}s" if type(value) is int and 0 <= value <= leaf.most else "10s"
-                return f'{_shown(value)} is not a duration; write a number with a unit, such as "{example}"'
+                return f'{_format_value(value)} is not a duration; write a number with a unit, such as "{example}"'
             if not isinstance(value, str):
-                return f"{_shown(value)} is not a string; put it in quotes"
+                return f"{_format_value(value)} is not a string; put it in quotes"
             return _text_problem(leaf, value)
         case "flag":
-            return "" if isinstance(value, bool) else f"{_shown(value)} is neither true nor false"
+            return "" if isinstance(value, bool) else f"{_format_value(value)} is neither true nor false"
         case _:
             if isinstance(value, bool) or not isinstance(value, int | float):
-                return f"{_shown(value)} is not a number{'; remove the quotes' if isinstance(value, str) else ''}"
+                return (
+                    f"{_format_value(value)} is not a number{'; remove the quotes' if isinstance(value, str) else ''}"
+                )
             least, most = (1, 65535) if leaf.kind == "port" else (leaf.least, leaf.most)
             if not isfinite(value) or not least <= value <= most:
                 return f"{value} is outside the range {least:g} to {most:g}"
@@ -238,7 +240,7 @@ def leaf_problem(leaf: Leaf, value: object) -> str:
 
 def _text_problem(leaf: Leaf, value: str) -> str:
     if leaf.choices and value not in leaf.choices:
-        return f"{_shown(value)} is not one of {', '.join(leaf.choices)}"
+        return f"{_format_value(value)} is not one of {', '.join(leaf.choices)}"
     if value in leaf.special:
         return ""
     try:
@@ -247,12 +249,12 @@ def _text_problem(leaf: Leaf, value: str) -> str:
         elif leaf.kind == "duration" and parse_duration_ns(value) < 0:
             return f"{value} must not be negative"
     except InvalidRequest as error:
-        return f"{_shown(value)} is not a valid RE2 regular expression: {error}"
+        return f"{_format_value(value)} is not a valid RE2 regular expression: {error}"
     except ValueError:
-        return f"{_shown(value)} is not a duration such as 10s, 1.5s or 250ms"
+        return f"{_format_value(value)} is not a duration such as 10s, 1.5s or 250ms"
     return ""
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     text = "null" if value is None else str(value).lower() if isinstance(value, bool) else repr(value)
     return text if len(text) <= 60 else f"{text[:60]}..."

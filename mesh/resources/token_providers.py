@@ -14,9 +14,9 @@ from mesh.errors import ConfigError, InvalidField
 from mesh.jwt.keys import read_keys
 from mesh.jwt.rules import (
     DEFAULT_LOCATIONS,
+    JwtSource,
     KeySource,
     Provider,
-    TokenPlace,
     TokenRule,
     check_header_name,
 )
@@ -26,7 +26,7 @@ from mesh.names import fold
 from mesh.resources.document import Document
 from mesh.resources.istio.schemas import DURATION, FLAG, TEXT, TEXTS, WHERE
 from mesh.resources.istio.target_refs import target_services
-from mesh.resources.names import ROOT_NAMESPACE, is_among, selects
+from mesh.resources.names import ROOT_NAMESPACE, matches_any_name, selects
 from mesh.resources.schema import Fields, Many
 from mesh.traffic.effective import Entries
 from mesh.traffic.entries.security import JwtLocation, JwtProvider, RemoteKeys
@@ -52,7 +52,7 @@ def jwt_provider(entry: ConfigEntry) -> Provider:
     elif local.filename:
         source = KeySource(path=local.filename)
     else:
-        source = _remote(remote, f"{body.where}.JSONWebKeySet.Remote.URI")
+        source = _remote_key_source(remote, f"{body.where}.JSONWebKeySet.Remote.URI")
     forwarding = body.forwarding
     header_name = forwarding.header_name
     if header_name:
@@ -72,7 +72,7 @@ def jwt_provider(entry: ConfigEntry) -> Provider:
     return Provider(rule, source)
 
 
-def _remote(remote: RemoteKeys, where: str) -> KeySource:
+def _remote_key_source(remote: RemoteKeys, where: str) -> KeySource:
     cluster, retry = remote.jwks_cluster, remote.retry_policy.retry_policy_back_off
     kind, certificates = cluster.discovery_type, cluster.tls_certificates
     if kind not in ("", "STRICT_DNS", "LOGICAL_DNS"):
@@ -98,11 +98,11 @@ def _remote(remote: RemoteKeys, where: str) -> KeySource:
     )
 
 
-def _location(location: JwtLocation) -> TokenPlace:
+def _location(location: JwtLocation) -> JwtSource:
     if header := location.header:
-        return _place("header", header.name, header.value_prefix, f"{header.where}.Name")
+        return _jwt_location("header", header.name, header.value_prefix, f"{header.where}.Name")
     if named := location.query_param or location.cookie:
-        return _place("query" if location.query_param else "cookie", named.name, "", f"{named.where}.Name")
+        return _jwt_location("query" if location.query_param else "cookie", named.name, "", f"{named.where}.Name")
     raise InvalidField(location.where, "needs one of Header, QueryParam or Cookie", " ")
 
 
@@ -191,7 +191,7 @@ class Authentication(msgspec.Struct, frozen=True):
 
     def is_for(self, service: str, labels: Mapping[str, str]) -> bool:
         """Return whether the RequestAuthentication selects a service with these labels."""
-        named = not self.services or is_among(service, labels, self.services)
+        named = not self.services or matches_any_name(service, labels, self.services)
         return named and selects(self.labels, labels)
 
 
@@ -212,9 +212,9 @@ def _jwt_rule(rule: Table) -> Provider:
     if not rule.text("issuer"):
         raise InvalidField(f"{rule.where}.issuer", "is empty", " ")
     headers = [(one.text("name"), one.text("prefix"), f"{one.where}.name") for one in rule.tables("fromHeaders")]
-    places = [_place("header", *header) for header in headers]
-    places += [_place("query", name, "", f"{rule.where}.fromParams") for name in rule.texts("fromParams")]
-    places += [_place("cookie", name, "", f"{rule.where}.fromCookies") for name in rule.texts("fromCookies")]
+    places = [_jwt_location("header", *header) for header in headers]
+    places += [_jwt_location("query", name, "", f"{rule.where}.fromParams") for name in rule.texts("fromParams")]
+    places += [_jwt_location("cookie", name, "", f"{rule.where}.fromCookies") for name in rule.texts("fromCookies")]
     header_name = rule.text("outputPayloadToHeader")
     claims = [(one.text("header"), one.text("claim"), one.where) for one in rule.tables("outputClaimToHeaders")]
     for name, where in (
@@ -245,13 +245,13 @@ def _jwt_rule(rule: Table) -> Provider:
 # -- helpers for both kinds
 
 
-def _place(kind: Literal["header", "query", "cookie"], name: str, prefix: str, where: str) -> TokenPlace:
+def _jwt_location(kind: Literal["header", "query", "cookie"], name: str, prefix: str, where: str) -> JwtSource:
     if kind == "header":
         check_header_name(name, where)
-        return TokenPlace(kind, name.lower(), prefix)
+        return JwtSource(kind, name.lower(), prefix)
     if not name or not name.isprintable() or set(name) & set(" =&;,"):
         raise InvalidField(where, f"{name!r} is not a valid {'parameter' if kind == 'query' else 'cookie'} name")
-    return TokenPlace(kind, name)
+    return JwtSource(kind, name)
 
 
 def _address(text: str, where: str) -> str:

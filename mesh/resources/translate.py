@@ -17,15 +17,15 @@ from mesh.resources.gateway_api.backend_tls import backend_policies
 from mesh.resources.gateway_api.http_route import Part
 from mesh.resources.istio import binding, destination_rule, gateway, virtual_service
 from mesh.resources.istio.authorization import policy_of
-from mesh.resources.istio.delegation import Expansion, delegate_keys, expanded
-from mesh.resources.istio.service_entry import endpoint_of, outside_of
+from mesh.resources.istio.delegation import Expansion, delegate_keys, expand_delegates
+from mesh.resources.istio.service_entry import endpoint_of, external_ports
 from mesh.resources.istio.tcp_routes import connection_rules, tcp_rules
 from mesh.resources.mesh_wide import mesh_access_log, workload_of
 from mesh.resources.names import NameScope, Namespaces, local_name, service_of
 from mesh.resources.token_providers import authentication_of
 from mesh.resources.validity import SELECTING_KINDS, check_peer_authentication, check_selector
 from mesh.traffic.client_tls import BackendTls
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 from mesh.traffic.neutral import TargetPolicy, target_names
 from mesh.traffic.route import RouteTable, Rule, VirtualHost
 from mesh.traffic.service_resources import ExportTo, TcpRouteSet, parse_service, parse_target, service_label
@@ -78,9 +78,9 @@ def translate(document: Document, homes: Namespaces | None = None) -> Translatio
             return _tcp_route(document, scope)
         case "HTTPRoute" | "GRPCRoute":
             grpc = document.kind == "GRPCRoute"
-            found = http_route.parts(spec, document.name, scope, grpc=grpc, annotations=document.annotations)
+            found = http_route.parts_by_parent(spec, document.name, scope, grpc=grpc, annotations=document.annotations)
             parts = {parse_service(name): one for name, one in found.items()}
-            backends = led_to(tuple(part.rule for one in parts.values() for part in one))
+            backends = destination_services(tuple(part.rule for one in parts.values() for part in one))
             return Translation(source, parts=parts, http=frozenset((*parts, *backends)))
         case "DestinationRule":
             destination_rule.require_no_service_wildcard(spec.text("host"))
@@ -89,7 +89,7 @@ def translate(document: Document, homes: Namespaces | None = None) -> Translatio
                 source,
                 subsets={service: destination_rule.subsets(spec, service.name, local_name(service.name, scope.homes))},
                 policies={service: policies} if policies else {},
-                http=frozenset([service] if destination_rule.speaks_http(spec) else []),
+                http=frozenset([service] if destination_rule.has_http_settings(spec) else []),
                 export_to=_export_to(document),
                 specs={service: document.spec},
                 selector=destination_rule.selector(spec),
@@ -109,7 +109,7 @@ def translate(document: Document, homes: Namespaces | None = None) -> Translatio
         case "RequestAuthentication":
             authentication_of(document)
         case "ServiceEntry":
-            outside_of(document)
+            external_ports(document)
         case "Issuer" | "ClusterIssuer":
             issuer_of(spec)
         case "Certificate":
@@ -142,7 +142,7 @@ def _virtual_service(document: Document, scope: NameScope) -> Translation:
     own = Translation(document.origin, export_to=_export_to(document))
     if binding.applies_to_sidecars(spec):
         own = _sidecar_routes(document, scope, only_services=True)
-    return replace(own, leads_to=led_to(rules, tcp), http=own.http.union(led_to(rules)))
+    return replace(own, leads_to=destination_services(rules, tcp), http=own.http.union(destination_services(rules)))
 
 
 def _sidecar_routes(document: Document, scope: NameScope, *, only_services: bool = False) -> Translation:
@@ -155,8 +155,8 @@ def _sidecar_routes(document: Document, scope: NameScope, *, only_services: bool
         source,
         routes={service: route_table(service, rules) for service in hosts if rules},
         tcp_routes={service: (tcp,) for service in hosts if tcp.rules},
-        leads_to=led_to(rules, tcp.rules),
-        http=frozenset((*hosts, *led_to(rules)) if rules else ()),
+        leads_to=destination_services(rules, tcp.rules),
+        http=frozenset((*hosts, *destination_services(rules)) if rules else ()),
         export_to=export_to,
     )
 
@@ -169,7 +169,7 @@ def _tcp_route(document: Document, scope: NameScope) -> Translation:
         routes = TcpRouteSet(rules, source, frozenset((callers,)) if callers else None)
         found[service] = (*found.get(service, ()), routes)
     all_rules = (rule for sets in found.values() for routes in sets for rule in routes.rules)
-    return Translation(source, tcp_routes=found, leads_to=led_to((), all_rules))
+    return Translation(source, tcp_routes=found, leads_to=destination_services((), all_rules))
 
 
 def translate_or_skip(document: Document, homes: Namespaces | None = None) -> Translation:
@@ -182,13 +182,13 @@ def translate_or_skip(document: Document, homes: Namespaces | None = None) -> Tr
 
 def translate_root(root: Document, delegates: Mapping[str, Document], homes: Namespaces) -> Translation:
     """Translate a valid VirtualService with the rules of its delegates, which are by resource key."""
-    expansion = expanded(root, delegates)
+    expansion = expand_delegates(root, delegates)
     return replace(translate_or_skip(expansion.document, homes), delegates=delegate_keys(root), expansion=expansion)
 
 
 def route_table(service: ServiceRef, rules: tuple[Rule, ...]) -> RouteTable:
     """Return the route table of a service that has these rules."""
-    name = shown(service_label(service))
+    name = display_name(service_label(service))
     return RouteTable((VirtualHost(rules, name=name),), name=name)
 
 
@@ -204,7 +204,7 @@ def _export_to(document: Document) -> ExportTo:
     return frozenset(document.namespace if one == "." else one for one in given if one != "~")
 
 
-def led_to(rules: tuple[Rule, ...], tcp: Iterable[TcpRule] = ()) -> dict[ServiceRef, tuple[str, ...]]:
+def destination_services(rules: tuple[Rule, ...], tcp: Iterable[TcpRule] = ()) -> dict[ServiceRef, tuple[str, ...]]:
     """Return the services that rules forward or mirror to, each with the subsets that they name."""
     found: dict[ServiceRef, tuple[str, ...]] = {}
     for service, subset in map(

@@ -138,21 +138,21 @@ class Memory:
         minute = int(unix_s // 60)
         if self._minutes and self._minutes[-1][0] >= minute:  # also when the clock was set back
             minute, former = self._minutes.pop()
-            reading = _joined(former, reading)
-        self._minutes.append((minute, _bounded(reading)))
+            reading = _merge_readings(former, reading)
+        self._minutes.append((minute, _limit_edges(reading)))
         for edge in reading.edges:
             self._last_at[edge] = unix_s
         self._last_at = {edge: at for edge, at in self._last_at.items() if at > unix_s - WINDOW_S_MAX}
 
 
-def _joined(one: Reading, other: Reading) -> Reading:
+def _merge_readings(one: Reading, other: Reading) -> Reading:
     edges = dict(one.edges)
     for edge, counts in other.edges.items():
         edges[edge] = edges[edge] + counts if edge in edges else counts
     return Reading(one.began_at, other.ended_at, edges)
 
 
-def _bounded(reading: Reading) -> Reading:
+def _limit_edges(reading: Reading) -> Reading:
     if len(reading.edges) <= EDGES_MAX:
         return reading
     busiest = sorted(reading.edges.items(), key=lambda item: -item[1].requests)

@@ -115,7 +115,7 @@ class MetricsSum:
         )
 
 
-def merged(answers: Iterable[TrafficMetrics]) -> TrafficMetrics:
+def merge_reports(answers: Iterable[TrafficMetrics]) -> TrafficMetrics:
     """Merge the reports of several agents into one."""
     reports = MetricsSum()
     for one in answers:

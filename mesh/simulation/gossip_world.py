@@ -105,7 +105,7 @@ class GossipWorld(EventHeap):
         """
         host = self._install(name, incarnation, address, tags or {"role": name}, clock_offset_s, clock_rate)
         host.node.start(self._time_at(host))
-        self._carry_out(host)
+        self._execute_outputs(host)
         return host
 
     def start_pool(self, count: int, *, within_s: float = 1.0) -> list[Host]:
@@ -125,7 +125,7 @@ class GossipWorld(EventHeap):
         for host in hosts:
             host.node.adopt(nodes, self.now)
             host.node.start(self.now)
-            self._carry_out(host)
+            self._execute_outputs(host)
         return hosts
 
     def join(self, name: str, seed_name: str) -> None:
@@ -147,7 +147,7 @@ class GossipWorld(EventHeap):
         """
         host = self.hosts[name]
         result = action(host.node, self._time_at(host))
-        self._carry_out(host)
+        self._execute_outputs(host)
         return result
 
     def pause(self, name: str, seconds: float) -> None:
@@ -256,7 +256,7 @@ class GossipWorld(EventHeap):
     def _time_at(self, host: Host) -> float:
         return host.clock_offset_s + host.clock_rate * self.now
 
-    def _give(self, host: Host, action: Callable[..., object], *arguments: object) -> None:
+    def _deliver_to_node(self, host: Host, action: Callable[..., object], *arguments: object) -> None:
         """Run `action(*arguments)`, which passes a received packet or message to the host's gossip node.
 
         The call is postponed while the host is paused or its packets are delayed, and dropped if it has crashed or
@@ -268,7 +268,7 @@ class GossipWorld(EventHeap):
             host._inbox.append((action, arguments))
             return
         action(*arguments)
-        self._carry_out(host)
+        self._execute_outputs(host)
 
     def _resume(self, host: Host) -> None:
         if self.now < host.paused_until or self.now < host.blocked_until:
@@ -281,7 +281,7 @@ class GossipWorld(EventHeap):
         if self.rng.random() < 0.5:
             self._run_timers(host)
         for action, arguments in inbox:
-            self._give(host, action, *arguments)
+            self._deliver_to_node(host, action, *arguments)
         self._run_timers(host)
 
     def _wake(self, host: Host, at: float) -> None:
@@ -296,9 +296,9 @@ class GossipWorld(EventHeap):
             now, deadline = self._time_at(host), host.node.next_deadline()
             if deadline <= now + _CLOCK_SLACK_S:
                 host.node.handle_timer(max(now, deadline))
-            self._carry_out(host)
+            self._execute_outputs(host)
 
-    def _carry_out(self, host: Host) -> None:
+    def _execute_outputs(self, host: Host) -> None:
         for output in host.node.take_outputs():
             if isinstance(output, SendDatagram):
                 host.datagrams += 1
@@ -328,7 +328,7 @@ class GossipWorld(EventHeap):
 
     def _deliver(self, target: str, data: bytes, source: tuple[str, int]) -> None:
         host = self.hosts[target]
-        self._give(host, self._receive, host, data, source)
+        self._deliver_to_node(host, self._receive, host, data, source)
 
     def _receive(self, host: Host, data: bytes, source: tuple[str, int]) -> None:
         host.node.receive_datagram(data, source, self._time_at(host))
@@ -374,7 +374,7 @@ class GossipWorld(EventHeap):
                 peer.stream_bytes += len(reply)
                 responded_at = self.now + network.transfer_delay(target, host.name, len(reply))
                 if responded_at <= deadline:
-                    self.at(responded_at, self._give, host, answer, reply)
+                    self.at(responded_at, self._deliver_to_node, host, answer, reply)
 
         def answer(reply: bytes) -> None:
             if self.now <= deadline:
@@ -382,7 +382,7 @@ class GossipWorld(EventHeap):
 
         def arrive() -> None:
             peer = self.hosts[target]
-            self._give(peer, serve, peer)
+            self._deliver_to_node(peer, serve, peer)
 
         host.stream_bytes += len(request)
         opened_s = network.opening_delay(host.name, target)

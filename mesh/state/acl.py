@@ -243,11 +243,11 @@ class AclTable:
             if self._by_name.get(name) == key:
                 del self._by_name[name]
                 if self.copies:  # names are unique unless some objects are replicated
-                    self._find_another(key, name)
+                    self._reindex_name(key, name)
         elif isinstance(row, AclToken) and self._by_secret.get(_digest(row)) == row.accessor:
             del self._by_secret[_digest(row)]
 
-    def _find_another(self, key: AclKey, name: AclKey) -> None:
+    def _reindex_name(self, key: AclKey, name: AclKey) -> None:
         """Make `name` resolve to another policy or role of that name, if any, after the object `key` has lost it.
 
         Two objects can share a name if one is local and the other is replicated.

@@ -54,14 +54,14 @@ class Audit:
         Each checksum covers a fixed range of 4,096 entries. If the snapshot ends within a range, this server reports no
         checksum for that range.
         """
-        self._last_index = _stretch_end(index + 1)
+        self._last_index = _interval_end(index + 1)
         self._checksum, self._is_whole = 0, index % AUDIT_ENTRIES == 0
 
     def note(self, index: int, data: bytes, result: CommandResult) -> None:
         """Add an applied entry and its result to the checksum. This runs on every write and must stay cheap."""
         if index > self._last_index:
             self._finish()
-            self._last_index, self._checksum, self._is_whole = _stretch_end(index), 0, True
+            self._last_index, self._checksum, self._is_whole = _interval_end(index), 0, True
         # The result is added to the CRC, which seeds the CRC of the next entry.
         self._checksum = crc32(data, self._checksum) + (result.ok if type(result) is Applied else 2)
 
@@ -88,5 +88,5 @@ class Audit:
             self.findings.append(Divergence(report.last_index, report.server_id, others > report.voters // 2))
 
 
-def _stretch_end(index: int) -> int:
+def _interval_end(index: int) -> int:
     return index + -index % AUDIT_ENTRIES

@@ -44,7 +44,7 @@ class BulkApply:
                     return self._deregister(command)
             case Transaction(operations=operations) if any(map(self._deletes_large_tree, operations)):
                 is_kv_only = all(isinstance(operation, KvOperation) for operation in operations)
-                if is_kv_only and not transactions.trial(store, operations, self._index).errors:
+                if is_kv_only and not transactions.dry_run(store, operations, self._index).errors:
                     return self._transact(operations)
         return None
 
@@ -60,7 +60,7 @@ class BulkApply:
 
         def install() -> Applied:
             self._store.kv = table
-            return self._rest_of(command)
+            return self._apply_remainder(command)
 
         return install
 
@@ -81,11 +81,11 @@ class BulkApply:
 
         def install() -> Applied:
             catalog.take_over(remaining)
-            return self._rest_of(command)
+            return self._apply_remainder(command)
 
         return install
 
-    def _rest_of(self, command: KvDelete | Deregister) -> Applied:
+    def _apply_remainder(self, command: KvDelete | Deregister) -> Applied:
         """Apply the command to what the steps have left, which also triggers its effects on the other tables."""
         return Applied(self._index, self._store.apply(self._index, command, self.changed))
 

@@ -23,8 +23,8 @@ from mesh.model.catalog import (
 )
 from mesh.model.check import SERF_HEALTH_ID, Check, ServiceHealth
 from mesh.model.command import Deregister, Register
-from mesh.model.equality import same
-from mesh.model.slices import Sliced, finished, kept
+from mesh.model.equality import strictly_equal
+from mesh.model.slices import Sliced, filter_in_steps, run_to_end
 from mesh.names import fold
 from mesh.state.catalog_indexes import CatalogIndexes
 from mesh.state.catalog_lists import holders_among, tags_among
@@ -90,7 +90,7 @@ class Catalog:
 
     def tags_by_service(self) -> dict[str, tuple[str, ...]]:
         """Return the sorted service names, each with the tags of all its instances. Do not modify the result."""
-        return finished(self.tags_in_steps())
+        return run_to_end(self.tags_in_steps())
 
     def has_tags(self) -> bool:
         """Return whether the result of `tags_by_service` is cached."""
@@ -105,8 +105,8 @@ class Catalog:
     def tags_on(self, is_wanted: Callable[[Node], bool]) -> Sliced[dict[str, tuple[str, ...]]]:
         """Return the service names and tags on the nodes for which `is_wanted` is true, as at the first step."""
         nodes, keys, rows = self.nodes.copy(), list(self.services), list(self.services.values())
-        wanted = set((yield from kept(list(nodes), lambda key: is_wanted(nodes[key]))))
-        found = yield from kept(range(len(keys)), lambda at: keys[at][0] in wanted)
+        wanted = set((yield from filter_in_steps(list(nodes), lambda key: is_wanted(nodes[key]))))
+        found = yield from filter_in_steps(range(len(keys)), lambda at: keys[at][0] in wanted)
         return (yield from tags_among([rows[at] for at in found]))
 
     def holders_by_address(self) -> dict[str, AddressHolder]:
@@ -115,7 +115,7 @@ class Catalog:
         If several have the same address, a node takes precedence over a service. Among nodes, or among services, the
         alphabetically first name is used.
         """
-        return finished(self.holders_in_steps())
+        return run_to_end(self.holders_in_steps())
 
     def has_holders(self) -> bool:
         """Return whether the result of `holders_by_address` is cached."""
@@ -438,7 +438,7 @@ class Catalog:
         if self.virtual_ips.network:
             service = self._with_virtual_ip(service, index, changed)
         old = self.services.get(key)
-        if old is not None and same(
+        if old is not None and strictly_equal(
             replace(service, create_index=old.create_index, modify_index=old.modify_index), old
         ):
             return
@@ -524,7 +524,7 @@ class Catalog:
         old = self.checks.get(key)
         if old is not None:
             row = replace(row, create_index=old.create_index, modify_index=old.modify_index)
-            if same(row, old):
+            if strictly_equal(row, old):
                 return
             self._unlink_check(key, old, index, changed)
         created = old.create_index if old is not None else index
@@ -569,4 +569,6 @@ class Catalog:
 
 def _same_node(new: Node, old: Node) -> bool:
     """Return whether a registration leaves the node unchanged, ignoring the case of its name."""
-    return same(replace(new, node=old.node, create_index=old.create_index, modify_index=old.modify_index), old)
+    return strictly_equal(
+        replace(new, node=old.node, create_index=old.create_index, modify_index=old.modify_index), old
+    )

@@ -3,17 +3,17 @@
 from collections.abc import Sequence
 
 from mesh.model.catalog import AddressHolder, Node, Service
-from mesh.model.slices import Sliced, each, mapped, ordered
+from mesh.model.slices import Sliced, map_in_steps, sort_in_steps, visit_in_steps
 from mesh.names import fold
 
 
 def tags_among(services: Sequence[Service]) -> Sliced[dict[str, tuple[str, ...]]]:
     """Return the sorted service names, each with the sorted tags of all its instances."""
     found: dict[str, set[str]] = {}
-    yield from each(services, lambda row: found.setdefault(row.service, set()).update(row.tags))
+    yield from visit_in_steps(services, lambda row: found.setdefault(row.service, set()).update(row.tags))
     names = list(found)
-    names = yield from ordered(names, names)
-    return dict(zip(names, (yield from mapped(names, lambda name: tuple(sorted(found[name])))), strict=True))
+    names = yield from sort_in_steps(names, names)
+    return dict(zip(names, (yield from map_in_steps(names, lambda name: tuple(sorted(found[name])))), strict=True))
 
 
 def holders_among(nodes: Sequence[Node], services: Sequence[Service]) -> Sliced[dict[str, AddressHolder]]:
@@ -30,6 +30,6 @@ def holders_among(nodes: Sequence[Node], services: Sequence[Service]) -> Sliced[
         if known is None or not known.node or fold(row.node) < fold(known.node):
             holders[row.address] = AddressHolder(node=row.node)
 
-    yield from each(services, add_service)
-    yield from each(nodes, add_node)
+    yield from visit_in_steps(services, add_service)
+    yield from visit_in_steps(nodes, add_node)
     return holders

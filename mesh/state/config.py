@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from mesh.errors import Refused
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.equality import same
+from mesh.model.equality import strictly_equal
 from mesh.model.private_keys import HIDDEN_KEY, private_key_of, with_private_key, without_private_key
 from mesh.model.scopes import scopes_of
 from mesh.names import fold
@@ -76,7 +76,7 @@ class ConfigTable:
             self.delete(*key, None, index, changed)
             return
         entry = replace(entry.as_replicated(), create_index=old.create_index if old else index)
-        if old is None or not same(replace(entry, modify_index=old.modify_index), old):
+        if old is None or not strictly_equal(replace(entry, modify_index=old.modify_index), old):
             self._replace(key, replace(entry, modify_index=index), index, changed)
 
     def adopt_replicated(self, index: int, changed: set[WatchKey]) -> None:
@@ -107,7 +107,7 @@ class ConfigTable:
         entry = replace(without_private_key(entry), primary_create_index=0)
         if old is not None:
             entry = replace(entry, create_index=old.create_index, modify_index=old.modify_index)
-            if same(entry, old) and private_key == old_private_key:
+            if strictly_equal(entry, old) and private_key == old_private_key:
                 return True
         self._private_keys.pop(key, None)
         if private_key:
@@ -209,7 +209,7 @@ class ConfigTable:
 
     def _touch(self, key: EntryKey, index: int, changed: set[WatchKey]) -> None:
         self.index = self.kind_index[key[0]] = index
-        self._list_anew(key)
+        self._update_list(key)
         changed.update((config_key(*key), config_kind_key(key[0])))
 
     def _rescope(self, key: EntryKey, old: ConfigEntry | None, changed: set[WatchKey]) -> None:
@@ -228,7 +228,7 @@ class ConfigTable:
                 if not keys:
                     del self._scopes[scope]
 
-    def _list_anew(self, key: EntryKey) -> None:
+    def _update_list(self, key: EntryKey) -> None:
         """Update the cached, sorted list of one kind's entries after the entry `key` was written or deleted."""
         kind, name = key
         found = self._lists.get(kind)

@@ -81,7 +81,7 @@ class Filter:
         requests.
         """
         if len(expression) > EXPRESSION_CHARS_MAX:
-            raise _invalid(f"the expression is longer than {EXPRESSION_CHARS_MAX} characters")
+            raise _invalid_error(f"the expression is longer than {EXPRESSION_CHARS_MAX} characters")
         self._work = _Work(COMPARISONS_MAX if limited else math.inf)
         with limited_patterns() if limited else nullcontext():
             self._matches = _Parser(_tokens(expression), fields, self._work).parse()
@@ -108,13 +108,13 @@ class _Work:
     def charge(self, comparisons: int) -> None:
         self.left -= comparisons
         if self.left < 0:
-            raise _invalid(
+            raise _invalid_error(
                 f"the filter exceeds the limit of {COMPARISONS_MAX} comparisons plus {COMPARISONS_PER_ROW} for each "
                 "row: use fewer terms or simpler regular expressions"
             )
 
 
-def _invalid(why: str) -> InvalidRequest:
+def _invalid_error(why: str) -> InvalidRequest:
     return InvalidRequest(f"{FAILED}{why}")
 
 
@@ -126,7 +126,7 @@ def _tokens(expression: str) -> list[_Token]:
         match = _TOKEN.match(expression, at)
         if match is None:
             at = len(expression) - len(expression[at:].lstrip(" \t\r\n"))
-            raise _invalid(f"{_place(expression, at)}: no match found")
+            raise _invalid_error(f"{_position(expression, at)}: no match found")
         kind = match.lastgroup
         assert kind is not None
         tokens.append(_Token(kind, match[kind], match.start(kind)))
@@ -135,7 +135,7 @@ def _tokens(expression: str) -> list[_Token]:
     return tokens
 
 
-def _place(expression: str, at: int) -> str:
+def _position(expression: str, at: int) -> str:
     line = expression.count("\n", 0, at) + 1
     return f"{line}:{at - expression.rfind(chr(10), 0, at)} ({at})"
 
@@ -154,7 +154,7 @@ def _unquote(text: str) -> str:
             return chr(int(hexadecimal or unicode, 16))
         if octal and int(octal, 8) < 256:
             return chr(int(octal, 8))
-        raise _invalid(f"invalid escape {match[0]} in {text}")
+        raise _invalid_error(f"invalid escape {match[0]} in {text}")
 
     return _ESCAPE.sub(replacement, inner)
 
@@ -176,19 +176,19 @@ class _Parser:
     def parse(self) -> Predicate:
         predicate = self._or()
         if self._next.kind != "end":
-            raise self._unexpected()
+            raise self._unexpected_token()
         return predicate
 
     @property
     def _next(self) -> _Token:
         return self._tokens[self._position]
 
-    def _unexpected(self) -> InvalidRequest:
+    def _unexpected_token(self) -> InvalidRequest:
         token = self._next
         found = token.text or "the end"
-        return _invalid(f"1:{token.at + 1} ({token.at}): no match found, unexpected {found}")
+        return _invalid_error(f"1:{token.at + 1} ({token.at}): no match found, unexpected {found}")
 
-    def _take(self, *texts: str) -> bool:
+    def _accept(self, *texts: str) -> bool:
         """Consume the next tokens and return True if they equal `texts`. Otherwise consume nothing and return False."""
         following = self._tokens[self._position : self._position + len(texts)]
         if any(token.kind not in ("symbol", "selector") for token in following):
@@ -200,26 +200,26 @@ class _Parser:
 
     def _or(self) -> Predicate:
         branches = [self._and()]
-        while self._take("or"):
+        while self._accept("or"):
             branches.append(self._and())
         return branches[0] if len(branches) == 1 else lambda value: any(branch(value) for branch in branches)
 
     def _and(self) -> Predicate:
-        branches = [self._not()]
-        while self._take("and"):
-            branches.append(self._not())
+        branches = [self._parse_not()]
+        while self._accept("and"):
+            branches.append(self._parse_not())
         return branches[0] if len(branches) == 1 else lambda value: all(branch(value) for branch in branches)
 
-    def _not(self) -> Predicate:
+    def _parse_not(self) -> Predicate:
         self._depth += 1
         if self._depth > DEPTH_MAX:
-            raise _invalid(f"the expression nests deeper than {DEPTH_MAX} levels")
-        if self._take("not"):
-            predicate = _negation(self._not())
-        elif self._take("("):
+            raise _invalid_error(f"the expression nests deeper than {DEPTH_MAX} levels")
+        if self._accept("not"):
+            predicate = _negation(self._parse_not())
+        elif self._accept("("):
             predicate = self._or()
-            if not self._take(")"):
-                raise self._unexpected()
+            if not self._accept(")"):
+                raise self._unexpected_token()
         else:
             predicate = self._match()
         self._depth -= 1
@@ -228,19 +228,19 @@ class _Parser:
     def _match(self) -> Predicate:
         token = self._next
         if token.kind not in ("selector", "number", "string"):
-            raise self._unexpected()
+            raise self._unexpected_token()
         self._position += 1
-        if self._take("in"):
+        if self._accept("in"):
             return self._predicate(self._selector(), "in", self._value_of(token), negated=False)
-        if self._take("not", "in"):
+        if self._accept("not", "in"):
             return self._predicate(self._selector(), "in", self._value_of(token), negated=True)
         if token.kind != "selector":
-            raise self._unexpected()
+            raise self._unexpected_token()
         path = _path(token.text)
         self._example(path)  # report an unknown field before a bad operator
-        if self._take("is", "not", "empty"):
+        if self._accept("is", "not", "empty"):
             return self._predicate(path, "empty", "", negated=True)
-        if self._take("is", "empty"):
+        if self._accept("is", "empty"):
             return self._predicate(path, "empty", "", negated=False)
         binary: tuple[tuple[tuple[str, ...], Operator, bool], ...] = (
             (("==",), "==", False),
@@ -251,18 +251,18 @@ class _Parser:
             (("not", "matches"), "matches", True),
         )
         for words, operator, negated in binary:
-            if self._take(*words):
+            if self._accept(*words):
                 operand = self._next
                 if operand.kind not in ("selector", "number", "string"):
-                    raise self._unexpected()
+                    raise self._unexpected_token()
                 self._position += 1
                 return self._predicate(path, operator, self._value_of(operand), negated=negated)
-        raise self._unexpected()
+        raise self._unexpected_token()
 
     def _selector(self) -> tuple[str, ...]:
         token = self._next
         if token.kind != "selector":
-            raise self._unexpected()
+            raise self._unexpected_token()
         self._position += 1
         return _path(token.text)
 
@@ -287,7 +287,7 @@ class _Parser:
             if known is None:
                 return None
             if not isinstance(known, Mapping) or (known and name not in known):
-                raise _invalid(f'Selector "{".".join(path[:position])}" is not valid')
+                raise _invalid_error(f'Selector "{".".join(path[:position])}" is not valid')
             known = known[name] if known else ""
         return known
 
@@ -315,12 +315,12 @@ class _Test:
             try:
                 self._pattern = Pattern(operand)
             except InvalidRequest as error:
-                raise _invalid(f'Failed to compile regular expression "{operand}": {error}') from error
+                raise _invalid_error(f'Failed to compile regular expression "{operand}": {error}') from error
             self._width = search_width(operand)
 
     def has_wrong_operator(self) -> InvalidRequest:
         """Return the error for a value whose type does not support the operator."""
-        return _invalid(
+        return _invalid_error(
             f'Invalid match operator "{_OPERATOR_NAMES[self.operator][self.negated]}" for selector "{self._name}"'
         )
 
@@ -341,7 +341,7 @@ class _Test:
             if self._pattern is not None:
                 if len(value) > SUBJECT_CHARS_MAX:
                     most = f"the limit of {SUBJECT_CHARS_MAX} characters for the matches operator"
-                    raise _invalid(f'"{self._name}" is longer than {most}')
+                    raise _invalid_error(f'"{self._name}" is longer than {most}')
                 self._work.charge(_SEARCH_COMPARISONS + self._width * len(value) // _SEARCH_STEPS)
                 return self._pattern.search(value)
         elif isinstance(value, Mapping | list | tuple):
@@ -375,7 +375,7 @@ def _predicate(path: tuple[str, ...], test: _Test, work: _Work) -> Predicate:
                 if isinstance(value, list | tuple):
                     return any(evaluate(element, position) for element in value)
                 if not isinstance(value, Mapping):
-                    raise _invalid(f'Selector "{".".join(path)}" is not valid')
+                    raise _invalid_error(f'Selector "{".".join(path)}" is not valid')
             value = value.get(path[position], _MISSING)
             if value is None or value is _MISSING:
                 # A missing field is empty, and neither equals nor contains anything.
@@ -404,5 +404,5 @@ def _equals(value: object, operand: str, name: str) -> bool:
     except ValueError:
         kind = {bool: "ParseBool", int: "ParseInt", float: "ParseFloat"}[type(value)]
         reason = f'strconv.{kind}: parsing "{operand}": invalid syntax'
-        raise _invalid(f'Failed to coerce value "{operand}" for selector "{name}": {reason}') from None
-    raise _invalid(f'Selector "{name}" is not valid')
+        raise _invalid_error(f'Failed to coerce value "{operand}" for selector "{name}": {reason}') from None
+    raise _invalid_error(f'Selector "{name}" is not valid')

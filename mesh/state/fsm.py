@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from mesh.errors import ProtocolError, Refused, StorageFailed
 from mesh.model.command import COMMAND_CODEC, Applied, AuditReport, CommandResult, Rejected, RestoreEnd, Transaction
 from mesh.model.formats import knows
-from mesh.model.slices import Sliced, finished, release
+from mesh.model.slices import Sliced, release, run_to_end
 from mesh.raft.ready import SlowApply
 from mesh.state import snapshot, transactions
 from mesh.state.agent_nodes import keep_agent_nodes
@@ -22,7 +22,7 @@ _TOO_NEW = (
 )
 
 
-def _defect(index: int, error: Exception) -> Rejected:
+def _internal_error(index: int, error: Exception) -> Rejected:
     # Every server hits the same bug in the same state, so their states stay equal. Raising would stop all of them, and
     # again after each restart while the entry is in the log.
     return Rejected(index, f"entry {index} cannot be applied: {type(error).__name__} (this is a bug; please report it)")
@@ -75,7 +75,7 @@ class Fsm:
                 return Applied(index, not result.errors, result)
             if isinstance(command, RestoreEnd):
                 chunks = self.store.restoration.end(command)
-                return SlowApply(lambda: self._restored(index, data, chunks, command.restore_id))
+                return SlowApply(lambda: self._prepare_restore(index, data, chunks, command.restore_id))
             if isinstance(command, AuditReport):
                 self.audit.hear(command)
                 return Applied(index)
@@ -85,7 +85,7 @@ class Fsm:
         except (MemoryError, StorageFailed):
             raise  # a local failure: other servers apply the entry, so this one must stop
         except Exception as error:
-            return _defect(index, error)
+            return _internal_error(index, error)
         finally:
             self._changed |= changed
         return Applied(index, ok)
@@ -104,29 +104,29 @@ class Fsm:
         def install() -> CommandResult:
             prepared = outcome.pop()
             if isinstance(prepared, Exception):
-                return self._answer(index, data, _defect(index, prepared))
+                return self._answer(index, data, _internal_error(index, prepared))
             result: CommandResult
             try:
                 result = prepared()
             except (MemoryError, StorageFailed):
                 raise
             except Exception as error:
-                result = _defect(index, error)
+                result = _internal_error(index, error)
             self._changed |= bulk.changed
             return self._answer(index, data, result)
 
         def work() -> Callable[[], CommandResult]:
-            finished(preparing)
+            run_to_end(preparing)
             return install
 
         preparing = prepare()
         return SlowApply(work, preparing, release(bulk.garbage))
 
-    def _restored(
+    def _prepare_restore(
         self, index: int, data: bytes, chunks: Iterable[bytes], restore_id: str
     ) -> Callable[[], CommandResult]:
         try:
-            store = snapshot.restored(chunks, written_at=index)
+            store = snapshot.restore_store(chunks, written_at=index)
             if store.formats > self.store.formats:
                 raise Refused(_TOO_NEW.format(theirs=store.formats, ours=self.store.formats))
             store.formats = self.store.formats  # keep the cluster's current format level
@@ -148,7 +148,7 @@ class Fsm:
         except MemoryError:
             raise
         except Exception as error:
-            defect = _defect(index, error)
+            defect = _internal_error(index, error)
             return lambda: self._answer(index, data, defect)
 
         def replace() -> CommandResult:
@@ -180,7 +180,7 @@ class Fsm:
         That function also marks the whole state as changed, for blocking queries. The decoding may run on any thread
         while entries are applied. Raises ProtocolError if the snapshot is corrupt or has an unsupported format.
         """
-        store = snapshot.restored(chunks)
+        store = snapshot.restore_store(chunks)
 
         def replace() -> None:
             self.store.replace(store)

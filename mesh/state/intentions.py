@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
-from mesh.model.equality import same
+from mesh.model.equality import strictly_equal
 from mesh.model.intention import WILDCARD, Intention, is_audit, split_source
 from mesh.model.replication import Replica
 from mesh.names import fold
@@ -266,7 +266,7 @@ class IntentionTable:
             rule = replace(rule, create_index=old.create_index, modify_index=old.modify_index)
             if not rule.is_replicated:  # an update by source and destination has no ID
                 rule = replace(rule, intention_id=rule.intention_id or old.intention_id, created_at_s=old.created_at_s)
-            if same(replace(rule, updated_at_s=old.updated_at_s), old):
+            if strictly_equal(replace(rule, updated_at_s=old.updated_at_s), old):
                 return False
             self.rows[key] = replace(rule, modify_index=index)
         self._touch(*key, index, changed)

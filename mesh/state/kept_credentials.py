@@ -11,7 +11,7 @@ from mesh.state.store import Store
 
 def keep_credentials(backup: Store, current: Store, index: int) -> None:
     """Copy the service CA, the remote clusters' roots and the gateways' tokens from the current state into a backup."""
-    if _continues(current.roots, backup.roots):
+    if _continues_backup_ca(current.roots, backup.roots):
         backup.roots = current.roots
     for origin, now in sorted(current.remotes.clusters.items()):
         former = backup.remotes.clusters.get(origin)
@@ -26,7 +26,7 @@ def keep_credentials(backup: Store, current: Store, index: int) -> None:
             backup.acl.apply(AclSet(row), index, set())
 
 
-def _continues(current: RootsTable, backup: RootsTable) -> bool:
+def _continues_backup_ca(current: RootsTable, backup: RootsTable) -> bool:
     """Return whether the current CA is the backup's, or a later state of it.
 
     A new cluster can be given the trust domain of a lost one. Its first root therefore succeeds no other.

@@ -13,7 +13,7 @@ from mesh.errors import Refused
 from mesh.model.command import KvDelete, KvLock, KvSet, KvUnlock
 from mesh.model.kv import KvEntry
 from mesh.model.session import LOCK_DELAY_NS_MAX, LockDelay, Session
-from mesh.model.slices import STEP_ROWS, Sliced, finished
+from mesh.model.slices import STEP_ROWS, Sliced, run_to_end
 from mesh.state.sorted_keys import SortedKeys
 from mesh.state.watch import WatchKey, kv_key, kv_prefix_key, kv_tree_key
 
@@ -101,7 +101,7 @@ class KvTable:
         if old is None or not old.session or old.session != command.session:
             return False
         self._write(command, old, "", old.lock_index, index, changed)
-        self._let_go(old)
+        self._release_lock(old)
         return True
 
     def end_session(self, session: Session, index: int, changed: set[WatchKey]) -> None:
@@ -114,9 +114,9 @@ class KvTable:
             row = self.rows[key]
             if session.behavior == "delete":
                 self._remove(key, changed)
-                self._bury(key, index)
+                self._add_tombstone(key, index)
             else:
-                self._let_go(row)
+                self._release_lock(row)
                 self._keep_former(row)
                 self.rows[key] = replace(row, session="", modify_index=index)
                 self._keys.touch(key, index)
@@ -144,7 +144,7 @@ class KvTable:
         if command.recurse:
             if command.cas_index is not None:
                 raise Refused("a recursive delete cannot use check-and-set")
-            finished(self.delete_tree(command.key, index, changed, []))
+            run_to_end(self.delete_tree(command.key, index, changed, []))
             return True
         old = self.rows.get(command.key)
         if old is None:
@@ -152,13 +152,13 @@ class KvTable:
         if command.cas_index is not None and command.cas_index != old.modify_index:
             return False
         self._remove(command.key, changed)
-        self._bury(command.key, index)
+        self._add_tombstone(command.key, index)
         self.index = index
         return True
 
     def reap(self, index: int) -> None:
         """Remove the tombstones of keys that were deleted at or before the Raft index `index`."""
-        finished(self.reap_in_steps(index, []))
+        run_to_end(self.reap_in_steps(index, []))
 
     def reap_in_steps(self, index: int, garbage: list[object]) -> Sliced[None]:
         """Do the work of `reap` in steps, and add the keys to `garbage`. No other write may happen in between."""
@@ -246,7 +246,7 @@ class KvTable:
             self._keys.remove_all(batch)
             for row in rows:
                 if row.session:
-                    self._let_go(row)
+                    self._release_lock(row)
                 if self._former_rows:
                     self._keep_former(row)
             # One tombstone per key, so that the index of a longer prefix does not decrease either.
@@ -290,7 +290,7 @@ class KvTable:
         self.index = index
         changed.add(kv_key(key))
 
-    def _let_go(self, row: KvEntry) -> None:
+    def _release_lock(self, row: KvEntry) -> None:
         keys = self._held[row.session]
         keys.remove(row.key)
         if not keys:
@@ -305,10 +305,10 @@ class KvTable:
         row = self.rows.pop(key)
         self._keep_former(row)
         if row.session:
-            self._let_go(row)
+            self._release_lock(row)
         changed.add(kv_key(key))
 
-    def _bury(self, key: str, index: int) -> None:
+    def _add_tombstone(self, key: str, index: int) -> None:
         is_new = key not in self.tombstones
         self.tombstones[key] = index
         if is_new:

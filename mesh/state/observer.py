@@ -156,12 +156,14 @@ class Observer:
             rule = new or old
             if rule is not None:
                 entry = SERVICE_INTENTIONS, rule.destination
-                text = _word(old, new) + (f": {_action(new)}" if new is not None else "")
+                text = _change_kind(old, new) + (f": {_action(new)}" if new is not None else "")
                 yield Change(now_s, "intention", f"{rule.source} → {rule.destination}", text, entry=entry)
         for _, before, after in _differences(self._entries, store.config.rows):
             row = after or before
             if row is not None:
-                yield Change(now_s, "entry", f"{row.kind} {row.name}", _word(before, after), entry=(row.kind, row.name))
+                yield Change(
+                    now_s, "entry", f"{row.kind} {row.name}", _change_kind(before, after), entry=(row.kind, row.name)
+                )
 
 
 def _differences(old: Mapping[KeyT, RowT], new: Mapping[KeyT, RowT]) -> Iterator[tuple[KeyT, RowT | None, RowT | None]]:
@@ -178,7 +180,7 @@ def _differences(old: Mapping[KeyT, RowT], new: Mapping[KeyT, RowT]) -> Iterator
         yield key, old[key], None
 
 
-def _word(old: object, new: object) -> str:
+def _change_kind(old: object, new: object) -> str:
     return "deleted" if new is None else "created" if old is None else "changed"
 
 

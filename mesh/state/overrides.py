@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, TypeVar
 
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
-from mesh.model.equality import same
+from mesh.model.equality import strictly_equal
 from mesh.model.intention import WILDCARD, Intention, is_audit, wildcard_for
 from mesh.model.ownership import CREATED_KEY, OWNER_KEY
 from mesh.model.replication import HiddenRestriction, Override, PlannedChange
@@ -141,7 +141,7 @@ def _hidden_denies(store: Store) -> Iterator[HiddenRestriction]:
             sources.setdefault(wildcard_for(source), []).append(source)
     calls |= {(destination, other) for destination, source in calls for other in sources.get(source, ())}
     for call in sorted(calls):
-        theirs, ours = _deciding(primary, call), _deciding(local, call)
+        theirs, ours = _deciding_intention(primary, call), _deciding_intention(local, call)
         if theirs is None or not _restricts(theirs):
             continue
         if pair_key(theirs) == (WILDCARD, WILDCARD) != call:
@@ -150,19 +150,19 @@ def _hidden_denies(store: Store) -> Iterator[HiddenRestriction]:
             continue
         if ours is not None and (_is_same_rule(theirs, ours) or (ours.action == "deny" and not ours.audit)):
             continue
-        instead = "the default policy (allow)" if ours is None else f"the local {_shown(ours)}"
-        text = f"{instead} applies in place of the primary's {_shown(theirs)}"
+        instead = "the default policy (allow)" if ours is None else f"the local {_display_name(ours)}"
+        text = f"{instead} applies in place of the primary's {_display_name(theirs)}"
         yield HiddenRestriction(SERVICE_INTENTIONS, theirs.destination, text)
 
 
-def _deciding(rules: Mapping[PairKey, Intention], call: PairKey) -> Intention | None:
+def _deciding_intention(rules: Mapping[PairKey, Intention], call: PairKey) -> Intention | None:
     destination, source = call
     anyone = wildcard_for(source)
     keys = call, (destination, anyone), (WILDCARD, source), (WILDCARD, anyone)
     return next((rules[key] for key in keys if key in rules), None)
 
 
-def _shown(rule: Intention) -> str:
+def _display_name(rule: Intention) -> str:
     return f"{rule.source} => {rule.destination} ({_action(rule)})"
 
 
@@ -172,11 +172,11 @@ def _action(rule: Intention) -> str:
 
 
 def _is_same_rule(one: Intention, other: Intention) -> bool:
-    return same((one.action, one.permissions, one.audit), (other.action, other.permissions, other.audit))
+    return strictly_equal((one.action, one.permissions, one.audit), (other.action, other.permissions, other.audit))
 
 
 def _is_same_entry(one: ConfigEntry, other: ConfigEntry) -> bool:
-    return same(_effect(one), _effect(other))
+    return strictly_equal(_effect(one), _effect(other))
 
 
 def _effect(entry: ConfigEntry) -> object:

@@ -21,7 +21,7 @@ from mesh.model.query import (
     tag_filter,
 )
 from mesh.model.remotes import SIDECAR_SUFFIX, InstanceKey, Origin
-from mesh.model.slices import STEP_ROWS, Sliced, each, kept, mapped, ordered
+from mesh.model.slices import STEP_ROWS, Sliced, filter_in_steps, map_in_steps, sort_in_steps, visit_in_steps
 from mesh.names import fold
 from mesh.state.catalog_lists import tags_among
 from mesh.state.remotes import Instances
@@ -55,7 +55,7 @@ def value(store: Store, read: ReadPeer) -> Sliced[object]:
     """Compute the query's result. `near` changes nothing, because a peer's nodes have no network coordinates."""
     query, imports = read.query, _imports(store, read)
     if isinstance(query, _OfService):
-        return (yield from _of_service(query, (yield from _sorted_rows(imports))))
+        return (yield from _read_service(query, (yield from _sorted_rows(imports))))
     if isinstance(query, GetNodeServices | ListNodeChecks | ListNodeHealth):
         nodes = yield from _nodes(imports, query.node)
         if isinstance(query, GetNodeServices):
@@ -64,8 +64,8 @@ def value(store: Store, read: ReadPeer) -> Sliced[object]:
             return nodes[0].checks if nodes else ()
         return tuple(nodes)
     wanted = (query.meta if isinstance(query, ListNodes) else query.node_meta).items()
-    nodes = yield from kept((yield from _nodes(imports)), lambda one: wanted <= one.node.meta.items())
-    return (yield from _of_nodes(query, nodes))
+    nodes = yield from filter_in_steps((yield from _nodes(imports)), lambda one: wanted <= one.node.meta.items())
+    return (yield from _read_nodes(query, nodes))
 
 
 def _exported_as(service: str) -> tuple[str, ...]:
@@ -87,10 +87,10 @@ def _sorted_rows(imports: Sequence[Instances], node: str = "") -> Sliced[list[Se
     keys: list[InstanceKey] = []
     rows: list[ServiceHealth] = []
     for instances in imports:
-        found = yield from kept(list(instances), lambda key: node in ("", key[0]))
+        found = yield from filter_in_steps(list(instances), lambda key: node in ("", key[0]))
         keys += found
-        rows += yield from mapped(found, instances.__getitem__)
-    return (yield from ordered(rows, keys))
+        rows += yield from map_in_steps(found, instances.__getitem__)
+    return (yield from sort_in_steps(rows, keys))
 
 
 def _is_registered(row: ServiceHealth) -> bool:
@@ -98,7 +98,7 @@ def _is_registered(row: ServiceHealth) -> bool:
     return row.service.kind != TERMINATING_KIND
 
 
-def _of_service(query: _OfService, rows: Sequence[ServiceHealth]) -> Sliced[object]:
+def _read_service(query: _OfService, rows: Sequence[ServiceHealth]) -> Sliced[object]:
     name = fold(query.service)
 
     def is_selected(row: ServiceHealth) -> bool:
@@ -113,9 +113,9 @@ def _of_service(query: _OfService, rows: Sequence[ServiceHealth]) -> Sliced[obje
         has_tags = isinstance(query, ListServiceChecks) or tag_filter(service.tags, query.tags)
         return is_member and has_tags and query.node_meta.items() <= row.node.meta.items()
 
-    rows = yield from kept(rows, is_selected)
+    rows = yield from filter_in_steps(rows, is_selected)
     if isinstance(query, ListServiceNodes):
-        return tuple((yield from mapped(rows, lambda row: ServiceNode(row.node, row.service))))
+        return tuple((yield from map_in_steps(rows, lambda row: ServiceNode(row.node, row.service))))
     if isinstance(query, ListServiceChecks):
         return tuple(check for row in rows for check in row.checks)
     return tuple(rows)
@@ -123,21 +123,21 @@ def _of_service(query: _OfService, rows: Sequence[ServiceHealth]) -> Sliced[obje
 
 def _nodes(imports: Sequence[Instances], name: str = "") -> Sliced[list[NodeHealth]]:
     """Return all nodes with their instances, sorted by name, or only the node `name`."""
-    rows = yield from kept((yield from _sorted_rows(imports, fold(name))), _is_registered)
+    rows = yield from filter_in_steps((yield from _sorted_rows(imports, fold(name))), _is_registered)
     by_node: dict[str, list[ServiceHealth]] = {}
-    yield from each(rows, lambda row: by_node.setdefault(fold(row.node.node), []).append(row))
+    yield from visit_in_steps(rows, lambda row: by_node.setdefault(fold(row.node.node), []).append(row))
 
     def node_of(own: list[ServiceHealth]) -> NodeHealth:
         checks = tuple(check for row in own for check in row.checks)
         return NodeHealth(own[0].node, tuple(row.service for row in own), checks)
 
-    return (yield from mapped(list(by_node.values()), node_of))
+    return (yield from map_in_steps(list(by_node.values()), node_of))
 
 
-def _of_nodes(query: ListNodes | ListServices | ListChecksInState, nodes: Sequence[NodeHealth]) -> Sliced[object]:
+def _read_nodes(query: ListNodes | ListServices | ListChecksInState, nodes: Sequence[NodeHealth]) -> Sliced[object]:
     if isinstance(query, ListNodes):
-        return tuple((yield from mapped(nodes, lambda one: one.node)))
+        return tuple((yield from map_in_steps(nodes, lambda one: one.node)))
     if isinstance(query, ListServices):
         return (yield from tags_among([service for one in nodes for service in one.services]))
     checks = [check for one in nodes for check in one.checks]
-    return tuple((yield from kept(checks, lambda check: query.state in ("any", check.status))))
+    return tuple((yield from filter_in_steps(checks, lambda check: query.state in ("any", check.status))))

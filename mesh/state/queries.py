@@ -53,7 +53,7 @@ from mesh.model.query import (
     ResolvePreparedQuery,
 )
 from mesh.model.session import Session
-from mesh.model.slices import Sliced, finished
+from mesh.model.slices import Sliced, run_to_end
 from mesh.names import fold
 from mesh.state.peerings import export_candidates, exported_name
 from mesh.state.replicas import ENTRY_WATCH_KEYS
@@ -139,8 +139,8 @@ def run_in_steps(store: Store, query: ReadQuery[QueryResultT]) -> Sliced[Reading
     return _reading((yield from scan.value(store, query)), index, *watch_keys)
 
 
-def _scanned(store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
-    return finished(run_in_steps(store, query))
+def _run_scan(store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
+    return run_to_end(run_in_steps(store, query))
 
 
 def _reading(value: ValueT, index: int, *watch_keys: WatchKey) -> Reading[ValueT]:
@@ -152,7 +152,7 @@ def _reading(value: ValueT, index: int, *watch_keys: WatchKey) -> Reading[ValueT
 
 def _service_nodes(store: Store, query: ListServiceNodes) -> Reading[tuple[ServiceNode, ...]]:
     if gateways_of(store, query):
-        return _scanned(store, query)
+        return _run_scan(store, query)
     rows = store.catalog.service_nodes(group_of(query))
     if query.tags or query.node_meta:
         rows = tuple(row for row in rows if is_selected(row, query))
@@ -163,7 +163,7 @@ def _service_nodes(store: Store, query: ListServiceNodes) -> Reading[tuple[Servi
 
 def _service_health(store: Store, query: ListServiceHealth) -> Reading[tuple[ServiceHealth, ...]]:
     if gateways_of(store, query) or selects_unmeshed(store, query):
-        return _scanned(store, query)
+        return _run_scan(store, query)
     rows = store.catalog.health(group_of(query), passing_only=query.passing_only)
     if query.tags or query.node_meta:
         rows = tuple(row for row in rows if is_selected(row, query))
@@ -187,56 +187,56 @@ def _node_checks(store: Store, query: ListNodeChecks) -> Reading[tuple[Check, ..
     return _reading(checks, store.catalog.indexes.node_checks(key), node_checks_key(key))
 
 
-def _ordered(store: Store, query: OrderByDistance) -> Reading[tuple[str, ...]]:
+def _order_by_distance(store: Store, query: OrderByDistance) -> Reading[tuple[str, ...]]:
     table = store.coordinates
     return _reading(table.nearest_first(query.nodes, query.near, str), table.index, COORDINATES)
 
 
-def _coordinates(store: Store, query: ListCoordinates) -> Reading[tuple[NodeCoordinate, ...]]:
+def _read_coordinates(store: Store, query: ListCoordinates) -> Reading[tuple[NodeCoordinate, ...]]:
     table, wanted = store.coordinates, fold(query.node)
     rows = tuple(row for name, row in sorted(table.rows.items()) if wanted in ("", name))
     return _reading(rows, table.index, COORDINATES)
 
 
-def _kv(store: Store, query: GetKv) -> Reading[object]:
+def _read_kv(store: Store, query: GetKv) -> Reading[object]:
     return _reading(store.kv.rows.get(query.key), store.kv.key_index(query.key), kv_key(query.key))
 
 
-def cut(keys: Iterable[str], query: ListKvKeys) -> tuple[str, ...]:
+def cut_keys(keys: Iterable[str], query: ListKvKeys) -> tuple[str, ...]:
     """Cut each key after the first separator that follows the query's prefix, and remove duplicates."""
     if not query.separator:
         return tuple(keys)
-    return tuple(dict.fromkeys(_cut(key, len(query.prefix), query.separator) for key in keys))
+    return tuple(dict.fromkeys(_cut_key(key, len(query.prefix), query.separator) for key in keys))
 
 
-def _cut(key: str, start: int, separator: str) -> str:
+def _cut_key(key: str, start: int, separator: str) -> str:
     at = key.find(separator, start)
     return key if at < 0 else key[: at + len(separator)]
 
 
-def _session(store: Store, query: GetSession) -> Reading[object]:
+def _read_session(store: Store, query: GetSession) -> Reading[object]:
     row = store.sessions.rows.get(query.session_id)
     index = row.modify_index if row is not None else store.sessions.index
     return _reading(row, index, session_key(query.session_id))
 
 
-def _sessions(store: Store, query: ListSessions) -> Reading[tuple[Session, ...]]:
+def _read_sessions(store: Store, query: ListSessions) -> Reading[tuple[Session, ...]]:
     table, node = store.sessions, fold(query.node)
     if node:
         return _reading(tuple(table.on_node(node)), table.node_index(node), node_sessions_key(node))
     return _reading(tuple(row for _, row in sorted(table.rows.items())), table.index, SESSIONS)
 
 
-def _locks(store: Store, _: ListLocks) -> Reading[tuple[Lock, ...]]:
+def _read_locks(store: Store, _: ListLocks) -> Reading[tuple[Lock, ...]]:
     locks = tuple(Lock(key, holder) for holder in sorted(store.kv.holders()) for key in store.kv.held_by(holder))
     return _reading(locks, store.kv.index, kv_prefix_key(""))
 
 
-def _intentions(store: Store, query: ListIntentions) -> Reading[object]:
+def _read_intentions(store: Store, query: ListIntentions) -> Reading[object]:
     return _reading(store.intentions.all(), store.intentions.index, INTENTIONS)
 
 
-def _intention(store: Store, query: GetIntention) -> Reading[object]:
+def _read_intention(store: Store, query: GetIntention) -> Reading[object]:
     row = store.intentions.get(query.source, query.destination)
     index = row.modify_index if row is not None else store.intentions.index
     return _reading(row, index, intention_key(query.source, query.destination))
@@ -312,11 +312,11 @@ def _resolved_query(store: Store, query: ResolvePreparedQuery) -> Reading[object
     return _reading(store.prepared_queries.resolve(query.name), store.prepared_queries.index, PREPARED_QUERIES)
 
 
-def _autopilot(store: Store, query: GetAutopilotConfig) -> Reading[object]:
+def _read_autopilot(store: Store, query: GetAutopilotConfig) -> Reading[object]:
     return _reading(store.autopilot, store.autopilot.modify_index, AUTOPILOT)
 
 
-def _acl(store: Store, query: ListAcl) -> Reading[object]:
+def _read_acl(store: Store, query: ListAcl) -> Reading[object]:
     return _reading(store.acl.select(query.kind, query.key), store.acl.index, ACL)
 
 
@@ -372,7 +372,7 @@ def _imported_health(store: Store, query: ListImportedHealth) -> Reading[object]
     return _reading(found, index, imported_key(query.origin, query.service))
 
 
-def _peerings(store: Store, query: ListPeerings) -> Reading[object]:
+def _read_peerings(store: Store, query: ListPeerings) -> Reading[object]:
     catalog, remotes = store.catalog, store.remotes
     by_peer = exports_by_peer(store.config.get(EXPORTS_KIND, EXPORTS_NAME))
     reports = []
@@ -395,19 +395,19 @@ def _peerings(store: Store, query: ListPeerings) -> Reading[object]:
 
 # Each function takes the query type that it is stored under, which the dict's type cannot express.
 _HANDLERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
-    **dict.fromkeys(SCANS, _scanned),
+    **dict.fromkeys(SCANS, _run_scan),
     ListServiceNodes: _service_nodes,
     GetNodeServices: _node_services,
     ListNodeChecks: _node_checks,
     ListServiceHealth: _service_health,
-    ListCoordinates: _coordinates,
-    OrderByDistance: _ordered,
-    GetKv: _kv,
-    GetSession: _session,
-    ListSessions: _sessions,
-    ListLocks: _locks,
-    ListIntentions: _intentions,
-    GetIntention: _intention,
+    ListCoordinates: _read_coordinates,
+    OrderByDistance: _order_by_distance,
+    GetKv: _read_kv,
+    GetSession: _read_session,
+    ListSessions: _read_sessions,
+    ListLocks: _read_locks,
+    ListIntentions: _read_intentions,
+    GetIntention: _read_intention,
     MatchIntentions: _match,
     GetConfigEntry: _config_entry,
     ListConfigEntries: _config_entries,
@@ -420,8 +420,8 @@ _HANDLERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
     GetPreparedQuery: _prepared_query,
     ListPreparedQueries: _prepared_queries,
     ResolvePreparedQuery: _resolved_query,
-    GetAutopilotConfig: _autopilot,
-    ListAcl: _acl,
+    GetAutopilotConfig: _read_autopilot,
+    ListAcl: _read_acl,
     FindAclToken: _acl_token,
     GetAclMode: _acl_mode,
     GetIntentionDefault: _intention_default,
@@ -429,5 +429,5 @@ _HANDLERS: dict[type[object], Callable[[Store, Any], Reading[Any]]] = {
     ListRemoteClusters: _remote_clusters,
     ListImportedServices: _imported_services,
     ListImportedHealth: _imported_health,
-    ListPeerings: _peerings,
+    ListPeerings: _read_peerings,
 }

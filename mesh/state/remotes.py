@@ -52,7 +52,7 @@ class RemoteTable:
                     self.clusters_index = index
                     changed.add(REMOTE_CLUSTERS)
             case ImportsApply(origin, changes):
-                self._require_room(origin, changes)
+                self._check_import_limit(origin, changes)
                 for change in changes:
                     self._change(origin, change, index, changed)
 
@@ -96,7 +96,7 @@ class RemoteTable:
         if origin not in self.clusters:
             raise Refused(f"the {origin} is unknown")
 
-    def _require_room(self, origin: Origin, changes: tuple[ImportChange, ...]) -> None:
+    def _check_import_limit(self, origin: Origin, changes: tuple[ImportChange, ...]) -> None:
         self._require_cluster(origin)
         if len({fold(change.service) for change in changes}) < len(changes):
             raise Refused("an import changes a service twice")
@@ -104,7 +104,7 @@ class RemoteTable:
         for change in changes:
             service, former = self.imported(origin, change.service)
             services += (not change.is_removed) - (service is not None)
-            instances += (0 if change.is_removed else len(_changed(former, change))) - len(former)
+            instances += (0 if change.is_removed else len(_apply_change(former, change))) - len(former)
         if services > IMPORTED_SERVICES_MAX:
             raise Refused(f"the {origin} exceeds the limit of {IMPORTED_SERVICES_MAX} imported services")
         if instances > IMPORTED_INSTANCES_MAX:
@@ -118,7 +118,7 @@ class RemoteTable:
             del self.services[origin][fold(change.service)]
             self._instance_counts[origin] -= len(former)
         else:
-            self._put(ImportedService(origin, change.service, change.protocol, index), _changed(former, change))
+            self._put(ImportedService(origin, change.service, change.protocol, index), _apply_change(former, change))
         changed.add(imported_key(origin, change.service))
         if origin.peer:
             changed.add(peer_key(origin.peer))
@@ -135,7 +135,7 @@ class RemoteTable:
         self.services[service.origin][fold(service.name)] = service, instances
 
 
-def _changed(former: Instances, change: ImportChange) -> Instances:
+def _apply_change(former: Instances, change: ImportChange) -> Instances:
     instances = dict(former)
     for key in change.removals:
         instances.pop(key, None)

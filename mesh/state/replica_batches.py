@@ -51,7 +51,7 @@ def stored_rows(store: Store, keys: Iterable[EntryKey]) -> dict[EntryKey, Replic
     return found
 
 
-def filled(
+def fill_batch(
     empty: Batch,
     cursor: Cursor,
     rows: Mapping[EntryKey, Replica | None],

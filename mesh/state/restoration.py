@@ -50,7 +50,7 @@ class Restoration:
             raise Refused("the restore timed out or another restore replaced it; the state is unchanged")
         chunks = self.chunks
         self.forget()
-        return _inflated(chunks)
+        return _decompress(chunks)
 
     def forget(self) -> None:
         """Discard the restore in progress."""
@@ -62,7 +62,7 @@ class Restoration:
             self.forget()
 
 
-def _inflated(chunks: list[bytes]) -> Iterator[bytes]:
+def _decompress(chunks: list[bytes]) -> Iterator[bytes]:
     inflater = zlib.decompressobj()
     try:
         for chunk in chunks:

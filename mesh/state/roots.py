@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from mesh.errors import Refused
 from mesh.model.ca import CaConfig, CaRoot, CaRoots
 from mesh.model.command import CaRootsSet
-from mesh.model.equality import same
+from mesh.model.equality import strictly_equal
 from mesh.state.watch import ROOTS, WatchKey
 
 
@@ -65,4 +65,4 @@ class RootsTable:
         if old is None:
             return replace(root, create_index=index, modify_index=index)
         root = replace(root, create_index=old.create_index, modify_index=old.modify_index)
-        return old if same(root, old) else replace(root, modify_index=index)
+        return old if strictly_equal(root, old) else replace(root, modify_index=index)

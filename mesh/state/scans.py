@@ -26,7 +26,7 @@ from mesh.model.query import (
     ReadTransaction,
     tag_filter,
 )
-from mesh.model.slices import STEP_ROWS, Sliced, batches, each, kept, mapped, ordered
+from mesh.model.slices import STEP_ROWS, Sliced, batches, filter_in_steps, map_in_steps, sort_in_steps, visit_in_steps
 from mesh.names import fold
 from mesh.state import peer_catalog, transactions
 from mesh.state.catalog import RowKey
@@ -60,7 +60,7 @@ def _by_distance(
 ) -> Sliced[tuple[RowT, ...]]:
     distance_s = store.coordinates.distances_from(near)
     if distance_s is not None:
-        rows = yield from ordered(rows, (yield from mapped(rows, lambda row: distance_s(node_of(row)))))
+        rows = yield from sort_in_steps(rows, (yield from map_in_steps(rows, lambda row: distance_s(node_of(row)))))
     return tuple(rows)
 
 
@@ -77,11 +77,11 @@ def _catalog_position(store: Store, _: object) -> Position:
     return max(indexes.nodes, indexes.services, indexes.checks), (NODES, SERVICES, CHECKS)
 
 
-def _nodes(store: Store, query: ListNodes) -> Sliced[tuple[Node, ...]]:
+def _scan_nodes(store: Store, query: ListNodes) -> Sliced[tuple[Node, ...]]:
     nodes = store.catalog.nodes
-    rows = yield from ordered(list(nodes.values()), list(nodes))
+    rows = yield from sort_in_steps(list(nodes.values()), list(nodes))
     if query.meta:
-        rows = yield from kept(rows, lambda row: has_meta(row, query.meta))
+        rows = yield from filter_in_steps(rows, lambda row: has_meta(row, query.meta))
     return (yield from _by_distance(store, rows, query.near, lambda row: row.node))
 
 
@@ -96,13 +96,13 @@ def _services_are_large(store: Store, query: ListServices) -> bool:
     return bool(query.node_meta or not store.catalog.has_tags()) and _catalog_is_large(store, query)
 
 
-def _services(store: Store, query: ListServices) -> Sliced[dict[str, tuple[str, ...]]]:
+def _scan_services(store: Store, query: ListServices) -> Sliced[dict[str, tuple[str, ...]]]:
     if not query.node_meta:
         return store.catalog.tags_in_steps()
     return store.catalog.tags_on(lambda node: has_meta(node, query.node_meta))
 
 
-def _address(store: Store, query: FindAddress) -> Sliced[object]:
+def _scan_address(store: Store, query: FindAddress) -> Sliced[object]:
     return (yield from store.catalog.holders_in_steps()).get(query.address)
 
 
@@ -111,7 +111,7 @@ def _checks_position(store: Store, query: ListChecksInState) -> Position:
     return (max(indexes.nodes, indexes.checks), (NODES, CHECKS)) if query.node_meta else (indexes.checks, (CHECKS,))
 
 
-def _checks(store: Store, query: ListChecksInState) -> Sliced[tuple[Check, ...]]:
+def _scan_checks(store: Store, query: ListChecksInState) -> Sliced[tuple[Check, ...]]:
     keys, rows = list(store.catalog.checks), list(store.catalog.checks.values())
     if query.state != "any" or query.node_meta:
         nodes = store.catalog.nodes.copy()
@@ -119,9 +119,14 @@ def _checks(store: Store, query: ListChecksInState) -> Sliced[tuple[Check, ...]]
         def is_wanted(at: int) -> bool:
             return query.state in ("any", rows[at].status) and has_meta(nodes[keys[at][0]], query.node_meta)
 
-        wanted = yield from kept(range(len(rows)), is_wanted)
-        keys, rows = (yield from mapped(wanted, keys.__getitem__)), (yield from mapped(wanted, rows.__getitem__))
-    return (yield from _by_distance(store, (yield from ordered(rows, keys)), query.near, lambda check: check.node))
+        wanted = yield from filter_in_steps(range(len(rows)), is_wanted)
+        keys, rows = (
+            (yield from map_in_steps(wanted, keys.__getitem__)),
+            (yield from map_in_steps(wanted, rows.__getitem__)),
+        )
+    return (
+        yield from _by_distance(store, (yield from sort_in_steps(rows, keys)), query.near, lambda check: check.node)
+    )
 
 
 def _node_health_position(store: Store, query: ListNodeHealth) -> Position:
@@ -144,8 +149,10 @@ def _node_health(store: Store, query: ListNodeHealth) -> Sliced[tuple[NodeHealth
     services: dict[str, tuple[Service, ...]] = yield from _by_node(*all_services)
     checks: dict[str, tuple[Check, ...]] = yield from _by_node(*all_checks)
     names = list(nodes)
-    names = yield from ordered(names, names)
-    return tuple((yield from mapped(names, lambda at: NodeHealth(nodes[at], services.get(at, ()), checks.get(at, ())))))
+    names = yield from sort_in_steps(names, names)
+    return tuple(
+        (yield from map_in_steps(names, lambda at: NodeHealth(nodes[at], services.get(at, ()), checks.get(at, ()))))
+    )
 
 
 def _by_node(keys: list[RowKey], rows: list[RowT]) -> Sliced[dict[str, tuple[RowT, ...]]]:
@@ -172,7 +179,7 @@ def _prepare_summary(store: Store, _: GetCatalogSummary) -> Sliced[None]:
         yield from store.summaries.renew(store.catalog)
 
 
-def _summary(store: Store, _: GetCatalogSummary) -> Sliced[object]:
+def _scan_summary(store: Store, _: GetCatalogSummary) -> Sliced[object]:
     _index, summary = store.summaries.of(store.catalog)
     yield
     return summary
@@ -226,28 +233,28 @@ def gateways_of(store: Store, query: OfService) -> list[RowKey]:
 
 def _prepare_group(store: Store, query: OfService) -> Sliced[None]:
     catalog = store.catalog
-    return each(list(_members(store, query)), lambda key: key in catalog.services and catalog.health_of(key))
+    return visit_in_steps(list(_members(store, query)), lambda key: key in catalog.services and catalog.health_of(key))
 
 
 def _group(store: Store, query: OfService) -> Sliced[list[ServiceHealth]]:
     keys = list(dict.fromkeys((*_members(store, query), *gateways_of(store, query))))
     if selects_unmeshed(store, query):
         keys = [key for key in keys if is_unmeshed(store.catalog.services[key])]
-    return ordered(list(map(store.catalog.health_of, keys)), keys)
+    return sort_in_steps(list(map(store.catalog.health_of, keys)), keys)
 
 
 def _service_health(store: Store, query: ListServiceHealth | ListServiceNodes) -> Sliced[tuple[ServiceHealth, ...]]:
     rows = yield from _group(store, query)
     if isinstance(query, ListServiceHealth) and query.passing_only:
-        rows = yield from kept(rows, lambda row: all(check.status == "passing" for check in row.checks))
+        rows = yield from filter_in_steps(rows, lambda row: all(check.status == "passing" for check in row.checks))
     if query.tags or query.node_meta:
-        rows = yield from kept(rows, lambda row: is_selected(row, query))
+        rows = yield from filter_in_steps(rows, lambda row: is_selected(row, query))
     return (yield from _by_distance(store, rows, query.near, lambda row: row.node.node))
 
 
 def _service_nodes(store: Store, query: ListServiceNodes) -> Sliced[tuple[ServiceNode, ...]]:
     rows = yield from _service_health(store, query)
-    return tuple((yield from mapped(rows, lambda row: ServiceNode(row.node, row.service))))
+    return tuple((yield from map_in_steps(rows, lambda row: ServiceNode(row.node, row.service))))
 
 
 def _service_checks(store: Store, query: ListServiceChecks) -> Sliced[tuple[Check, ...]]:
@@ -274,19 +281,19 @@ SCANS: Final[Mapping[type[object], Scan]] = {
     ListNodes: Scan(
         lambda store, _: len(store.catalog.nodes) > STEP_ROWS,
         lambda store, _: (store.catalog.indexes.nodes, (NODES,)),
-        _nodes,
+        _scan_nodes,
     ),
-    ListServices: Scan(_services_are_large, _services_position, _services),
+    ListServices: Scan(_services_are_large, _services_position, _scan_services),
     FindAddress: Scan(
         lambda store, query: not store.catalog.has_holders() and _catalog_is_large(store, query),
         _services_position,
-        _address,
+        _scan_address,
     ),
-    ListChecksInState: Scan(_catalog_is_large, _checks_position, _checks),
+    ListChecksInState: Scan(_catalog_is_large, _checks_position, _scan_checks),
     ListNodeHealth: Scan(
         lambda store, query: not query.node and _catalog_is_large(store, query), _node_health_position, _node_health
     ),
-    GetCatalogSummary: Scan(_summary_is_large, _catalog_position, _summary, _prepare_summary),
+    GetCatalogSummary: Scan(_summary_is_large, _catalog_position, _scan_summary, _prepare_summary),
     ListServiceHealth: Scan(_group_is_large, group_position, _service_health, _prepare_group),
     ListServiceNodes: Scan(_group_is_large, group_position, _service_nodes, _prepare_group),
     ListServiceChecks: Scan(_group_is_large, group_position, _service_checks, _prepare_group),

@@ -106,7 +106,7 @@ def _require_unreserved_check(check: Check) -> None:
         raise Refused(f'check ID "{check.check_id}" is reserved for a check of {meant}: choose another ID')
 
 
-def _coordinates(_: Store, command: CoordinatesUpdate) -> Applied | None:
+def _screen_coordinates(_: Store, command: CoordinatesUpdate) -> Applied | None:
     require_coordinates(command.rows)  # one invalid row would make the state reject the leader's whole batch
     return None if command.rows else Applied(NOT_LOGGED)
 
@@ -166,10 +166,12 @@ def _entries_apply(_: Store, command: EntriesApply) -> Applied | None:
 # -- transactions
 
 
-def _transaction(store: Store, command: Transaction) -> Applied | None:
+def _screen_transaction(store: Store, command: Transaction) -> Applied | None:
     operations = command.operations
     reserved = tuple(
-        OperationError(position, reason) for position, one in enumerate(operations) if (reason := _reservation(one))
+        OperationError(position, reason)
+        for position, one in enumerate(operations)
+        if (reason := _reserved_id_error(one))
     )
     if reserved:
         return failed_transaction(reserved)
@@ -182,7 +184,7 @@ def _transaction(store: Store, command: Transaction) -> Applied | None:
     return Applied(NOT_LOGGED, transaction=result)
 
 
-def _reservation(operation: Operation) -> str:
+def _reserved_id_error(operation: Operation) -> str:
     """Return an error message if the operation writes a service or check under a reserved ID, or else ""."""
     try:
         match operation:
@@ -205,13 +207,13 @@ def _ends_unknown_session(store: Store, operation: Operation) -> bool:
 
 _SCREENS: Final[Mapping[type[object], Callable[[Store, Any], CommandResult | None]]] = {
     Register: _register,
-    CoordinatesUpdate: _coordinates,
+    CoordinatesUpdate: _screen_coordinates,
     SessionDestroy: _session_destroy,
     PreparedQuerySet: _query_set,
     PreparedQueryDelete: _query_delete,
     ConfigEntrySet: _entry_set,
     ConfigEntryDelete: _entry_delete,
     EntriesApply: _entries_apply,
-    Transaction: _transaction,
+    Transaction: _screen_transaction,
     VirtualIpsAssign: _virtual_ips_assign,
 }

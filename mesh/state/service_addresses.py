@@ -36,7 +36,7 @@ def addressed_services(store: Store) -> tuple[AddressedService, ...]:
         direct, destination = all_direct or _dials_directly(defaults), destination_of(defaults)
         namespace = declared_namespace(store.config.get(DECLARING_KIND, row.service))
         key = row, catalog.indexes.of_group.get(connect_key(row.service), 0), direct, destination, namespace
-        cache[key] = former.get(key) or _addressed(catalog, row, destination, namespace, direct=direct)
+        cache[key] = former.get(key) or _addressed_service(catalog, row, destination, namespace, direct=direct)
     catalog.virtual_ips.addressed = cache
     return tuple(cache.values())
 
@@ -46,7 +46,7 @@ def _dials_directly(entry: ConfigEntry | None) -> bool:
     return isinstance(settings, dict) and settings.get("DialedDirectly") is True
 
 
-def _addressed(
+def _addressed_service(
     catalog: Catalog, row: VirtualIp, destination: Destination | None, namespace: str, *, direct: bool
 ) -> AddressedService:
     services = [catalog.services[key] for key in catalog.instances(connect_key(row.service))]
@@ -54,13 +54,13 @@ def _addressed(
     external = ((address, destination.port) for address in destination.addresses) if destination else ()
     addresses = ServiceAddresses(
         tagged=tuple(dict.fromkeys(one.address for one in tagged if one is not None)),
-        direct=tuple(dict.fromkeys((*_direct(catalog, row.service, by_default=direct), *external))),
+        direct=tuple(dict.fromkeys((*_direct_addresses(catalog, row.service, by_default=direct), *external))),
         namespaces=(namespace,) if namespace else tuple(sorted({one.meta.get("namespace", "") for one in services})),
     )
     return AddressedService(row.service, row.address, row.manual, addresses)
 
 
-def _direct(catalog: Catalog, service: str, *, by_default: bool) -> Iterator[tuple[str, int]]:
+def _direct_addresses(catalog: Catalog, service: str, *, by_default: bool) -> Iterator[tuple[str, int]]:
     """Yield the address and the application ports of each instance that is dialed directly."""
     for key in catalog.instances(connect_key(service)):
         instance = catalog.services[key]

@@ -141,7 +141,7 @@ def capture(store: Store, *, as_backup: bool = False) -> Callable[[], Iterable[b
         yield from map(PeeringRows, _batches(peerings))
         yield from (RestorationRows((piece,), restore_id, piece_index) for piece in pieces)
 
-    return lambda: _encoded(captured(), VERSION + header.formats)
+    return lambda: _encode_frames(captured(), VERSION + header.formats)
 
 
 def _header(store: Store) -> Header:
@@ -182,7 +182,7 @@ def _header(store: Store) -> Header:
     )
 
 
-def restored(chunks: Iterable[bytes], *, written_at: int | None = None) -> Store:
+def restore_store(chunks: Iterable[bytes], *, written_at: int | None = None) -> Store:
     """Build a store from the bytes of a snapshot. Raises ProtocolError if the snapshot is incomplete or corrupt.
 
     When restoring a backup, pass the restore's Raft index as `written_at`. All modify indexes are then set to it, so
@@ -207,7 +207,7 @@ def contents(chunks: Iterable[bytes]) -> dict[str, tuple[int, int]]:
         name = type(frame).__name__.removesuffix("Rows")
         count, size = found.get(name, (0, 0))
         rows = 1 if isinstance(frame, Header | End) else len(frame.rows)
-        found[name] = count + rows, size + len(_framed(frame))
+        found[name] = count + rows, size + len(_encode_frame(frame))
     return found
 
 
@@ -236,16 +236,16 @@ def _written_at(index: int, frame: Frame) -> Frame:
         numbers = {name: index for name in frame.__struct_fields__ if isinstance(getattr(frame, name), int)}
         numbers |= {"virtual_ip_last": frame.virtual_ip_last, "formats": frame.formats}
         numbers["acl_bootstrap"] = min(index, frame.acl_bootstrap)  # 0: never
-        singles = {name: _restamped(index, getattr(frame, name)) for name in ("autopilot", "ca_config", "acl_mode")}
+        singles = {name: _with_index(index, getattr(frame, name)) for name in ("autopilot", "ca_config", "acl_mode")}
         return replace(frame, config_kinds=dict.fromkeys(frame.config_kinds, index), **singles, **numbers)
     if isinstance(frame, End) or (isinstance(frame, AclRows) and frame.are_copies):
         return frame
-    return replace(frame, rows=tuple(_restamped(index, row) for row in frame.rows))
+    return replace(frame, rows=tuple(_with_index(index, row) for row in frame.rows))
 
 
-def _restamped(index: int, value: object) -> object:
+def _with_index(index: int, value: object) -> object:
     if isinstance(value, tuple):
-        return tuple(_restamped(index, item) for item in value)
+        return tuple(_with_index(index, item) for item in value)
     if isinstance(value, int):
         return index
     if isinstance(value, ImportedService):
@@ -257,20 +257,20 @@ def _restamped(index: int, value: object) -> object:
     return value
 
 
-def _encoded(frames: Iterable[Frame], version: int = VERSION) -> Iterator[bytes]:
+def _encode_frames(frames: Iterable[Frame], version: int = VERSION) -> Iterator[bytes]:
     preamble = MAGIC + version.to_bytes(2, "big")
     digest = hashlib.blake2b(preamble, digest_size=16)
     yield preamble
     count = 0
     for frame in frames:
-        data = _framed(frame)
+        data = _encode_frame(frame)
         digest.update(data)
         count += 1
         yield data
-    yield _framed(End(count, digest.digest()))
+    yield _encode_frame(End(count, digest.digest()))
 
 
-def _framed(frame: Frame) -> bytes:
+def _encode_frame(frame: Frame) -> bytes:
     data = _CODEC.encode(frame)
     return len(data).to_bytes(_LENGTH_BYTES, "big") + data
 

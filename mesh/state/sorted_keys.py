@@ -159,7 +159,7 @@ class SortedKeys:
 
         The keys in a folder are skipped, not visited. The set must not change during the iteration.
         """
-        at, position = self._place(prefix)
+        at, position = self._locate(prefix)
         while at < len(self._buckets):
             bucket = self._buckets[at]
             if position == len(bucket):
@@ -178,9 +178,9 @@ class SortedKeys:
             after = _after(folder)
             if after is None:
                 return
-            at, position = self._place(after)
+            at, position = self._locate(after)
 
-    def _place(self, key: str) -> tuple[int, int]:
+    def _locate(self, key: str) -> tuple[int, int]:
         """Return the bucket in which `key` belongs, and its position there."""
         at = self._bucket_at(key)
         return at, bisect_left(self._buckets[at], key) if self._buckets else 0

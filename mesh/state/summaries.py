@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.check import CheckStatus, worst_status
-from mesh.model.summary import CatalogSummary, ServiceSummary, status_counts, summarized
+from mesh.model.summary import CatalogSummary, ServiceSummary, status_counts, summarize_service
 from mesh.state.catalog import Catalog
 from mesh.state.watch import connect_key, service_key
 
@@ -77,7 +77,7 @@ class Summaries:
         shown = instances[0].service.service if instances else ""
         if sidecars and not shown:
             shown = sidecars[0].service.proxy.destination_service_name if sidecars[0].service.proxy else name
-        return indexes, summarized(shown or name, instances, sidecars)
+        return indexes, summarize_service(shown or name, instances, sidecars)
 
 
 def _indexes(name: str, catalog: Catalog) -> Indexes:

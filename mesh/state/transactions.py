@@ -24,7 +24,7 @@ from mesh.model.command import (
     Transaction,
 )
 from mesh.model.kv import KvEntry
-from mesh.model.slices import STEP_ROWS, Sliced, finished, mapped
+from mesh.model.slices import STEP_ROWS, Sliced, map_in_steps, run_to_end
 from mesh.model.transaction import (
     TRANSACTION_OPERATIONS_MAX,
     CheckOperation,
@@ -53,14 +53,14 @@ def apply(store: Store, command: Transaction, index: int, changed: set[WatchKey]
     _require_few(command.operations)
     if len(command.operations) == 1:
         return _run(store, command.operations, index, changed)  # a failed operation changes nothing
-    result = trial(store, command.operations, index)
+    result = dry_run(store, command.operations, index)
     if not result.errors:
         result = _run(store, command.operations, index, changed)
         assert not result.errors, f"a transaction failed after it had succeeded on a copy: {result.errors[0].reason}"
     return result
 
 
-def trial(store: Store, operations: tuple[Operation, ...], index: int) -> TransactionAnswer:
+def dry_run(store: Store, operations: tuple[Operation, ...], index: int) -> TransactionAnswer:
     """Run a transaction without changing the store, to find its errors. The rows of the result are incomplete.
 
     Raises Refused if it has more than 128 operations.
@@ -74,7 +74,7 @@ def read(store: Store, operations: tuple[Operation, ...]) -> TransactionAnswer:
 
     Raises Refused if it has more than 128 operations or reads the same data too often.
     """
-    return finished(read_in_steps(store, operations))
+    return run_to_end(read_in_steps(store, operations))
 
 
 def reads_large_tree(store: Store, operation: Operation) -> bool:
@@ -109,7 +109,7 @@ def read_in_steps(store: Store, operations: tuple[Operation, ...]) -> Sliced[Tra
     rows: list[ResultRow] = []
     for position in range(len(operations)):
         if position in trees:
-            rows += yield from mapped((yield from trees[position]), lambda entry: ResultRow(kv=entry))
+            rows += yield from map_in_steps((yield from trees[position]), lambda entry: ResultRow(kv=entry))
         else:
             rows += results[position].rows
     return TransactionAnswer(tuple(rows))
@@ -250,7 +250,7 @@ class _Step:
 
         what = f'node "{wanted.node}"'
         old = catalog.nodes.get(fold(wanted.node)) if operation.verb != "get" else found()
-        if not self._proceeds(operation.verb, "Node", what, old, wanted.modify_index):
+        if not self._check_precondition(operation.verb, "Node", what, old, wanted.modify_index):
             self._apply(Deregister(wanted.node))
             return ()
         if operation.verb != "get":
@@ -262,7 +262,7 @@ class _Step:
         key = (fold(operation.node), fold(wanted.service_id))
         old = catalog.services.get(key)
         what = f'service "{wanted.service_id}" on node "{operation.node}"'
-        if not self._proceeds(operation.verb, "Service", what, old, wanted.modify_index):
+        if not self._check_precondition(operation.verb, "Service", what, old, wanted.modify_index):
             self._apply(Deregister(operation.node, service_id=wanted.service_id))
             return ()
         if operation.verb != "get":
@@ -274,14 +274,16 @@ class _Step:
         key = (fold(wanted.node), fold(wanted.check_id))
         old = catalog.checks.get(key)
         what = f'check "{wanted.check_id}" on node "{wanted.node}"'
-        if not self._proceeds(operation.verb, "Check", what, old, wanted.modify_index):
+        if not self._check_precondition(operation.verb, "Check", what, old, wanted.modify_index):
             self._apply(Deregister(wanted.node, check_id=wanted.check_id))
             return ()
         if operation.verb != "get":
             self._apply(Register(self._existing_node(wanted.node), None, (wanted,), skip_node_update=True))
         return (ResultRow(check=catalog.checks[key]),)
 
-    def _proceeds(self, verb: str, noun: str, what: str, old: Node | Service | Check | None, compared: int) -> bool:
+    def _check_precondition(
+        self, verb: str, noun: str, what: str, old: Node | Service | Check | None, compared: int
+    ) -> bool:
         """Check the precondition of a transaction operation on a node, service or check. Raise Refused if it fails.
 
         `old` is the stored object, or None. `compared` is the check-and-set index. Return False if the operation is a

@@ -16,7 +16,7 @@ from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import MODE_KEY, MODES, WILDCARD, Intention, IntentionAction, peer_source
 from mesh.model.peering import is_peer_name
 from mesh.model.permission import permission_of, permissions_of
-from mesh.model.token_requirement import alternatives, failures
+from mesh.model.token_requirement import alternatives, negate_requirement
 from mesh.names import fold
 
 # Deep enough for any configuration, and far below the codecs' recursion limit. That limit depends on the caller's stack
@@ -211,7 +211,7 @@ def intentions_of(entry: ConfigEntry, *, tokens: bool = True) -> tuple[Intention
         if entry.name == WILDCARD:
             raise Refused("JWT cannot be specified on intentions with wildcarded destinations")
         require_json(wanted, "JWT")
-        failures(alternatives(wanted, "JWT"))
+        negate_requirement(alternatives(wanted, "JWT"))
     _require_modes(entry.meta)
     sources = entry.body.get("Sources")
     if sources is None or sources == []:

@@ -73,7 +73,7 @@ def version_of(value: object, former: Version | None, project: Projection) -> Sl
 
 def snapshot_of(version: Version, project: Projection) -> Sliced[Delta]:
     """Return the delta that holds the whole result."""
-    return Delta(b"", version.digest, rows=(yield from _packed(version.value, version.rows, project)))
+    return Delta(b"", version.digest, rows=(yield from _pack_rows(version.value, version.rows, project)))
 
 
 def delta_of(former: Version, version: Version, project: Projection) -> Sliced[Delta]:
@@ -97,11 +97,11 @@ def delta_of(former: Version, version: Version, project: Projection) -> Sliced[D
             runs.append([at, 1])
         if not number % _COMPARED_ROWS:
             yield
-    rows = yield from _packed(version.value, inserted, project)
+    rows = yield from _pack_rows(version.value, inserted, project)
     return Delta(former.digest, version.digest, tuple((start, count) for start, count in runs), rows)
 
 
-def _packed(value: object, rows: Sequence[Any], project: Projection) -> Sliced[bytes]:
+def _pack_rows(value: object, rows: Sequence[Any], project: Projection) -> Sliced[bytes]:
     """Encode `rows` as a result of the same type as `value`, and compress it."""
     result: object = dict(rows) if isinstance(value, dict) else value
     if isinstance(value, tuple):
@@ -116,7 +116,7 @@ def _packed(value: object, rows: Sequence[Any], project: Projection) -> Sliced[b
     return b"".join((*parts, compressor.flush()))
 
 
-def applied(delta: Delta, value: object, digest: bytes, codec: Codec[Any]) -> object:
+def apply_delta(delta: Delta, value: object, digest: bytes, codec: Codec[Any]) -> object:
     """Return the result that `delta` makes of `value`, whose digest is `digest`. Unchanged rows keep their objects.
 
     Raises ProtocolError if the delta is invalid or belongs to another result.

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from mesh.errors import LimitExceeded, MeshError, Refused
-from mesh.model.slices import ResultT, Sliced, finished
+from mesh.model.slices import ResultT, Sliced, run_to_end
 from mesh.state.watch import ACL_PERMISSIONS, Registration, WatchKey, WatchRegistry
 from mesh.subscriptions.feed import Changes, Feed, Result
 from mesh.subscriptions.messages import TOPIC_BYTES_MAX, TOPICS, Rejection, Request, Subscribe, Topic, digest_of
@@ -184,12 +184,12 @@ class Publisher:
         work = _Round()
         yield from self._release(now)
         for _ in range(min(REQUESTS_PER_ROUND, len(self._requests))):
-            yield from self._take(*self._requests.popleft(), work, now)
+            yield from self._handle_request(*self._requests.popleft(), work, now)
         # Topics that change during a pass are read again, so that all results are from one state. Few change during
         # the last sliced pass, and their reads begin without a pause.
         for _ in range(_SLICED_PASSES):
             yield from self._read(work)
-        finished(self._read(work, UNSLICED_TOKEN_TOPICS_MAX))
+        run_to_end(self._read(work, UNSLICED_TOKEN_TOPICS_MAX))
         for steps in work.reads.values():
             yield from steps
         yield from self._advance(work)
@@ -210,7 +210,7 @@ class Publisher:
             self._remove(next(iter(self._unused)))
             yield
 
-    def _take(self, stream: Stream, request: Request, work: _Round, now: float) -> Sliced[None]:
+    def _handle_request(self, stream: Stream, request: Request, work: _Round, now: float) -> Sliced[None]:
         if stream.is_closed:
             return
         work.acknowledged[stream] = request.number

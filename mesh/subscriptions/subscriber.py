@@ -6,7 +6,7 @@ from typing import cast
 from mesh.errors import ProtocolError
 from mesh.model.query import ReadQuery, result_codec
 from mesh.model.slices import Sliced
-from mesh.subscriptions.deltas import applied
+from mesh.subscriptions.deltas import apply_delta
 from mesh.subscriptions.messages import EVENTS, Batch, Rejection, Request, Subscribe, Topic, Update, digest_of
 
 
@@ -112,7 +112,7 @@ class Subscriber:
             if isinstance(event, Rejection):
                 value, digest = None, b""
             elif event.delta is not None:
-                value, digest = applied(event.delta, value, digest, view.codec), event.delta.digest
+                value, digest = apply_delta(event.delta, value, digest, view.codec), event.delta.digest
             results[view] = value, digest, event
             yield
         for view in joining.values():

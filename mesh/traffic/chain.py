@@ -24,7 +24,7 @@ from mesh.traffic.policy import LoadBalancing
 from mesh.traffic.resolver import load_balancing_of
 from mesh.traffic.route import Forward, HeaderEdits, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import SelectedPolicy, Subset, parse_service
-from mesh.traffic.shift import shifted
+from mesh.traffic.shift import apply_shifts
 from mesh.traffic.sources import Source, Sourced
 from mesh.traffic.tcp_route import TcpRule, tcp_target_names
 from mesh.traffic.validation import check_routes
@@ -183,7 +183,7 @@ class _Compiler:
         self._router_sources: list[tuple[Source, ...]] = []  # of each rule from the router and the splitter
 
     def compile(self) -> Chain:
-        return self._completed(self._unshifted())
+        return self._complete_chain(self._without_shifts())
 
     def backend(self, target: str) -> Chain:
         protocol = self._name_targets((target,)).protocol
@@ -193,8 +193,8 @@ class _Compiler:
         return self._with_policies(Chain(self._service, protocol, own, backend_tls=tls))
 
     def trace(self) -> TracedChain:
-        unshifted = self._unshifted()
-        chain = self._completed(unshifted)
+        unshifted = self._without_shifts()
+        chain = self._complete_chain(unshifted)
         originals = [host.rules for host in unshifted.routes.hosts] or [(forward_all(chain.target.name),)]
         sources = tuple(
             tuple(
@@ -220,21 +220,23 @@ class _Compiler:
                 if (shift := self._config.service(service).shift) and shift.source:
                     yield shift.source
 
-    def _completed(self, chain: Chain) -> Chain:
+    def _complete_chain(self, chain: Chain) -> Chain:
         """Add the canaries' shifts, the targets and their policies."""
         names = (chain.target.name, *target_names(chain.routes))
         services = dict.fromkeys(name.rpartition(".")[2] for name in names)
         shifts = {service: shift.value for service in services if (shift := self._config.service(service).shift)}
         if shifts:
             self._name_targets(name for service, shift in shifts.items() for name in shift.targets(service))
-            routes = shifted(chain.routes, chain.target.name, {fold(service): one for service, one in shifts.items()})
+            routes = apply_shifts(
+                chain.routes, chain.target.name, {fold(service): one for service, one in shifts.items()}
+            )
             check_routes(routes, self._targets.keys())
             chain = replace(chain, routes=routes)
         tcp_routes = tuple(rule for routes in self._own.tcp_routes for rule in routes.rules)
         for name in tcp_target_names(tcp_routes):
             # Resolve each from its own service, because the destinations of connections need no common protocol.
             self._name_targets((name,), start=name.rpartition(".")[2])
-        return self._with_policies(replace(chain, targets=self._others(chain.target), tcp_routes=tcp_routes))
+        return self._with_policies(replace(chain, targets=self._other_targets(chain.target), tcp_routes=tcp_routes))
 
     def _with_policies(self, chain: Chain) -> Chain:
         policies = {name: policy.value for name, policy in self._policies().items()}
@@ -246,7 +248,7 @@ class _Compiler:
         }
         return replace(chain, policies=policies, selected=selected, is_protocol_declared=is_declared)
 
-    def _unshifted(self) -> Chain:
+    def _without_shifts(self) -> Chain:
         routes = self._own.routes
         table = routes.table
         if not routes.uses_router:
@@ -307,7 +309,7 @@ class _Compiler:
         table = RouteTable((VirtualHost(tuple(rules), name=self._service),), name=self._service)
         return Chain(self._service, graph.protocol, first, routes=table if rules else RouteTable())
 
-    def _others(self, first: ChainTarget) -> tuple[ChainTarget, ...]:
+    def _other_targets(self, first: ChainTarget) -> tuple[ChainTarget, ...]:
         return tuple(target for name, target in sorted(self._targets.items()) if name != first.name)
 
     def _rule(self, graph: Graph, branch: Branch, number: int) -> Rule:

@@ -26,7 +26,7 @@ from mesh.names import ServiceRef, fold
 from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 from mesh.traffic.entries.routing import ServiceResolver
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 from mesh.traffic.fields import LenientTable, Table
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTraffic, TargetPolicy, service_traffic
 from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
@@ -124,7 +124,7 @@ def traffic_config(config: Entries | TrafficConfig) -> TrafficConfig:
     return config if isinstance(config, TrafficConfig) else TrafficConfig(config)
 
 
-def differing(before: Mapping[KeyT, object], after: Mapping[KeyT, object]) -> frozenset[KeyT]:
+def changed_keys(before: Mapping[KeyT, object], after: Mapping[KeyT, object]) -> frozenset[KeyT]:
     """Return the keys that were added, changed or removed."""
     changed = (key for key, value in after.items() if (former := before.get(key)) is not value and former != value)
     return frozenset((*changed, *(before.keys() - after.keys())))
@@ -343,7 +343,7 @@ class ServiceConfig:
 
 def forward_all(target: str) -> Rule:
     """Return the rule that forwards every request to a target."""
-    return Rule(Forward((WeightedTarget(target),)), name=shown(target.rpartition(".")[2]))
+    return Rule(Forward((WeightedTarget(target),)), name=display_name(target.rpartition(".")[2]))
 
 
 def prepend_rules(table: RouteTable, rules: Iterable[Rule], name: str) -> RouteTable:

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Mapping
 from ipaddress import ip_address
 
-from mesh.errors import ConfigError, listed
+from mesh.errors import ConfigError, format_problems
 from mesh.filters.ext_authz import CONSUL_EXTENSION
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.duration import format_duration
@@ -38,7 +38,7 @@ from mesh.traffic.entries.routing import (
 )
 from mesh.traffic.entries.security import ExportedServices, JwtProvider, RemoteKeys
 from mesh.traffic.gateway_rules import GATEWAY_CHECKS, EntryChecks
-from mesh.traffic.graph import single
+from mesh.traffic.graph import to_float32
 from mesh.traffic.resolver import BALANCER_POLICIES, outlier_detection_of
 from mesh.traffic.rule_checks import check_tls_limits, is_domain_name, quoted, reject_if, reject_problems, required_path
 
@@ -135,7 +135,8 @@ def _check_splitter(name: str, body: ServiceSplitter) -> None:
         seen.add(destination)
     total = sum(round(split.weight * _WEIGHT_UNITS) for split in splits)
     reject_if(
-        total != 100 * _WEIGHT_UNITS, f"the sum of all split weights must be 100, not {single(total / _WEIGHT_UNITS):f}"
+        total != 100 * _WEIGHT_UNITS,
+        f"the sum of all split weights must be 100, not {to_float32(total / _WEIGHT_UNITS):f}",
     )
     for split in splits:
         weight = split.weight
@@ -276,13 +277,13 @@ def _service_defaults_problems(body: ServiceDefaults) -> list[str]:
         own = _upstream_problems(override)
         own = ["Name is required"] if not name else ["Wildcard name is not supported"] if name == "*" else own
         if own:
-            text = own[0] if name in ("", "*") else listed(own)
+            text = own[0] if name in ("", "*") else format_problems(own)
             problems.append(f"error in upstream override for {name}:{override.peer}: {text}")
     if defaults := upstreams.defaults:
         named = bool(defaults.name)
         own = ["Name must be empty"] if named else _upstream_problems(defaults)
         if own:
-            problems.append(f"error in upstream defaults: {own[0] if named else listed(own)}")
+            problems.append(f"error in upstream defaults: {own[0] if named else format_problems(own)}")
     if body.destination:
         problems += _destination_problems(body.destination)
     problems += _extension_problems(body)

@@ -96,14 +96,14 @@ class _Sizes:
         return len(self._routes(service)) + len(self._splits(service))
 
     def of_chain(self, service: str) -> int:
-        size = self._of_splitter(service, 0)
+        size = self._splitter_size(service, 0)
         for route in self._routes(service):
             destination = route.destination
             to = fold(destination.service) or service
-            size += self._of_resolver(to, 0) if destination.service_subset else self._of_splitter(to, 0)
+            size += self._resolver_size(to, 0) if destination.service_subset else self._splitter_size(to, 0)
         return size
 
-    def _of_splitter(self, service: str, depth: int) -> int:
+    def _splitter_size(self, service: str, depth: int) -> int:
         if depth > NESTED_MAX:  # compiling the chain rejects deeper nesting and cycles
             return 1
         if service not in self._splitters:
@@ -112,17 +112,17 @@ class _Sizes:
             for split in self._splits(service):
                 to = fold(split.service) or service
                 ends = to == service or split.service_subset
-                size += self._of_resolver(to, 0) if ends else self._of_splitter(to, depth + 1)
-            self._splitters[service] = size or self._of_resolver(service, 0)
+                size += self._resolver_size(to, 0) if ends else self._splitter_size(to, depth + 1)
+            self._splitters[service] = size or self._resolver_size(service, 0)
         return self._splitters[service]
 
-    def _of_resolver(self, service: str, depth: int) -> int:
+    def _resolver_size(self, service: str, depth: int) -> int:
         if service not in self._resolvers:
             body = ServiceResolver.of(self._entries.get((_RESOLVER, service)))
             self._resolvers[service] = 1 + _failover_targets(body)
             to = fold(body.redirect.service)
             if to and depth < NESTED_MAX:
-                self._resolvers[service] = self._of_resolver(to, depth + 1)
+                self._resolvers[service] = self._resolver_size(to, depth + 1)
         return self._resolvers[service]
 
     def _routes(self, service: str) -> tuple[Route, ...]:

@@ -37,7 +37,7 @@ def is_external(label: str) -> bool:
     return _DOT in label
 
 
-def shown(name: str) -> str:
+def display_name(name: str) -> str:
     """Return a label or a target's name as users write it."""
     return name.replace(_DOT, ".")
 

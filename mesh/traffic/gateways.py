@@ -40,7 +40,7 @@ def gateway_links(entries: Iterable[ConfigEntry], services: Mapping[str, Iterabl
     """
     found: dict[tuple[str, str, int], GatewayLink] = {}
     for entry in entries:
-        links = _ingress(entry) if entry.kind == INGRESS else _terminating(entry)
+        links = _ingress_links(entry) if entry.kind == INGRESS else _terminating_links(entry)
         for link in sorted(links, key=lambda one: one.service == WILDCARD):
             names = services[link.kind] if link.service == WILDCARD else (link.service,)
             for name in names:
@@ -74,7 +74,7 @@ def route_links(gateways: Iterable[ConfigEntry], routes: Iterable[ConfigEntry]) 
         services = dict.fromkeys(routed_services(route))
         for parent in (HttpRouteEntry if route.kind == HTTP_ROUTE else TcpRouteEntry).of(route).parents:
             gateway = parents.get(fold(parent.name))
-            for link in () if gateway is None else _bound(route, parent.section_name, gateway):
+            for link in () if gateway is None else _bound_links(route, parent.section_name, gateway):
                 for service in services:
                     known = found.get((link.gateway, service, link.port), link)
                     hosts = tuple(dict.fromkeys((*known.hosts, *link.hosts)))
@@ -93,7 +93,7 @@ def routed_services(entry: ConfigEntry) -> list[str]:
     return [one.name for one in TcpRouteEntry.of(entry).services]
 
 
-def _bound(route: ConfigEntry, section: str, gateway: ConfigEntry) -> Iterator[GatewayLink]:
+def _bound_links(route: ConfigEntry, section: str, gateway: ConfigEntry) -> Iterator[GatewayLink]:
     """Yield a link without a service for each listener that the route binds to."""
     named = HttpRouteEntry.of(route).checked(deep=False).hostnames if route.kind == HTTP_ROUTE else ()
     for listener in ApiGatewayEntry.of(gateway).listeners:
@@ -120,13 +120,13 @@ def route_hostnames(named: Sequence[str], listener_hostname: str) -> tuple[str, 
     return tuple(dict.fromkeys(covered)) if names else (own,)
 
 
-def _ingress(entry: ConfigEntry) -> Iterator[GatewayLink]:
+def _ingress_links(entry: ConfigEntry) -> Iterator[GatewayLink]:
     for listener in IngressEntry.of(entry).listeners:
         port, protocol = positive(listener.port), listener.protocol or "tcp"
         yield from (GatewayLink(entry.name, INGRESS, one.name, port, protocol, one.hosts) for one in listener.services)
 
 
-def _terminating(entry: ConfigEntry) -> Iterator[GatewayLink]:
+def _terminating_links(entry: ConfigEntry) -> Iterator[GatewayLink]:
     for one in TerminatingEntry.of(entry).services:
         files = ("CAFile", one.ca_file), ("CertFile", one.cert_file), ("KeyFile", one.key_file), ("SNI", one.sni)
         yield GatewayLink(entry.name, TERMINATING, one.name, files=files)

@@ -161,7 +161,7 @@ def _related_services(entry: ConfigEntry) -> frozenset[str]:
     return frozenset(map(fold, names)) - {"", fold(entry.name)}
 
 
-def concerned_services(service: str, entries: Entries) -> frozenset[str]:
+def services_in_chain(service: str, entries: Entries) -> frozenset[str]:
     """Return the case-folded names of all services whose config entries affect the discovery chain of `service`."""
     service = fold(service)
     names = [service]
@@ -302,10 +302,10 @@ class _Compiler:
 
     def _resolver(self, target: Target) -> str:
         """Return the key of a target's resolver node, after applying redirects, default subset and failover."""
-        target = self._followed(target)
+        target = self._follow_redirects(target)
         key = f"resolver:{target.id}"
         if key not in self._nodes:
-            resolver = self._nodes[key] = self._ended(target)
+            resolver = self._nodes[key] = self._add_resolved_target(target)
             self._add_failover(resolver, target)
         return key
 
@@ -319,12 +319,12 @@ class _Compiler:
         never used for a target that was named by its label.
         """
         if target.id in self._labelled or (
-            target.peer and fold(target.service) not in concerned_services(self._service, self._config.entries)
+            target.peer and fold(target.service) not in services_in_chain(self._service, self._config.entries)
         ):
             return TrafficConfig().service(target.service)
         return self._service_config(target.service)
 
-    def _followed(self, target: Target) -> Target:
+    def _follow_redirects(self, target: Target) -> Target:
         """Return the target after following redirects and applying the default subset."""
         seen: list[str] = []
         while f"resolver:{target.id}" not in self._nodes:
@@ -335,7 +335,7 @@ class _Compiler:
                 raise ConfigError(f"detected circular resolver redirect: [{' -> '.join(seen)}]")
             body = self._config_of(target).resolver
             if body.redirect.checked():
-                redirected = self._rewritten(target, body.redirect, body.redirect.datacenter, body.redirect.peer)
+                redirected = self._rewritten_target(target, body.redirect, body.redirect.datacenter, body.redirect.peer)
                 if redirected.id != target.id:
                     target = redirected
                     continue
@@ -344,7 +344,7 @@ class _Compiler:
             target = self._target(target.service, body.default_subset, target.datacenter)
         return target
 
-    def _ended(self, target: Target) -> Resolver:
+    def _add_resolved_target(self, target: Target) -> Resolver:
         """Add a fully resolved target to the graph and return its resolver node."""
         service = target.service
         body = self._config_of(target).resolver
@@ -395,17 +395,17 @@ class _Compiler:
         failover = policies.get(target.subset) or policies.get("*")
         if failover is None:
             return
-        steps = [self._rewritten(target, failover, datacenter) for datacenter in failover.datacenters]
-        steps = steps or [self._rewritten(target, one, one.datacenter, one.peer) for one in failover.targets]
-        steps = steps or [self._rewritten(target, failover)]
+        steps = [self._rewritten_target(target, failover, datacenter) for datacenter in failover.datacenters]
+        steps = steps or [self._rewritten_target(target, one, one.datacenter, one.peer) for one in failover.targets]
+        steps = steps or [self._rewritten_target(target, failover)]
         own = target.id
         found: list[str] = []
         for step in steps:
             if step.id == own:
                 continue
-            final = self._followed(step)
+            final = self._follow_redirects(step)
             if f"resolver:{final.id}" not in self._nodes:
-                self._ended(final)  # adds only the target; its own failover is not followed
+                self._add_resolved_target(final)  # adds only the target; its own failover is not followed
             found.append(final.id)
         if found:
             resolver.failover = tuple(found)
@@ -424,7 +424,7 @@ class _Compiler:
             self._labelled.add(target.id)
         return self._targets.get(target.id, target)
 
-    def _rewritten(self, target: Target, given: NamedService, datacenter: str = "", peer: str = "") -> Target:
+    def _rewritten_target(self, target: Target, given: NamedService, datacenter: str = "", peer: str = "") -> Target:
         """Return the target that a resolver's Redirect or Failover settings (`given`) lead to from `target`.
 
         If the settings name another service, the subset of `target` is not carried over.
@@ -481,7 +481,7 @@ class _Compiler:
                 visit(branch.next_node)
                 inner = self._nodes[branch.next_node]
                 if isinstance(inner, Node):
-                    flat.extend(_within(branch, one) for one in inner.branches)
+                    flat.extend(_combine_splits(branch, one) for one in inner.branches)
                 else:
                     flat.append(branch)
                 if len(flat) > BRANCHES_MAX:
@@ -507,7 +507,7 @@ def _nested_too_deep(service: str) -> ConfigError:
     return ConfigError(f"service-splitter {service} is nested in {NESTED_MAX} other splitters: reduce the nesting")
 
 
-def single(value: float) -> float:
+def to_float32(value: float) -> float:
     """Round to a 32-bit float, the type that Consul uses for weights."""
     (kept,) = struct.unpack("f", struct.pack("f", value))
     return float(kept)
@@ -515,29 +515,29 @@ def single(value: float) -> float:
 
 def two_decimals(weight: float) -> float:
     """Round a weight to two decimals exactly as Consul does."""
-    return math.floor(single(single(weight) * 100.0) + 0.5) / 100.0
+    return math.floor(to_float32(to_float32(weight) * 100.0) + 0.5) / 100.0
 
 
-def _within(outer: Branch, inner: Branch) -> Branch:
+def _combine_splits(outer: Branch, inner: Branch) -> Branch:
     """Return one split that combines the split `outer` with `inner`, a split of the splitter that it leads to.
 
     The weights are multiplied and the header modifiers are merged. If both splits set the same header, `inner` takes
     precedence for requests and `outer` for responses.
     """
-    share = single(single(single(outer.weight) * single(inner.weight)) / 100.0)
+    share = to_float32(to_float32(to_float32(outer.weight) * to_float32(inner.weight)) / 100.0)
     first, last = outer.settings, inner.settings
     assert isinstance(first, Split)
     assert isinstance(last, Split)
     merged = {
-        "RequestHeaders": _merged(first.request_headers, last.request_headers),
-        "ResponseHeaders": _merged(last.response_headers, first.response_headers),
+        "RequestHeaders": _merge_json(first.request_headers, last.request_headers),
+        "ResponseHeaders": _merge_json(last.response_headers, first.response_headers),
     }
     definition = {name: value for name, value in inner.definition.items() if name not in merged}
     definition |= {name: edits for name, edits in merged.items() if edits}
     return Branch(definition, inner.next_node, two_decimals(share), Split.decode(Table(definition, last.where)))
 
 
-def _merged(first: HeaderChanges, last: HeaderChanges) -> Json:
+def _merge_json(first: HeaderChanges, last: HeaderChanges) -> Json:
     removed = list(dict.fromkeys(first.remove + last.remove))
     merged = {"Add": dict(first.add + last.add), "Set": dict(first.set + last.set), "Remove": removed}
     return {verb: value for verb, value in merged.items() if value}

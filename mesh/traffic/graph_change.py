@@ -11,12 +11,12 @@ from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.traffic.chain import Chain, compile_chain
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, differing, is_http_like, traffic_config
+from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, changed_keys, is_http_like, traffic_config
 from mesh.traffic.entries.gateways import IngressEntry
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.entries.security import ExportedServices
 from mesh.traffic.gateways import INGRESS, TERMINATING
-from mesh.traffic.graph import Graph, Resolver, compile_graph, concerned_services, protocol_of, related_services
+from mesh.traffic.graph import Graph, Resolver, compile_graph, protocol_of, related_services, services_in_chain
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.rule_checks import reject_if
 from mesh.traffic.service_resources import parse_service, parse_target
@@ -52,10 +52,10 @@ def check_effects(
     `http_rules` holds the names of the services with L7 intentions, which must keep an HTTP-based protocol.
     """
     before, after = traffic_config(before), traffic_config(after)
-    changed = {name for _kind, name in differing(before.entries, after.entries)}
-    changed |= differing(before.resources, after.resources)
+    changed = {name for _kind, name in changed_keys(before.entries, after.entries)}
+    changed |= changed_keys(before.resources, after.resources)
     is_general = before.entries.get(PROXY_DEFAULTS) != after.entries.get(PROXY_DEFAULTS)
-    for service, names in sorted(_routed(after, (*_BRANCHING, SERVICE_TRAFFIC)).items()):
+    for service, names in sorted(_routed_services(after, (*_BRANCHING, SERVICE_TRAFFIC)).items()):
         if is_general or not changed.isdisjoint(names):
             is_changed = fold(parse_service(service).name) in changed
             with concerning(fold(parse_service(service).name), *sorted(names)):
@@ -67,7 +67,7 @@ def check_effects(
             reject_if(not is_http_like(protocol), problem)
 
 
-def _routed(config: TrafficConfig, kinds: Iterable[str]) -> dict[str, frozenset[str]]:
+def _routed_services(config: TrafficConfig, kinds: Iterable[str]) -> dict[str, frozenset[str]]:
     """Return each service that has resources or entries of these kinds, with the names of it and its destinations."""
     found = dict(config.related_names)
     for (kind, name), entry in config.entries.items():
@@ -113,7 +113,7 @@ class _Change:
             for service in exported:
                 self._check_export(service)
             return
-        services, gateways = self._concerned()
+        services, gateways = self._affected_services()
         for service in sorted(services, key=lambda service: (service != self._name, service)):
             graph = self._graph(service)
             if service in exported and graph is not None:
@@ -125,7 +125,7 @@ class _Change:
             self._check_rules()
         self._check_neutral()
 
-    def _concerned(self) -> tuple[set[str], list[ConfigEntry]]:
+    def _affected_services(self) -> tuple[set[str], list[ConfigEntry]]:
         """Return the services and the ingress gateways that the changed entry affects."""
         if self._kind == SERVICE_INTENTIONS:
             return set(), []
@@ -157,12 +157,12 @@ class _Change:
             try:
                 self._graphs[service] = compile_graph(service, self._after, datacenter=self._datacenter)
             except ConfigError:
-                if service == self._name or self._made_sense(service):
+                if service == self._name or self._was_valid(service):
                     raise
                 self._graphs[service] = None
         return self._graphs[service]
 
-    def _made_sense(self, service: str) -> bool:
+    def _was_valid(self, service: str) -> bool:
         try:
             compile_graph(service, self._before, datacenter=self._datacenter)
         except ConfigError:
@@ -174,7 +174,7 @@ class _Change:
 
         This covers a redirect to another datacenter or peer, and failover to another datacenter.
         """
-        for name in sorted(concerned_services(service, self._entries)):
+        for name in sorted(services_in_chain(service, self._entries)):
             body = ServiceResolver.of(self._entries.get(("service-resolver", name)))
             redirect, here = body.redirect, f'peer exported service "{service}" contains'
             reject_if(redirect.datacenter, f"{here} cross-datacenter resolver redirect")
@@ -188,7 +188,7 @@ class _Change:
 
         Peer clusters accept only the service names that they already know.
         """
-        if is_http_like(graph.protocol) or not self._made_sense(graph.service):
+        if is_http_like(graph.protocol) or not self._was_valid(graph.service):
             return
         before = compile_graph(graph.service, self._before, datacenter=self._datacenter)
         known = {target.service for target in before.targets.values()}
@@ -229,7 +229,7 @@ class _Change:
 
     def _check_neutral(self) -> None:
         """Raise ConfigError if the change breaks a service-traffic entry or a resource, as removing a subset can."""
-        for service, names in _routed(self._after, (SERVICE_TRAFFIC,)).items():
+        for service, names in _routed_services(self._after, (SERVICE_TRAFFIC,)).items():
             if self._kind == "proxy-defaults" or self._name in names:
                 key = SERVICE_TRAFFIC, service
                 is_changed = self._before.entries.get(key) != self._entries.get(key)

@@ -87,7 +87,7 @@ class ServicePorts:
         if len(found) > 1:
             found.pop("", None)  # the Service has gained ports, and some instances are not updated yet
         names = sorted(found, key=lambda name: (not any(one.default for one in found[name]), name))[:PORTS_MAX]
-        self._named = {name: _merged(found[name]) for name in names}
+        self._named = {name: _merge_ports(found[name]) for name in names}
         self.has_several = len(names) > 1
         self.are_peers = self.has_several and are_peers([one for name in names for one in found[name]])
         first = self._named[names[0]] if names else Port()
@@ -142,7 +142,7 @@ class ServicePorts:
         return same or (self.default if dialed.is_implicit else replace(dialed, is_default=False))
 
 
-def _merged(ports: list[ServicePort]) -> Port:
+def _merge_ports(ports: list[ServicePort]) -> Port:
     """Return one port for the same name on several instances. If they disagree on the protocol, it is `tcp`."""
     protocols = {one.protocol for one in ports} - {""}
     return Port(

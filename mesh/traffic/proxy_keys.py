@@ -28,7 +28,7 @@ _HINTS_MAX: Final = 16  # finding one is slow
 
 def unknown_proxy_keys(keys: Iterable[str]) -> Iterator[str]:
     """Yield a warning for each key of a proxy's `Config` that no proxy reads."""
-    return _unknown((key for key in keys if key not in PROXY_KEYS), PROXY_KEYS, "Config")
+    return _unknown_keys((key for key in keys if key not in PROXY_KEYS), PROXY_KEYS, "Config")
 
 
 def ignored_keys(proxy: Proxy) -> Iterator[str]:
@@ -36,7 +36,7 @@ def ignored_keys(proxy: Proxy) -> Iterator[str]:
     yield from unknown_proxy_keys(proxy.config)
     for upstream in proxy.upstreams:
         keys = (key for key in upstream.config if key.replace("_", "").lower() not in _UPSTREAM_SPELLINGS)
-        yield from _unknown(keys, UPSTREAM_KEYS, f"the Config of upstream {upstream.destination_name}")
+        yield from _unknown_keys(keys, UPSTREAM_KEYS, f"the Config of upstream {upstream.destination_name}")
 
 
 def keys_for_envoy(proxy: Proxy) -> Iterator[str]:
@@ -47,7 +47,7 @@ def keys_for_envoy(proxy: Proxy) -> Iterator[str]:
             yield f"{quoted(key)} has no effect unless Envoy runs the proxy"
 
 
-def _unknown(keys: Iterable[str], known: frozenset[str], where: str) -> Iterator[str]:
+def _unknown_keys(keys: Iterable[str], known: frozenset[str], where: str) -> Iterator[str]:
     for number, key in enumerate(key for key in keys if not key.startswith(_FOR_ENVOY)):
         close = difflib.get_close_matches(key[:64], known, n=1, cutoff=0.8) if number < _HINTS_MAX else ()
         yield f"the unknown key {quoted(key)} in {where} has no effect" + (

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Sequence
 
-from mesh.errors import ConfigError, InvalidField, listed
+from mesh.errors import ConfigError, InvalidField, format_problems
 from mesh.traffic.entries.defaults import DirectionTls
 from mesh.traffic.entries.gateways import ApiListenerTls, GatewayTlsSettings
 
@@ -32,7 +32,7 @@ def reject_if(wrong: object, problem: str, path: str = "") -> None:
 def reject_problems(problems: Sequence[str]) -> None:
     """Raise one ConfigError that lists all `problems`, if there are any."""
     if problems:
-        raise ConfigError(listed(problems))
+        raise ConfigError(format_problems(problems))
 
 
 def quoted(text: str) -> str:

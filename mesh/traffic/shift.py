@@ -30,7 +30,7 @@ class Shift(msgspec.Struct, frozen=True):
         return f"{self.old}.{service}", f"{self.new}.{service}"
 
 
-def shifted(routes: RouteTable, target: str, shifts: Mapping[str, Shift]) -> RouteTable:
+def apply_shifts(routes: RouteTable, target: str, shifts: Mapping[str, Shift]) -> RouteTable:
     """Return the route table with its weights adjusted for the canary traffic shifts.
 
     `shifts` maps case-folded service names to their shifts. An empty table is treated as one rule that forwards every
@@ -53,11 +53,11 @@ def shifted_rule(rule: Rule, shifts: Mapping[str, Shift]) -> Rule:
         return rule
     shares = given = [(Fraction(one.weight), one) for one in rule.action.targets if one.weight]
     for service, shift in shifts.items():
-        shares = list(_shared(service, shift, shares))
-    return rule if shares == given else replace(rule, action=replace(rule.action, targets=_weighted(shares)))
+        shares = list(_divide_shares(service, shift, shares))
+    return rule if shares == given else replace(rule, action=replace(rule.action, targets=_to_integer_weights(shares)))
 
 
-def _shared(
+def _divide_shares(
     service: str, shift: Shift, shares: list[tuple[Fraction, WeightedTarget]]
 ) -> Iterator[tuple[Fraction, WeightedTarget]]:
     def subset(target: WeightedTarget) -> str | None:
@@ -79,7 +79,7 @@ def _shared(
     yield from ((share, one) for share, one in shares if subset(one) not in ("", shift.old, shift.new))
 
 
-def _weighted(shares: list[tuple[Fraction, WeightedTarget]]) -> tuple[WeightedTarget, ...]:
+def _to_integer_weights(shares: list[tuple[Fraction, WeightedTarget]]) -> tuple[WeightedTarget, ...]:
     """Return the targets with their fractional shares converted to integer weights.
 
     The weights add up to 100 if every share is a whole percentage. Otherwise they are the smallest integers with the

@@ -6,7 +6,15 @@ Every ConfigError names the table, the host, the rule and the field.
 import re
 from collections.abc import Collection, Iterable
 
-from mesh.filters.checks import HEADER_VALUE, TOKEN, Place, check_not_negative, check_pattern, check_status, check_text
+from mesh.filters.checks import (
+    HEADER_VALUE,
+    TOKEN,
+    Location,
+    check_not_negative,
+    check_pattern,
+    check_status,
+    check_text,
+)
 from mesh.filters.checks import InvalidRoute as InvalidRoute
 from mesh.filters.headers import check_edits
 from mesh.http.head import REQUEST_PARTS
@@ -35,7 +43,7 @@ _PATH = re.compile(r"[\x21\x22\x24-\x7e]*")  # visible ASCII except `#`, which s
 _SUBSTITUTED = re.compile(r"\\(.?)")
 
 
-def _check_named(matches: tuple[NamedMatch, ...], what: str, place: Place) -> None:
+def _check_named(matches: tuple[NamedMatch, ...], what: str, place: Location) -> None:
     for one in matches:
         here = place.inside(f"{what} {one.name!r}")
         if what == "headers":
@@ -45,7 +53,7 @@ def _check_named(matches: tuple[NamedMatch, ...], what: str, place: Place) -> No
         check_text(one.match, here)
 
 
-def _check_path(path: PathMatch, place: Place) -> None:
+def _check_path(path: PathMatch, place: Location) -> None:
     if path.kind == "regex":
         check_pattern(path.value, place)
         return
@@ -54,7 +62,7 @@ def _check_path(path: PathMatch, place: Place) -> None:
     place.require("?" not in path.value, f"{path.value!r} has a query: paths are matched without it")
 
 
-def _check_match(match: RouteMatch, place: Place) -> None:
+def _check_match(match: RouteMatch, place: Location) -> None:
     if match.path is not None:
         _check_path(match.path, place.inside("path"))
     _check_named(match.headers, "headers", place)
@@ -73,15 +81,15 @@ def _check_match(match: RouteMatch, place: Place) -> None:
         place.inside("ports").require(1 <= port <= 65535, f"{port} is outside 1 to 65535")
 
 
-def _check_host(host: str, place: Place) -> None:
+def _check_host(host: str, place: Location) -> None:
     place.require(not host or _HOST.fullmatch(host), f"{host!r} is not a valid host")
 
 
-def _check_replacement(path: str, place: Place) -> None:
+def _check_replacement(path: str, place: Location) -> None:
     place.require(_PATH.fullmatch(path), f"{path!r} has characters that are invalid in a path")
 
 
-def _check_regex_rewrite(rewrite: RegexRewrite, place: Place) -> None:
+def _check_regex_rewrite(rewrite: RegexRewrite, place: Location) -> None:
     pattern = check_pattern(rewrite.pattern, place)
     for match in _SUBSTITUTED.finditer(rewrite.substitution):
         known = match[1] == "\\" or (match[1] in "0123456789" and match[1] and int(match[1]) <= pattern.groups)
@@ -89,7 +97,7 @@ def _check_regex_rewrite(rewrite: RegexRewrite, place: Place) -> None:
     _check_replacement(rewrite.substitution, place)
 
 
-def _check_weighted(weighted: WeightedTarget, targets: Collection[str], place: Place) -> None:
+def _check_weighted(weighted: WeightedTarget, targets: Collection[str], place: Location) -> None:
     place.require(weighted.target in targets, "not a target of this listener")
     place.require(weighted.weight >= 0, f"weight {weighted.weight} is negative")
     _check_host(weighted.host_rewrite, place.inside("host_rewrite"))
@@ -97,7 +105,7 @@ def _check_weighted(weighted: WeightedTarget, targets: Collection[str], place: P
     check_edits(weighted.response_headers, place.inside("response_headers"))
 
 
-def _check_forward(forward: Forward, targets: Collection[str], place: Place) -> None:
+def _check_forward(forward: Forward, targets: Collection[str], place: Location) -> None:
     place.require(forward.targets, "at least one target is required")
     for weighted in forward.targets:
         _check_weighted(weighted, targets, place.inside(f"target {weighted.target!r}"))
@@ -112,7 +120,7 @@ def _check_forward(forward: Forward, targets: Collection[str], place: Place) -> 
     _check_host(forward.host_rewrite, place.inside("host_rewrite"))
 
 
-def _check_redirect(redirect: Redirect, place: Place) -> None:
+def _check_redirect(redirect: Redirect, place: Location) -> None:
     status = place.inside("status")
     status.require(redirect.status in REDIRECT_STATUSES, f"{redirect.status} is not one of {REDIRECT_STATUSES}")
     scheme = redirect.scheme
@@ -130,7 +138,7 @@ def _check_redirect(redirect: Redirect, place: Place) -> None:
     place.require(changes, "the redirect does not change the URL and would loop")
 
 
-def _check_direct(direct: DirectResponse, place: Place) -> None:
+def _check_direct(direct: DirectResponse, place: Location) -> None:
     check_status(direct.status, place.inside("status"))
     size = len(direct.body.encode())
     place.inside("body").require(size <= BODY_BYTES_MAX, f"{size} bytes are more than {BODY_BYTES_MAX}")
@@ -140,7 +148,7 @@ def _check_direct(direct: DirectResponse, place: Place) -> None:
     )
 
 
-def _check_retry(retry: RetryPolicy, place: Place) -> None:
+def _check_retry(retry: RetryPolicy, place: Location) -> None:
     place.inside("retries").require(retry.retries >= 0, f"{retry.retries} is negative")
     for status in retry.statuses:
         place.inside("statuses").require(100 <= status <= 599, f"{status} is outside 100 to 599")
@@ -154,12 +162,12 @@ def _check_retry(retry: RetryPolicy, place: Place) -> None:
         check_not_negative(seconds, place.inside(field))
 
 
-def _check_timeouts(timeouts: Timeouts, place: Place) -> None:
+def _check_timeouts(timeouts: Timeouts, place: Location) -> None:
     check_not_negative(timeouts.request_s, place.inside("request_s"))
     check_not_negative(timeouts.idle_s, place.inside("idle_s"))
 
 
-def _check_rule(rule: Rule, targets: Collection[str], place: Place) -> None:
+def _check_rule(rule: Rule, targets: Collection[str], place: Location) -> None:
     for number, match in enumerate(rule.matches):
         _check_match(match, place.inside(f"match {number}"))
     action = place.inside(type(rule.action).__name__)
@@ -186,12 +194,12 @@ def _check_rule(rule: Rule, targets: Collection[str], place: Place) -> None:
     _check_levels(rule, place)
 
 
-def _check_levels(level: Rule | VirtualHost | RouteTable, place: Place) -> None:
+def _check_levels(level: Rule | VirtualHost | RouteTable, place: Location) -> None:
     check_edits(level.request_headers, place.inside("request_headers"))
     check_edits(level.response_headers, place.inside("response_headers"))
 
 
-def _check_domains(domains: Iterable[str], taken: set[str], place: Place) -> None:
+def _check_domains(domains: Iterable[str], taken: set[str], place: Location) -> None:
     for domain in domains:
         lower = domain.lower()
         place.require(_DOMAIN.fullmatch(domain), f"{domain!r} is neither a host, `*.suffix`, `prefix.*` nor `*`")
@@ -205,7 +213,7 @@ def check_routes(table: RouteTable, targets: Collection[str]) -> None:
     `targets` holds the names of the targets that routes may use. Format operators in header values, such as
     `%DOWNSTREAM_PEER_URI_SAN%`, are not checked here. The proxy rejects unknown operators when it compiles the table.
     """
-    whole = Place(f"route table {table.name!r}")
+    whole = Location(f"route table {table.name!r}")
     _check_levels(table, whole)
     taken: set[str] = set()
     for number, host in enumerate(table.hosts):

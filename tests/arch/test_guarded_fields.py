@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 import msgspec
 import pytest
 
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, schema_of
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, KeepZero, Named, schema_of
 from mesh.acl.entries import require_write
 from mesh.errors import PermissionDenied
 from mesh.gateways.resource_access import TEAM_KINDS, may_manage
@@ -78,7 +78,7 @@ RULES = {
 
 
 def entry_fields(shape: object, path: str = "") -> Iterator[str]:
-    if isinstance(shape, Named | Always | Kept | list):
+    if isinstance(shape, Named | Always | KeepZero | list):
         yield from entry_fields(shape[0], path)
     elif isinstance(shape, Mapping):
         for name, inner in shape.items():

@@ -61,7 +61,7 @@ def test_every_row_of_a_released_backup_is_kept(release: str):
         assert snapshot.contents([states["backup.snap"]]).keys() == SECTIONS
     assert "backup.snap" in states
     for data in states.values():
-        again = b"".join(snapshot.capture(snapshot.restored([data]))())
+        again = b"".join(snapshot.capture(snapshot.restore_store([data]))())
         assert_kept(raw_frames(data), raw_frames(again))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from mesh.authz import SourceRule
 from mesh.authz.policy_rules import Callers, PolicyRule, PolicyRules
-from mesh.jwt.rules import DEFAULT_LOCATIONS, TokenPlace, TokenRule
+from mesh.jwt.rules import DEFAULT_LOCATIONS, JwtSource, TokenRule
 from mesh.model.permission import Permission
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION, AccessLogConfig, InboundListener
 from mesh.traffic.effective import forward_all
@@ -145,7 +145,7 @@ def test_the_application_gets_no_unverified_jwt_no_claimed_address_and_no_other_
     (port,), valid = free_ports(1), token(at_s=int(time.time())).decode()
     edits = HeaderEdits(set=(("x-from", "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT:40%%REQ(a?b?c)%"),))
     routes = RouteTable((VirtualHost((forward_all(LOCAL_APPLICATION),)),), request_headers=edits)
-    rule = TokenRule(issuer=ISSUER, keys=jwks(), keeps=True, places=(*DEFAULT_LOCATIONS, TokenPlace("cookie", "id")))
+    rule = TokenRule(issuer=ISSUER, keys=jwks(), keeps=True, places=(*DEFAULT_LOCATIONS, JwtSource("cookie", "id")))
     heads = []
 
     def record(peer):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from agent.cli.diagnosis.host_findings import of_redirections
+from agent.cli.diagnosis.host_findings import check_redirections
 from agent.cli.main import cli
 from agent.net import nft as nft_program
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
@@ -121,7 +121,7 @@ def test_an_agent_that_starts_later_or_on_another_port_is_reported(host: Host) -
     def problems(gossip_port: int, rpc_port: int = 8300) -> list[str]:
         members = [{"Port": gossip_port, "Tags": {"port": str(rpc_port)}}]
         with host.listen("127.0.0.1", 15001), host.listen("0.0.0.0", gossip_port, user_id=997), host.entered():
-            return [one.text for one in of_redirections(None, gossip_port, members) if one.level != "well"]
+            return [one.text for one in check_redirections(None, gossip_port, members) if one.level != "well"]
 
     flags = ("-service=web", "-proxy-uid=nobody", *_PORTS)
     assert "Unless the agent runs as nobody, add its user with -exclude-uid" in run(host, *flags).stderr

@@ -219,7 +219,7 @@ def test_services_with_users_of_their_own_have_sidecars_of_their_own(listeners: 
         assert listeners.taker(here, "198.51.100.7", 80) == "sidecar"
         with here.entered():
             nftables.remove("web-sidecar-proxy")
-            assert list(nftables.installed()) == ["db"]
+            assert list(nftables.installed_redirections()) == ["db"]
         assert listeners.taker(here, "198.51.100.7", 80, user_id=OTHER_USER) == "sidecar of db"
 
 
@@ -256,7 +256,7 @@ def test_the_kernel_accepts_and_lists_every_redirection() -> None:
     @given(REDIRECTIONS)
     def check(wanted: Redirection) -> None:
         nftables.install(wanted)
-        found = nftables.installed()
+        found = nftables.installed_redirections()
         networks = frozenset(collapse_addresses(wanted.excluded_networks))
         assert found == {wanted.proxy_id: msgspec.structs.replace(wanted, excluded_networks=networks)}
         nftables.remove(wanted.proxy_id)

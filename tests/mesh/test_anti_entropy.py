@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from mesh.anti_entropy import plan, same_check, same_node, stage
+from mesh.anti_entropy import command_stage, plan, same_check, same_node
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check
 from mesh.model.command import COMMAND_CODEC, Applied, Command, Deregister, Register, VirtualIpsBegin
@@ -95,7 +95,7 @@ def test_changed_checks_of_many_services_share_commands():
     checks = [Check("n1", f"c{number:03}", "c") for number in range(100)]
     commands = Catalog(Register(NODE)).plan([], checks)
     assert [len(command.checks) for command in commands if isinstance(command, Register)] == [64, 36]
-    assert {stage(command) for command in commands} == {4}
+    assert {command_stage(command) for command in commands} == {4}
 
 
 def test_changed_output_alone_can_be_deferred():

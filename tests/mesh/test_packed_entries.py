@@ -8,7 +8,7 @@ from mesh.errors import ProtocolError
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import knows, level_of
-from mesh.model.packed_entries import packed, written_by
+from mesh.model.packed_entries import pack_entries, written_by
 from mesh.state.store import Store
 from mesh.wire import WIRE_BYTES_MAX
 
@@ -16,8 +16,8 @@ MANY = tuple(ConfigEntry("service-defaults", f"web-{number}", {"Protocol": "http
 
 
 def test_many_entries_are_compressed_and_few_keep_the_older_format():
-    few, many = EntriesApply(MANY[:10], at_s=1.0), packed(EntriesApply(MANY, (("mesh", "mesh"),), 1.0))
-    assert packed(few) == few
+    few, many = EntriesApply(MANY[:10], at_s=1.0), pack_entries(EntriesApply(MANY, (("mesh", "mesh"),), 1.0))
+    assert pack_entries(few) == few
     assert len(many.packed) < 100_000
     assert (many.written, many.deleted, many.at_s) == ((), (("mesh", "mesh"),), 1.0)
     assert written_by(many) == MANY
@@ -27,7 +27,7 @@ def test_many_entries_are_compressed_and_few_keep_the_older_format():
 
 def test_packed_entries_apply_like_unpacked_ones():
     stores = []
-    for command in (EntriesApply(MANY), packed(EntriesApply(MANY))):
+    for command in (EntriesApply(MANY), pack_entries(EntriesApply(MANY))):
         store, changed = Store(), set()
         store.apply(7, command, changed)
         stores.append((store.config.rows, changed))

@@ -21,7 +21,7 @@ from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.slices import finished
+from mesh.model.slices import run_to_end
 from mesh.raft.ready import SlowApply
 from mesh.state import queries
 from mesh.state.fsm import Fsm
@@ -226,7 +226,7 @@ class World:
             link.requests.append(REQUESTS.encode(request))
         if link.batches:
             indexes = {view: view.index for view in agent.views.values()}
-            finished(agent.subscriber.receive(BATCHES.decode(link.batches.popleft())))
+            run_to_end(agent.subscriber.receive(BATCHES.decode(link.batches.popleft())))
             assert all(view.index >= index for view, index in indexes.items()), "an index went back"
             self.check(agent)
 

@@ -47,7 +47,7 @@ _PROXY_FIXES: Final = {
 }
 
 
-class Own(msgspec.Struct, rename="pascal", frozen=True):
+class AgentSelf(msgspec.Struct, rename="pascal", frozen=True):
     """The response of /v1/agent/self."""
 
     debug_config: dict[str, Any]
@@ -201,7 +201,7 @@ class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
     advice: str
 
 
-def of_agent(own: Own) -> Iterator[Finding]:
+def check_agent(own: AgentSelf) -> Iterator[Finding]:
     """Check the agent's latest reload, clock offset, open-file limit and gossip health."""
     if error := own.stats.get("reload", {}).get("last_error"):
         text = f"the latest reload failed, so the agent still uses its earlier configuration: {error}"
@@ -230,10 +230,10 @@ def files_finding(group: str, limit: int) -> Finding:
     return Finding(group, "files", "warning", text, "set LimitNOFILE=65536 in the agent's systemd unit and restart it")
 
 
-def of_host(answer: HostResponse) -> Iterator[Finding]:
+def check_host(answer: HostResponse) -> Iterator[Finding]:
     """Check the free disk space and memory on the agent's host."""
     if answer.disk is not None:
-        yield of_disk("agent", answer.disk)
+        yield check_disk("agent", answer.disk)
     if answer.memory is not None and answer.memory.total:
         share = answer.memory.available / answer.memory.total
         level: Level = "warning" if share < MEMORY_SHARE_LOW else "well"
@@ -241,7 +241,7 @@ def of_host(answer: HostResponse) -> Iterator[Finding]:
         yield Finding("agent", "memory", level, f"{share:.0%} available", fix)
 
 
-def of_disk(group: str, disk: Usage) -> Finding:
+def check_disk(group: str, disk: Usage) -> Finding:
     """Check free space and inodes. A server stops when it cannot write to its disk."""
     free, text = disk.free / max(1, disk.total), f"{disk.path}: {disk.free / 2**30:.1f} GiB free"
     if disk.inodes_total and disk.inodes_free / disk.inodes_total < DISK_SHARE_LAST:
@@ -253,7 +253,7 @@ def of_disk(group: str, disk: Usage) -> Finding:
     return Finding(group, "disk", "well", text)
 
 
-def of_leader(leader: str) -> Finding:
+def check_leader(leader: str) -> Finding:
     """Check that the cluster has a leader. `leader` is the response of /v1/status/leader."""
     if leader:
         return Finding("cluster", "leader", "well", leader)
@@ -267,15 +267,15 @@ def of_leader(leader: str) -> Finding:
     )
 
 
-def of_servers(health: Health, *, is_for_trying: bool) -> Iterator[Finding]:
+def check_servers(health: Health, *, is_for_trying: bool) -> Iterator[Finding]:
     """Check server health and failure tolerance.
 
     `is_for_trying` is true for an agent in -dev mode, where a failure tolerance of zero is not a problem.
     """
     ill = [server for server in health.servers if not server.healthy and (server.voter or not server.read_replica)]
     if ill:
-        yield _of_unhealthy(ill, health.failure_tolerance)
-    yield from _of_replicas([server for server in health.servers if server.read_replica])
+        yield _check_unhealthy(ill, health.failure_tolerance)
+    yield from _check_replicas([server for server in health.servers if server.read_replica])
     voters = sum(server.voter for server in health.servers)
     if health.failure_tolerance or is_for_trying:
         yield Finding("cluster", "losses", "well", f"{health.failure_tolerance} of {voters} servers can fail")
@@ -285,40 +285,40 @@ def of_servers(health: Health, *, is_for_trying: bool) -> Iterator[Finding]:
         yield Finding("cluster", "losses", "warning", text, fix)
 
 
-def _of_unhealthy(servers: Sequence[Server], tolerance: int) -> Finding:
+def _check_unhealthy(servers: Sequence[Server], tolerance: int) -> Finding:
     down = [one.name for one in servers if one.serf_status != "alive"]
     lagging = [one.name for one in servers if one.serf_status == "alive"]
     texts, fixes = [], []
     if down:
-        texts.append(f"{some_names(down)}: down")
-        fixes.append(f"start the agent on {some_names(down)}, or replace the server")
+        texts.append(f"{list_names(down)}: down")
+        fixes.append(f"start the agent on {list_names(down)}, or replace the server")
     if lagging:
-        texts.append(f"{some_names(lagging)}: running, but unreachable for the leader or too far behind it")
-        fixes.append(f"open the server port (8300) of {some_names(lagging)}, and check the load and disk there")
+        texts.append(f"{list_names(lagging)}: running, but unreachable for the leader or too far behind it")
+        fixes.append(f"open the server port (8300) of {list_names(lagging)}, and check the load and disk there")
     text = "; ".join((*texts, f"the failure tolerance is now {tolerance or 'zero'}"))
     return Finding("cluster", "servers", "failure", text, "; ".join(fixes))
 
 
-def _of_replicas(replicas: Sequence[Server]) -> Iterator[Finding]:
+def _check_replicas(replicas: Sequence[Server]) -> Iterator[Finding]:
     if voting := [server.name for server in replicas if server.voter]:
-        text = f"{some_names(voting)}: configured as a read replica, but still needed as a voter"
+        text = f"{list_names(voting)}: configured as a read replica, but still needed as a voter"
         yield Finding("cluster", "replicas", "warning", text, "start or add voting servers, or remove read_replica")
     elif ill := [server.name for server in replicas if not server.healthy]:
-        text = f"{some_names(ill)}: down, or too far behind the leader; the quorum is not affected"
+        text = f"{list_names(ill)}: down, or too far behind the leader; the quorum is not affected"
         yield Finding("cluster", "replicas", "warning", text, "read the logs of these read replicas")
     elif replicas:
         yield Finding("cluster", "replicas", "well", f"{len(replicas)} healthy")
 
 
-def of_members(members: Sequence[Member]) -> Iterator[Finding]:
+def check_members(members: Sequence[Member]) -> Iterator[Finding]:
     """Check for wrong clocks, failed members and mixed versions."""
     if clocks := [text for member in members if member.status == _ALIVE and (text := _wrong_clock(member))]:
-        text = f"the clock differs from the cluster's time on {some_names(sorted(clocks))}"
+        text = f"the clock differs from the cluster's time on {list_names(sorted(clocks))}"
         yield Finding("cluster", "clocks", "warning", text, "on each of these hosts: timedatectl set-ntp true")
     lost = sorted(member.name for member in members if member.status == _FAILED)
     if lost:
         fix = f"restart the agent, or remove it permanently: mesh force-leave {lost[0]}"
-        yield Finding("cluster", "members", "warning", f"{len(lost)} failed: {some_names(lost)}", fix)
+        yield Finding("cluster", "members", "warning", f"{len(lost)} failed: {list_names(lost)}", fix)
     else:
         yield Finding("cluster", "members", "well", f"{sum(one.status == _ALIVE for one in members)} alive")
     versions = Counter(one.tags.get("mesh") or one.tags.get("build", "") for one in members if one.status == _ALIVE)
@@ -334,7 +334,7 @@ def _wrong_clock(member: Member) -> str:
     return behind and f"{member.name} ({behind.lstrip('-')} s {'ahead' if behind.startswith('-') else 'behind'})"
 
 
-def of_agents_tls(tls: AgentsTls) -> Iterator[Finding]:
+def check_agents_tls(tls: AgentsTls) -> Iterator[Finding]:
     """Check that agents need a certificate to join and that gossip is encrypted."""
     waiting = [one.node for one in tls.members if one.status == "alive" and one.speaks != "certified"]
     if tls.required and tls.gossip_encrypted and not tls.guards_servers:
@@ -344,7 +344,7 @@ def of_agents_tls(tls: AgentsTls) -> Iterator[Finding]:
         yield Finding("access", "machines", "well", "certificates are required")
     elif waiting:
         text = (
-            f"any host can join or query the servers, and these agents have no certificate yet: {some_names(waiting)}"
+            f"any host can join or query the servers, and these agents have no certificate yet: {list_names(waiting)}"
         )
         yield Finding("access", "machines", "warning", text, "upgrade these agents, then run: mesh secure")
     else:
@@ -357,11 +357,11 @@ def of_agents_tls(tls: AgentsTls) -> Iterator[Finding]:
         yield Finding("access", "gossip", "warning", text, "set `encrypt` on all agents to a key from: mesh keygen")
 
 
-def of_revoked(tls: AgentsTls) -> Iterator[Finding]:
+def check_revoked(tls: AgentsTls) -> Iterator[Finding]:
     """Report revoked nodes that are still live members. Servers reject them, but they have the gossip key."""
     running = sorted({one.node for one in tls.members if one.status == "alive"} & set(tls.revoked))
     if running:
-        text = f"{some_names(running)}: still running, with the gossip key and the certificates of its services"
+        text = f"{list_names(running)}: still running, with the gossip key and the certificates of its services"
         fix = (
             f"disconnect the host, then run `mesh force-leave {running[0]}` and `mesh tls renew-secrets`; to readmit "
             "it, remove its agent-identity.json and restart it with a join token"
@@ -369,7 +369,7 @@ def of_revoked(tls: AgentsTls) -> Iterator[Finding]:
         yield Finding("access", "revoked", "warning", text, fix)
 
 
-def of_mode(answer: Mode) -> Finding:
+def check_acl_mode(answer: Mode) -> Finding:
     """Check that ACLs are enforced with a default policy of deny."""
     if answer.mode == "deny" and answer.default_policy == "allow":
         text = "requests need no token, because the default policy is allow"
@@ -383,7 +383,7 @@ def of_mode(answer: Mode) -> Finding:
     return Finding("access", "callers", "warning", text, "mesh acl mode warn")
 
 
-def of_replication(answer: Replication) -> Iterator[Finding]:
+def check_replication(answer: Replication) -> Iterator[Finding]:
     """Check that ACL replication from the primary datacenter works, if it is enabled."""
     if not answer.enabled:
         return
@@ -394,7 +394,7 @@ def of_replication(answer: Replication) -> Iterator[Finding]:
         yield Finding("access", "tokens", "well", f"tokens are replicated from {answer.source_datacenter}")
 
 
-def of_calls(own: Own) -> Finding:
+def check_calls(own: AgentSelf) -> Finding:
     """Return a warning if the queried agent allows calls that match no intention, and an OK finding otherwise."""
     if own.debug_config.get("DefaultIntentionPolicy") == "deny":
         return Finding("access", "services", "well", "calls between services are denied by default")
@@ -402,7 +402,7 @@ def of_calls(own: Own) -> Finding:
     return Finding("access", "services", "warning", text, 'set default_intention_policy = "deny" on the servers')
 
 
-def of_policies(rows: Sequence[Analyzed]) -> Iterator[Finding]:
+def check_policies(rows: Sequence[Analyzed]) -> Iterator[Finding]:
     """Report every problem that `mesh analyze` finds."""
     found = [config_finding(one.code, one.subject, one.text, one.advice) for one in rows]
     yield from found
@@ -410,7 +410,7 @@ def of_policies(rows: Sequence[Analyzed]) -> Iterator[Finding]:
         yield Finding("access", "policies", "well", "no problem found")
 
 
-def of_roots(answer: Roots, now: datetime) -> Finding:
+def check_roots(answer: Roots, now: datetime) -> Finding:
     """Check that the service CA has an active root that does not expire soon."""
     active = next((root for root in answer.roots or () if root.active), None)
     if active is None:
@@ -420,30 +420,30 @@ def of_roots(answer: Roots, now: datetime) -> Finding:
         )
     if active.issuer_chain:
         fix = "have your CA sign a new request from `mesh connect ca csr`, then run `mesh connect ca import`"
-        return _of_end("services", "the intermediate CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
+        return _expiry_finding("services", "the intermediate CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
     fix = "run `mesh tls renew-secrets`, or configure a new root of your own"
-    return _of_end("services", "the root CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
+    return _expiry_finding("services", "the root CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
 
 
-def of_own_certificate(own: Own, now: datetime) -> Iterator[Finding]:
+def check_own_certificate(own: AgentSelf, now: datetime) -> Iterator[Finding]:
     """Check the expiry of the agent's certificate, if it has one."""
     shown = own.stats.get("certificate", {})
     if "not_after" in shown:
         days_low, fix = RENEWED_DAYS_LOW, "find out why renewal fails: mesh monitor"
         if shown.get("is_given") == "true":
             days_low, fix = GIVEN_DAYS_LOW, "replace the files of tls.internal_rpc, then run: mesh reload"
-        yield _of_end(
+        yield _expiry_finding(
             "agent", "the agent's certificate", datetime.fromisoformat(shown["not_after"]), now, days_low, fix
         )
 
 
-def of_https(ends: datetime, now: datetime) -> Finding:
+def check_https(ends: datetime, now: datetime) -> Finding:
     """Check the expiry of the HTTPS API's certificate."""
     fix = "replace the files of tls.https, then run: mesh reload"
-    return _of_end("https", "the API's certificate", ends, now, GIVEN_DAYS_LOW, fix)
+    return _expiry_finding("https", "the API's certificate", ends, now, GIVEN_DAYS_LOW, fix)
 
 
-def _of_end(name: str, what: str, ends: datetime, now: datetime, days_low: int, fix: str) -> Finding:
+def _expiry_finding(name: str, what: str, ends: datetime, now: datetime, days_low: int, fix: str) -> Finding:
     days = (ends - now).days
     if days >= days_low:
         return Finding("certificates", name, "well", f"{what} is valid for {days} days")
@@ -452,7 +452,7 @@ def _of_end(name: str, what: str, ends: datetime, now: datetime, days_low: int, 
     return Finding("certificates", name, "warning", f"{what} expires in {days} days", fix)
 
 
-def of_services(overview: Overview, local: Sequence[Problem] = (), node: str = "") -> Iterator[Finding]:
+def check_services(overview: Overview, local: Sequence[Problem] = (), node: str = "") -> Iterator[Finding]:
     """Report a failure if all instances of a service are critical, and a warning if some are.
 
     `local` has the problems of the proxies on this `node`, which may be the cause.
@@ -505,7 +505,7 @@ def with_node_outages(found: Sequence[Finding]) -> list[Finding]:
     if not lost:
         return list(found)
     node = Counter(node for _, node in lost).most_common(1)[0][0]
-    effect = f"as a result, these services have no healthy instance: {some_names([name for name, _ in lost])}"
+    effect = f"as a result, these services have no healthy instance: {list_names([name for name, _ in lost])}"
     fix = f"start the host {node} and its agent, or remove the node permanently: mesh force-leave {node}"
     return [
         one._replace(level="failure", text=f"{one.text}; {effect}", mend=fix)
@@ -515,7 +515,7 @@ def with_node_outages(found: Sequence[Finding]) -> list[Finding]:
     ]
 
 
-def of_catalog(node: CatalogNode | None, local: Iterable[str]) -> Iterator[Finding]:
+def check_catalog(node: CatalogNode | None, local: Iterable[str]) -> Iterator[Finding]:
     """Report the services that are registered with the agent but missing from the catalog.
 
     `local` holds the IDs of the agent's services. `node` is the agent's catalog entry, or None if ACLs hide it.
@@ -524,12 +524,12 @@ def of_catalog(node: CatalogNode | None, local: Iterable[str]) -> Iterator[Findi
         return
     listed = set(map(fold, node.services or ()))
     if missing := sorted(one for one in local if fold(one) not in listed):
-        text = f"{some_names(missing)}: registered on this agent but not in the catalog, so callers cannot find them"
+        text = f"{list_names(missing)}: registered on this agent but not in the catalog, so callers cannot find them"
         fix = "the agent's log has the reason; if the token is expired or deleted, register again with a valid one"
         yield Finding("services", "catalog", "warning", text, fix)
 
 
-def of_proxies(proxies: Proxies) -> Iterator[Finding]:
+def check_proxies(proxies: Proxies) -> Iterator[Finding]:
     """Report the agent's sidecars and gateways that do not run as they were registered."""
     for problem in proxies.problems:
         cause = cause_of(problem.reason, _PROXY_FIXES)
@@ -547,7 +547,7 @@ def of_proxies(proxies: Proxies) -> Iterator[Finding]:
             yield Finding("services", envoy.proxy_id, "warning", f"approximated in Envoy: {text}", fix)
 
 
-def of_silent(traffic: Traffic, overview: Overview) -> Iterator[Finding]:
+def check_not_listening(traffic: Traffic, overview: Overview) -> Iterator[Finding]:
     """Yield a finding for each service instance whose sidecar cannot connect to its local application.
 
     Skip services that have a critical instance, because the health check finding already reports them.
@@ -564,7 +564,7 @@ def of_silent(traffic: Traffic, overview: Overview) -> Iterator[Finding]:
             yield Finding("services", service.name, level, str(one), fix)
 
 
-def some_names(names: Sequence[str]) -> str:
+def list_names(names: Sequence[str]) -> str:
     """Return the first ten names separated by commas, followed by "and N more" if there are more."""
     more = len(names) - NAMES_MAX
     return ", ".join(names[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

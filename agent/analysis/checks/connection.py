@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from agent.analysis.checks.cluster import Member, Own, of_leader, some_names
+from agent.analysis.checks.cluster import AgentSelf, Member, check_leader, list_names
 from agent.analysis.checks.finding import Finding
 from agent.gossip.servers import CLUSTER_TAG, REPLICA_TAG, SERVER_ROLE, SUBSCRIPTIONS_TAG
 from agent.parsing.error_texts import Cause, cause_of
@@ -47,43 +47,43 @@ class Metrics(msgspec.Struct, rename="pascal", frozen=True):
     gauges: tuple[Gauge, ...]
 
 
-def of_connection(own: Own | None, members: Sequence[Member], leader: str | None) -> Iterator[Finding]:
+def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: str | None) -> Iterator[Finding]:
     """Check that the agent has joined a cluster that has a leader, and name the cause if not.
 
     `leader` is "" if the cluster has no leader, and None if no server responded. `own` is None and `members` is empty
     if the token may not read them.
     """
-    yield from _of_identities(own, members)
+    yield from _check_identities(own, members)
     servers = [one for one in members if one.tags.get("role") == SERVER_ROLE]
     error = own.stats.get("join", {}).get("last_error", "") if own else ""
     # A single server that works is only at fault if it is configured to join others.
     is_meant_to_join = not leader or bool(own and own.debug_config.get("RetryJoinLAN"))
     if error and is_meant_to_join and len(members) <= 1:
-        yield _of_join(error, has_leader=bool(leader))
+        yield _check_join(error, has_leader=bool(leader))
         if not leader:
             yield Finding("cluster", "leader", "failure", "no leader is known", "make this agent join its cluster")
             return
     if leader is None:
-        yield _of_no_server(servers, is_alone=len(members) == 1, is_known=bool(members))
+        yield _check_no_server(servers, is_alone=len(members) == 1, is_known=bool(members))
     elif leader or not servers:
-        yield of_leader(leader)
+        yield check_leader(leader)
     else:
         text, fix = _why_no_leader([one for one in servers if one.tags.get(REPLICA_TAG) != "1"])
         yield Finding("cluster", "leader", "failure", f"no leader, so writes fail: {text}", fix)
 
 
-def of_datacenter_name(members: Sequence[Member], wan_members: Sequence[Member]) -> Iterator[Finding]:
+def check_datacenter_name(members: Sequence[Member], wan_members: Sequence[Member]) -> Iterator[Finding]:
     """Check that no other cluster in the WAN pool has this datacenter's name."""
     datacenters = {one.tags.get("dc") for one in members}
     clusters = {"", *(one.tags.get(CLUSTER_TAG, "") for one in members)}
     namesakes = [one for one in wan_members if one.status == _ALIVE and one.tags.get("dc") in datacenters]
     if others := sorted(one.name for one in namesakes if one.tags.get(CLUSTER_TAG, "") not in clusters):
-        text = f"another cluster has this datacenter's name, so remote calls may fail: {some_names(others)}"
+        text = f"another cluster has this datacenter's name, so remote calls may fail: {list_names(others)}"
         fix = "stop the servers of one of the two clusters, and create it again with its own `datacenter`"
         yield Finding("cluster", "datacenter", "failure", text, fix)
 
 
-def _of_identities(own: Own | None, members: Sequence[Member]) -> Iterator[Finding]:
+def _check_identities(own: AgentSelf | None, members: Sequence[Member]) -> Iterator[Finding]:
     if own and own.stats.get("join", {}).get("name_taken") == "true":
         text = "this agent is not a member, because another node has its name"
         yield Finding("cluster", "name", "failure", text, "restart this agent with a unique node_name")
@@ -93,12 +93,12 @@ def _of_identities(own: Own | None, members: Sequence[Member]) -> Iterator[Findi
             by_id.setdefault(one.tags["id"], []).append(one.name)
     for names in by_id.values():
         if len(names) > 1:
-            text = f"{some_names(sorted(names))} have the same node ID, as after cloning a disk"
+            text = f"{list_names(sorted(names))} have the same node ID, as after cloning a disk"
             fix = "delete node-id in the data directory of each clone, and restart its agent"
             yield Finding("cluster", "node ID", "failure", text, fix)
 
 
-def _of_join(error: str, *, has_leader: bool) -> Finding:
+def _check_join(error: str, *, has_leader: bool) -> Finding:
     cause, fix = _JOIN_CAUSES[cause_of(error, filter(None, _JOIN_CAUSES))]
     text = f"this agent cannot join, because {cause} ({'; '.join(error.split('; ')[:_REASONS_MAX])})"
     if has_leader:
@@ -107,18 +107,18 @@ def _of_join(error: str, *, has_leader: bool) -> Finding:
     return Finding("cluster", "join", "warning" if has_leader else "failure", text, fix)
 
 
-def _of_no_server(servers: Sequence[Member], *, is_alone: bool, is_known: bool) -> Finding:
+def _check_no_server(servers: Sequence[Member], *, is_alone: bool, is_known: bool) -> Finding:
     alive, failed = _names(servers, _ALIVE), _names(servers, _FAILED)
     if alive:
         ports = ", ".join(sorted({one.tags.get("port", "8300") for one in servers}))
-        text = f"{some_names(alive)}: alive in gossip, but this agent gets no response on the server port ({ports})"
+        text = f"{list_names(alive)}: alive in gossip, but this agent gets no response on the server port ({ports})"
         fix = (
             f"open port {ports} from this host to the servers; if the cluster requires certificates, restart this "
             "agent with a join token"
         )
     elif failed:
-        text = f"all servers are down or unreachable from this host: {some_names(failed)}"
-        fix = f"start the agent on {some_names(failed)}; if it runs, open ports 8300 and 8301 to it"
+        text = f"all servers are down or unreachable from this host: {list_names(failed)}"
+        fix = f"start the agent on {list_names(failed)}; if it runs, open ports 8300 and 8301 to it"
     elif is_alone:
         text = "this client agent has not joined a cluster, so it knows no server"
         fix = "set retry_join to the servers' addresses, or run: mesh join ADDRESS"
@@ -136,16 +136,16 @@ def _why_no_leader(servers: Sequence[Member]) -> tuple[str, str]:
         if not expected:
             return "no server sets bootstrap_expect", "restart the servers with -bootstrap-expect=NUMBER_OF_SERVERS"
         if len(set(expected.values())) > 1:
-            values = some_names([f"{count} on {name}" for name, count in sorted(expected.items())])
+            values = list_names([f"{count} on {name}" for name, count in sorted(expected.items())])
             return f"bootstrap_expect differs: {values}", "restart the servers with the same bootstrap_expect"
         count = next(iter(expected.values()))
         if count.isdecimal() and len(expected) < int(count):
-            text = f"bootstrap_expect is {count}, but only {len(expected)} joined: {some_names(sorted(expected))}"
+            text = f"bootstrap_expect is {count}, but only {len(expected)} joined: {list_names(sorted(expected))}"
             return text, f"start the other servers with -bootstrap-expect={count} and a -retry-join to these"
     if failed and len(failed) >= len(alive):
         text = f"quorum is lost, because {len(failed)} of {len(failed) + len(alive)} servers are down"
-        return f"{text}: {some_names(failed)}", f"start the agent on {some_names(failed)}, or restore a backup"
-    text = f"the running servers ({some_names(alive)}) have not elected one"
+        return f"{text}: {list_names(failed)}", f"start the agent on {list_names(failed)}, or restore a backup"
+    text = f"the running servers ({list_names(alive)}) have not elected one"
     return text, "an election takes seconds; if this lasts, open port 8300 between the servers and start missing ones"
 
 
@@ -153,14 +153,14 @@ def _names(members: Sequence[Member], status: int) -> list[str]:
     return sorted(one.name for one in members if one.status == status)
 
 
-def has_subscriptions(own: Own, members: Sequence[Member]) -> bool:
+def has_subscriptions(own: AgentSelf, members: Sequence[Member]) -> bool:
     """Return True if the agent is a client, and all live servers offer subscriptions."""
     servers = [one for one in members if one.tags.get("role") == SERVER_ROLE and one.status == _ALIVE]
     is_client = own.stats.get("consul", {}).get("server") == "false"
     return is_client and bool(servers) and all(one.tags.get(SUBSCRIPTIONS_TAG) == "1" for one in servers)
 
 
-def of_subscriptions(metrics: Metrics) -> Iterator[Finding]:
+def check_subscriptions(metrics: Metrics) -> Iterator[Finding]:
     """Check that a client agent's subscription stream is current. Yield nothing for an agent that has none."""
     for gauge in metrics.gauges:
         if not gauge.name.endswith(".subscriptions.current"):  # the host name may follow the prefix

@@ -3,10 +3,10 @@
 import shlex
 from collections.abc import Iterator, Sequence
 
-from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.finding import Finding, config_finding, list_names
 from agent.analysis.gateway_entry import gateway_views
 from agent.analysis.gateway_state import GatewayState
-from agent.sidecars.chain_check import computed
+from agent.sidecars.chain_check import offload
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from mesh.model.intention import Intention
@@ -25,7 +25,7 @@ async def egress_findings(
     intentions = await backend.read(ListIntentions(), ReadOptions())
     # An intention that ACLs hide may allow a caller.
     allows = intentions.meta.is_less or await is_allowed_by_default(default_allow)
-    return await computed(state.stored, lambda: tuple(_find(state, intentions.value, datacenter, default_allow=allows)))
+    return await offload(state.stored, lambda: tuple(_find(state, intentions.value, datacenter, default_allow=allows)))
 
 
 def _find(
@@ -44,7 +44,7 @@ def _find(
                 elif routes.is_for_egress:
                     unguarded.update(filter(access.is_restricted, hosts))
         if closed:
-            text = f"the gateway denies every call to {some_names(closed)}, because no intention allows a caller"
+            text = f"the gateway denies every call to {list_names(closed)}, because no intention allows a caller"
             yield config_finding(
                 "egress-denied", view.name, text, f"mesh intention create CALLER {shlex.quote(min(closed))}"
             )
@@ -54,7 +54,7 @@ def _find(
             yield config_finding("egress-denied", view.name, text, command)
         if unguarded:
             text = (
-                f"the gateway cannot enforce the intentions of {some_names(unguarded)}: its listener does not "
+                f"the gateway cannot enforce the intentions of {list_names(unguarded)}: its listener does not "
                 "identify callers, so anyone who can reach that port can call them"
             )
             advice = "use ISTIO_MUTUAL on the listener, or restrict its port with a firewall"

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.finding import Finding, config_finding, list_names
 from agent.analysis.workloads import Workload, Workloads
 from agent.definitions.resources import name_of
 from mesh.authz.rules import SourceRule, source_rules
@@ -45,7 +45,7 @@ def envoy_notes(entry: ConfigEntry, workloads: Workloads) -> Iterator[Finding]:
                 if proxy.is_envoy or one.instead == UNTESTABLE:
                     affected.setdefault((one.feature, one.instead), set()).add(proxy.service)
     for (feature, instead), names in sorted(affected.items()):
-        text = f"where Envoy runs the proxy of {some_names(names)}, it only approximates {feature}: {instead}"
+        text = f"where Envoy runs the proxy of {list_names(names)}, it only approximates {feature}: {instead}"
         yield config_finding(
             "envoy-denies", name_of(entry.kind, entry.name), text, "the built-in proxy has no such limit"
         )

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.finding import Finding, config_finding, list_names
 from agent.analysis.checks.upgrades import is_before_0_4
 from agent.analysis.workloads import MemberTags, Workload, Workloads
 from mesh.filters.ext_authz import CONSUL_EXTENSION
@@ -32,7 +32,7 @@ def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads, memb
             effect = f"ignores {CONSUL_EXTENSION}, and allows requests unchecked"
             if closed := {one.name for one in selected if one.protocol and not is_http_like(one.protocol)}:
                 text = (
-                    f"the protocol of {some_names(closed)} is not http, so {CONSUL_EXTENSION} denies every connection"
+                    f"the protocol of {list_names(closed)} is not http, so {CONSUL_EXTENSION} denies every connection"
                 )
                 yield config_finding("needs-http", subject, text, "set Protocol to http, or remove the extension")
             if not selected and (named := [one for one in workloads.all if fold(one.service) == fold(entry.name)]):
@@ -42,7 +42,7 @@ def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads, memb
         older = [one for one in selected if is_before_0_4(one.node, members)]
         for is_first, text in ((True, "ignores it, and allows requests unchecked"), (False, effect)):
             if hosts := {f"{one.node} ({one.service})" for one in older if (one.release == "first") == is_first}:
-                text = f"the older agent on {some_names(hosts)} {text}"
+                text = f"the older agent on {list_names(hosts)} {text}"
                 yield config_finding("older-agent", subject, text, "upgrade the agent")
 
 

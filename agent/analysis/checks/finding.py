@@ -57,7 +57,7 @@ def config_finding(code: str, subject: str, text: str, advice: str) -> Finding:
     return Finding(group, subject, level, text, advice, code)
 
 
-def some_names(names: Iterable[str], separator: str = ", ") -> str:
+def list_names(names: Iterable[str], separator: str = ", ") -> str:
     """Return the first few names in order, and the number of the others."""
     ordered = sorted(names)
     more = len(ordered) - NAMES_MAX

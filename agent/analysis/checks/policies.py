@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from agent.analysis.checks.callers import KnownCallers, matched_by_name
 from agent.analysis.checks.envoy import envoy_notes, has_conditions
 from agent.analysis.checks.ext_authz import asks_provider, unasked_providers
-from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.finding import Finding, config_finding, list_names
 from agent.analysis.checks.ignored_settings import ignored_settings
 from agent.analysis.checks.upgrades import ignored_addresses, limits_addresses, pending_limits, upgrade_problems
 from agent.analysis.located import Located
 from agent.analysis.workloads import MemberTags, Workload, Workloads
-from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
+from agent.sidecars.chain_check import offload, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from mesh.effective.compiler import ConfigCompiler
@@ -73,8 +73,8 @@ class PolicyChecks:
         ignored = chain(
             ignored_addresses(resources, workloads, members), unasked_providers(resources, workloads, members)
         )
-        return await computed(
-            stored, lambda: (*_of_resources(checked, workloads, sources), *notes, *ignored), rows=len(workloads.all)
+        return await offload(
+            stored, lambda: (*_check_resources(checked, workloads, sources), *notes, *ignored), rows=len(workloads.all)
         )
 
     async def of_all(self, backend: Backend, proposed: Iterable[ConfigEntry] = ()) -> tuple[Finding, ...]:
@@ -86,11 +86,11 @@ class PolicyChecks:
         resources, members = [entry for entry in stored.values() if entry.kind == RESOURCE], self._members()
         others = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in _OTHER_KINDS]
         entries = by_name(entry for result in others for entry in result.value) | dict(stored)
-        return await computed(
+        return await offload(
             stored,
             lambda: (
-                *_of_resources(resources, workloads, sources),
-                *_of_intentions(intentions, workloads),
+                *_check_resources(resources, workloads, sources),
+                *_check_intentions(intentions, workloads),
                 *pending_limits(stored, workloads, members),
                 *ignored_addresses(stored.values(), workloads, members),
                 *unasked_providers(stored.values(), workloads, members),
@@ -140,10 +140,10 @@ class PolicyChecks:
         await located.read_remotes(replace(options, min_index=0))
         is_federated = any(one.origin.datacenter for one in located.remotes.clusters)
         build = partial(Workloads, nodes, members, stored, self._compiler, is_federated=is_federated)
-        return stored, await computed(stored, build, rows=rows)
+        return stored, await offload(stored, build, rows=rows)
 
 
-def _of_resources(
+def _check_resources(
     resources: Iterable[ConfigEntry], workloads: Workloads, sources: _Sources | None
 ) -> Iterator[Finding]:
     callers = KnownCallers(workloads)
@@ -156,7 +156,11 @@ def _of_resources(
                 with suppress(ConfigError):  # the selector may be the invalid part
                     found += _older_agents(workloads.selected_by(document), "may not fail closed")
         else:
-            found = list(_of_valid(document, workloads, callers, sources)) if document.kind in SELECTING_KINDS else []
+            found = (
+                list(_check_valid_resource(document, workloads, callers, sources))
+                if document.kind in SELECTING_KINDS
+                else []
+            )
             found += upgrade_problems(document)
         yield from (config_finding(code, subject, text, advice) for code, text, advice in found)
 
@@ -202,7 +206,7 @@ def _fault(document: Document) -> str:
     return f"-warn-only dropped {dropped[0]}" if dropped else ""
 
 
-def _of_valid(
+def _check_valid_resource(
     document: Document, workloads: Workloads, callers: KnownCallers, sources: _Sources | None
 ) -> Iterator[_Problem]:
     own = workload_policies((document,))
@@ -216,42 +220,42 @@ def _of_valid(
         text = f"an earlier release stored it, so its selector reaches every namespace; in Istio, only {ROOT_NAMESPACE}"
         yield "changed-meaning", text, "apply a copy in each namespace that needs it, then delete this one"
     if workloads.is_complete:
-        yield from _unmatched(document, selected, workloads)
-        yield from _of_callers(own, callers, is_federated=workloads.is_federated)
+        yield from _unmatched_selectors(document, selected, workloads)
+        yield from _check_callers(own, callers, is_federated=workloads.is_federated)
         if sources is not None:
             yield from _without_intention(own, selected, callers, sources)
     elif document.kind in SECURITY_KINDS:
         text = "its effect was not fully checked, because the token cannot read all services and nodes"
         yield "not-checked", text, "use a token with service:read and node:read on every name"
     if document.kind in SECURITY_KINDS:
-        yield from _of_protocols(own, selected, workloads)
+        yield from _check_protocols(own, selected, workloads)
     if document.kind != "Telemetry" and not document.dry_run and not any(one.provider for one in own.policies):
-        yield from _of_older_agents(document, selected, workloads)
+        yield from _check_older_agents(document, selected, workloads)
 
 
-def _unmatched(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
+def _unmatched_selectors(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
     """Find the selector and the targets of a resource that match no sidecar."""
     labels, targets = workloads.scope(document)
     missing = sorted(targets - {fold(one.service) for one in selected})
     if missing or (labels and not selected):
         wanted = [f"{name}={value}" for name, value in labels.items()]
         if missing:
-            wanted.insert(0, f"the name {some_names(missing, ' or ')}")
+            wanted.insert(0, f"the name {list_names(missing, ' or ')}")
         advice = "correct the selector or the namespace, or register these labels as metadata or as tags name=value"
         yield "no-workload", f"no service with a sidecar has {', '.join(wanted)}", advice
 
 
-def _of_callers(own: WorkloadPolicies, callers: KnownCallers, *, is_federated: bool) -> Iterator[_Problem]:
+def _check_callers(own: WorkloadPolicies, callers: KnownCallers, *, is_federated: bool) -> Iterator[_Problem]:
     """Find the principals that match no caller, and the callers that are not matched by their namespace."""
     rules = [rule for policy in own.policies for rule in policy.rules]
     if not is_federated and (unknown := callers.unmatched(rules)):  # a caller may exist only in another datacenter
-        text = f"no service has the identity {some_names(unknown, ' or ')}, so that principal matches no caller"
+        text = f"no service has the identity {list_names(unknown, ' or ')}, so that principal matches no caller"
         yield "unknown-principal", text, "correct it, or set the service's metadata `namespace` and `service-account`"
     if by_name := callers.declaring(matched_by_name(rules)):
-        text = f"it keeps out {some_names(by_name)} in every namespace, as it did in the release that stored it"
+        text = f"it keeps out {list_names(by_name)} in every namespace, as it did in the release that stored it"
         yield "namespace-ignored", text, "check the namespaces in its principals, and apply it again"
     if hosts := callers.without_namespace(rules):
-        text = f"the older agent on {some_names(hosts)} obtains no namespace, so that caller counts as declaring none"
+        text = f"the older agent on {list_names(hosts)} obtains no namespace, so that caller counts as declaring none"
         yield "older-agent", text, "upgrade the agent"
 
 
@@ -266,21 +270,21 @@ def _without_intention(
         covered = sources.get(service, set()) | sources.get(WILDCARD, set())
         missing = set() if WILDCARD in covered else named - covered
         if missing or not covered:
-            callers = some_names(missing) or "any service"
+            callers = list_names(missing) or "any service"
             text = f"the default intention policy is deny, and no intention lets {callers} call {service}"
             advice = f"a call needs an intention too: mesh intention create {min(missing, default='SOURCE')} {service}"
             yield "no-intention", text, advice
             return
 
 
-def _of_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
+def _check_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
     """Find the selected services on which a resource cannot inspect requests, or does so only by assumption."""
     alone = EffectiveConfig(policies=own)
     by_port = {one.port: one for one in selected}  # the resource compiles alike for all that share a port
     ports = {port for port, one in by_port.items() if alone.workload(one.service, one.labels).inspects_requests(port)}
     inspected = [one for one in selected if one.port in ports]
     if assumed := {one.service for one in inspected if not one.protocol}:
-        text = f"no protocol is declared for {some_names(assumed)}: sidecars assume http and reject other traffic"
+        text = f"no protocol is declared for {list_names(assumed)}: sidecars assume http and reject other traffic"
         yield "protocol-assumed", text, "set Protocol in the service-defaults of each service"
     opaque = [one for one in inspected if one.protocol and not is_http_like(one.protocol)]
     if own.authentications:
@@ -290,7 +294,7 @@ def _of_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads
         closed = {one.name for one in opaque if alone.workload(one.service, one.labels).must_verify_tokens}
         effect = "sidecars cannot verify JWTs and deny every connection"
         if skipped := by_name - closed:
-            text = f"no JWT is verified for {some_names(skipped)}, only because the port is named tcp"
+            text = f"no JWT is verified for {list_names(skipped)}, only because the port is named tcp"
             advice = (
                 "state each port's protocol, http or tcp: in Kubernetes with appProtocol, and otherwise with Protocol"
             )
@@ -298,19 +302,19 @@ def _of_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads
     else:
         closed, effect = {one.name for one in opaque}, "its HTTP conditions cannot be checked and fail closed"
     if closed:
-        text = f"the protocol of {some_names(closed)} is not http, so {effect}"
+        text = f"the protocol of {list_names(closed)} is not http, so {effect}"
         yield "needs-http", text, "set Protocol to http in the service-defaults, or narrow the selector"
     first = next(iter(inspected), None)
     rules = alone.workload(first.service, first.labels).rules((), port=first.port, default_allow=True) if first else ()
     if tests_jwt_claims(rules):
         settings = workloads.config.workload
         if lacking := {one.service for one in inspected if not settings(one.service, one.labels).token_providers}:
-            named = some_names(lacking)
+            named = list_names(lacking)
             text = f"it tests JWT claims, but no RequestAuthentication selects {named}, so no request has claims"
             yield "no-request-authentication", text, "apply a RequestAuthentication with the same selector"
 
 
-def _of_older_agents(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
+def _check_older_agents(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
     if document.kind != "AuthorizationPolicy" or not has_newer_forms(document):
         is_stricter = document.kind == "AuthorizationPolicy" and older_spec(document.spec) is not None
         stricter = "cannot read all of its conditions on callers, and denies the calls that depend on them"
@@ -325,10 +329,10 @@ def _older_agents(selected: Sequence[Workload], earlier_effect: str) -> Iterator
     effects: Mapping[str, str] = {"first": "ignores it", "earlier": earlier_effect}
     for release, effect in effects.items():
         if hosts := {f"{one.node} ({one.service})" for one in selected if one.release == release}:
-            yield "older-agent", f"the older agent on {some_names(hosts)} {effect}", "upgrade the agent"
+            yield "older-agent", f"the older agent on {list_names(hosts)} {effect}", "upgrade the agent"
 
 
-def _of_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Iterator[Finding]:
+def _check_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Iterator[Finding]:
     everything = workloads.config.policies
     opaque = {
         (fold(one.service), fold(one.name))
@@ -339,7 +343,7 @@ def _of_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Ite
     for rule in intentions:
         named = (name for service, name in opaque if fold(rule.destination) in (WILDCARD, service))
         if rule.permissions and (closed := set(named)):
-            text = f"the protocol of {some_names(closed)} is not http, so its permissions or JWT deny every connection"
+            text = f"the protocol of {list_names(closed)} is not http, so its permissions or JWT deny every connection"
             advice = "set Protocol to http in the service-defaults, and no other protocol in the registration"
             yield config_finding("needs-http", f"{rule.source} => {rule.destination}", text, advice)
     hosts = set(map(fold, chain.from_iterable(one.names for one in everything.outside)))
@@ -352,5 +356,5 @@ def _of_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Ite
                 ignoring.setdefault(subject, set()).add(f"{one.node} ({one.service})")
     for subject, nodes in ignoring.items():
         yield config_finding(
-            "older-agent", subject, f"the older agent on {some_names(nodes)} ignores it", "upgrade the agent"
+            "older-agent", subject, f"the older agent on {list_names(nodes)} ignores it", "upgrade the agent"
         )

@@ -28,12 +28,12 @@ def port_problems(chain: Chain, instances: Mapping[str, Sequence[ServiceHealth]]
         described.append(f"{port.name or 'its only port'} is {protocol}")
         applied.update(rule.name for host in routed.routes.hosts for rule in host.rules)
         applied.update(rule.name for rule in routed.tcp_routes)
-        reached.update(_reached(routed.tcp_routes))
+        reached.update(_reachable_rules(routed.tcp_routes))
         for one in routed.targets:
             known = ports.of(one.target)
             if known.application_ports() and not known.has(one.port):
                 text = f"no instance of {one.target.name} has the port {one.port.label}, so calls routed there fail"
-                yield "no-port", text, _choose_among(known)
+                yield "no-port", text, _port_advice(known)
             if not is_http_like(protocol) and _hashes_requests(chain, one):
                 text = f"{one.name} is hashed by a part of HTTP requests, but its protocol is {protocol}"
                 yield "no-hash", text, "hash by the source address, or set the protocol to http"
@@ -56,7 +56,7 @@ def port_problems(chain: Chain, instances: Mapping[str, Sequence[ServiceHealth]]
         if isinstance(policy, PortLevelPolicy) and known.has_several:
             for number in sorted(policy.by_port.keys() - known.numbers()):
                 text = f"portLevelSettings name the port {number}, which no instance of {target.name} has"
-                yield "no-port", text, _choose_among(known)
+                yield "no-port", text, _port_advice(known)
 
 
 def _hashes_requests(chain: Chain, at_port: PortTarget) -> bool:
@@ -66,11 +66,11 @@ def _hashes_requests(chain: Chain, at_port: PortTarget) -> bool:
     return bool(kinds) and "source_ip" not in kinds
 
 
-def _choose_among(ports: ServicePorts) -> str:
+def _port_advice(ports: ServicePorts) -> str:
     return f"use one of the ports {', '.join(map(str, ports.numbers()))}, or add the port to the service's Ports"
 
 
-def _reached(rules: Sequence[TcpRule]) -> Iterator[str]:
+def _reachable_rules(rules: Sequence[TcpRule]) -> Iterator[str]:
     """Yield the names of a port's rules that can get a connection."""
     taken: set[str] = set()  # the server names that a rule matches for every caller, with "" for a TCP rule
     for rule in rules:

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from agent.analysis.checks.cluster import some_names
+from agent.analysis.checks.cluster import list_names
 from agent.analysis.checks.finding import Finding, Level
 from mesh.model.duration import format_duration
 
@@ -51,19 +51,19 @@ def age_text(age_s: float | None) -> str:
     return "-" if age_s is None else format_duration(round(age_s))
 
 
-def of_updates(found: ProxyList, own_node: str = "", revoked: Collection[str] = ()) -> Iterator[Finding]:
+def check_updates(found: ProxyList, own_node: str = "", revoked: Collection[str] = ()) -> Iterator[Finding]:
     """Report stale agents, and the proxies that are behind their agents.
 
     The proxies on `own_node` have other findings. So do the `revoked` nodes, which must get no updates.
     """
     agents = (one for one in found.stale_agents if one.node not in revoked)
     if stale := sorted(agents, key=lambda one: -one.age_seconds):
-        names = some_names([f"{one.node} ({age_text(one.age_seconds)})" for one in stale])
+        names = list_names([f"{one.node} ({age_text(one.age_seconds)})" for one in stale])
         text = f"{names}: alive in gossip, but no updates arrive there, so sidecars and DNS miss changes, even a deny"
         fix = f"open the servers' port 8300 to {stale[0].node}; if it is open, run `mesh check` on that host"
         yield Finding("cluster", "updates", "failure" if stale[0].age_seconds >= LASTING_S else "warning", text, fix)
     elif found.untracked_agents:
-        names = some_names(list(found.untracked_agents))
+        names = list_names(list(found.untracked_agents))
         text = f"not checked for {names}: that needs 0.4.0 on all servers, and 0.3.0 or later on the agent"
         yield Finding("cluster", "updates", "unknown", text, "finish the upgrade")
     else:
@@ -71,5 +71,5 @@ def of_updates(found: ProxyList, own_node: str = "", revoked: Collection[str] = 
     for state, (level, problem, fix) in _FAULTS.items():
         behind = [one for one in found.proxies if one.state == state and one.node not in (own_node, *revoked)]
         if lasting := [one for one in behind if level == "failure" or (one.age_seconds or 0.0) >= LASTING_S]:
-            names = some_names([f"{one.proxy_id} on {one.node} ({age_text(one.age_seconds)})" for one in lasting])
+            names = list_names([f"{one.proxy_id} on {one.node} ({age_text(one.age_seconds)})" for one in lasting])
             yield Finding("services", "proxies", level, f"{names}: out of date, because {problem}", fix)

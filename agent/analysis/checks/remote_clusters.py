@@ -27,14 +27,14 @@ class Peering(msgspec.Struct, rename="pascal", frozen=True):
     problem: str = ""
 
 
-def of_remote_clusters(clusters: Sequence[RemoteCluster], peerings: Sequence[Peering]) -> Iterator[Finding]:
+def check_remote_clusters(clusters: Sequence[RemoteCluster], peerings: Sequence[Peering]) -> Iterator[Finding]:
     """Check the link to each remote cluster, and its mesh gateways. `peerings` is empty if they cannot be read."""
-    yield from map(_of_peering, peerings)
+    yield from map(_check_peering, peerings)
     described = {one.name for one in peerings}
     for cluster in clusters:
         name = f"{'peer' if cluster.is_peer else 'datacenter'} {cluster.name}"
         if not cluster.is_peer:
-            yield _of_datacenter(name, cluster)
+            yield _check_datacenter(name, cluster)
         elif cluster.problem and cluster.name not in described:
             yield Finding("cluster", name, "warning", cluster.problem, _read_peering(cluster.name))
         if cluster.gateways and not cluster.healthy_gateways:
@@ -42,7 +42,7 @@ def of_remote_clusters(clusters: Sequence[RemoteCluster], peerings: Sequence[Pee
             yield Finding("gateways", name, "warning", text, "run `mesh check` on the hosts of its gateways")
 
 
-def _of_datacenter(name: str, cluster: RemoteCluster) -> Finding:
+def _check_datacenter(name: str, cluster: RemoteCluster) -> Finding:
     effect = "its last known instances stay in use" if cluster.is_trusted else "no call to or from it succeeds"
     text = f"{cluster.problem}; {effect}"
     cause = cause_of(cluster.problem, (Cause.EARLIER_RELEASE, Cause.SPLIT_DATACENTER))
@@ -66,7 +66,7 @@ def _of_datacenter(name: str, cluster: RemoteCluster) -> Finding:
     return Finding("cluster", name, "well", "it is reachable, and its CA is trusted")
 
 
-def _of_peering(peering: Peering) -> Finding:
+def _check_peering(peering: Peering) -> Finding:
     name, delete = f"peer {peering.name}", f"mesh peering delete -name {peering.name}"
     match peering.state:
         case "FAILING":

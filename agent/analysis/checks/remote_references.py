@@ -13,12 +13,14 @@ from mesh.model.query import ReadOptions
 from mesh.model.remotes import Origin
 from mesh.names import fold
 from mesh.traffic.chain import Chain, imported_services
-from mesh.traffic.external_hosts import shown
+from mesh.traffic.external_hosts import display_name
 
 
 async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions: Iterable[Intention]) -> list[Finding]:
     """Check the remote targets of the chains, and the intentions for the callers of peers."""
-    labels = dict.fromkeys((shown(chain.service), label) for chain in chains for label in imported_services(chain))
+    labels = dict.fromkeys(
+        (display_name(chain.service), label) for chain in chains for label in imported_services(chain)
+    )
     # A replicated intention may be meant for a peer of the primary.
     rules = [one for one in intentions if split_source(one.source)[0] and not one.is_replicated]
     if not labels and not rules:
@@ -36,7 +38,7 @@ async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions:
     for service, label in labels:
         name, origin = split_label(label)
         if origin not in clusters:
-            found.append(_unknown(service, origin, f"{label} has no endpoints"))
+            found.append(_unknown_problem(service, origin, f"{label} has no endpoints"))
         elif label in unexported:
             text = f"the {origin} does not export {name}, so {label} has no endpoints"
             advice = "export the service in the peer, or correct its name"
@@ -44,7 +46,7 @@ async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions:
     for rule in rules:
         origin, subject = Origin(peer=split_source(rule.source)[0]), f"{rule.source} => {rule.destination}"
         if origin not in clusters:
-            found.append(_unknown(subject, origin, "this intention matches no caller"))
+            found.append(_unknown_problem(subject, origin, "this intention matches no caller"))
         elif (
             rule.action != "deny"
             and rule.destination != WILDCARD
@@ -56,7 +58,7 @@ async def remote_problems(backend: Backend, chains: Iterable[Chain], intentions:
     return found
 
 
-def _unknown(subject: str, origin: Origin, effect: str) -> Finding:
+def _unknown_problem(subject: str, origin: Origin, effect: str) -> Finding:
     command = "mesh peering list" if origin.peer else "mesh members -wan"
     text = f"the {origin} is unknown, so {effect}"
     return config_finding("unknown-cluster", subject, text, f"compare the name with `{command}`")

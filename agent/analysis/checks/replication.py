@@ -7,7 +7,7 @@ import msgspec
 
 from agent.analysis.checks.cluster import NAMES_MAX
 from agent.analysis.checks.finding import Finding, Level
-from mesh.errors import counted
+from mesh.errors import format_count
 
 LAG_S_FAILING: Final = 60.0  # longer than an election or a restart takes
 
@@ -34,7 +34,7 @@ class EntryReplication(msgspec.Struct, rename="pascal", frozen=True):
     paused: str = ""
 
 
-def of_entry_replication(status: EntryReplication) -> Iterator[Finding]:
+def check_entry_replication(status: EntryReplication) -> Iterator[Finding]:
     """Check that a secondary datacenter follows the primary, and report the primary's denies that it overrides."""
     primary = status.primary_datacenter
     if status.paused:
@@ -42,7 +42,7 @@ def of_entry_replication(status: EntryReplication) -> Iterator[Finding]:
         fix = "review the changes with `mesh replication resume -dry-run`, or make this datacenter the primary"
         yield Finding("cluster", "replication", "failure", text, fix)
     elif primary or status.enabled:
-        yield _of_progress(status)
+        yield _check_progress(status)
     if hidden := status.hidden_restrictions:
         fix = f"if this is not intended, delete the local entry; then the one of {primary or 'the primary'} applies"
         yield from (Finding("access", "override", "warning", one.text, fix) for one in hidden[:NAMES_MAX])
@@ -56,7 +56,7 @@ def of_entry_replication(status: EntryReplication) -> Iterator[Finding]:
         )
 
 
-def _of_progress(status: EntryReplication) -> Finding:
+def _check_progress(status: EntryReplication) -> Finding:
     primary = status.primary_datacenter
     level: Level = "warning"
     if not primary:
@@ -73,6 +73,6 @@ def _of_progress(status: EntryReplication) -> Finding:
         text = f"config entries and intentions from {primary} lag by {status.lag_seconds:.0f} s: {cause}"
         fix = "correct that cause; `mesh members -wan` shows whether its servers are reachable"
     else:
-        overrides = counted(len(status.overrides), "local override")
+        overrides = format_count(len(status.overrides), "local override")
         level, text, fix = "well", f"config entries and intentions follow {primary} without lag; {overrides}", ""
     return Finding("cluster", "replication", level, text, fix)

@@ -5,10 +5,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from agent.analysis.checks.finding import Finding, config_finding, some_names
-from agent.analysis.located import Located, in_namespace
+from agent.analysis.checks.finding import Finding, config_finding, list_names
+from agent.analysis.located import Located, namespace_advice
 from agent.analysis.workloads import MemberTags, release_of
-from agent.sidecars.chain_check import computed
+from agent.sidecars.chain_check import offload
 from agent.state.backend import Backend
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
@@ -17,7 +17,7 @@ from mesh.resources.document import document_of
 from mesh.resources.istio.binding import applies_to_sidecars
 from mesh.resources.names import DEFAULT_NAMESPACE, Namespaces, meta_namespace
 from mesh.resources.translate import Translation, translate_or_skip
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.graph import by_name
 from mesh.traffic.ports import PortLevelPolicy, ServicePorts, tls_of
 
@@ -29,10 +29,10 @@ _UPGRADE = "upgrade the agents of all callers"
 async def route_findings(backend: Backend, entries: Iterable[ConfigEntry], members: MemberTags) -> list[Finding]:
     """Check the resources among the entries against the instances of their services, and the agents' releases."""
     resources = by_name(entry for entry in entries if entry.kind == RESOURCE)
-    translations = await computed(resources, partial(_translated, resources.values(), {}))
+    translations = await offload(resources, partial(_service_translations, resources.values(), {}))
     located = Located(backend)
     if namespaces := await located.read_named(one for named in translations for one in named.services):
-        translations = await computed(resources, partial(_translated, resources.values(), namespaces))
+        translations = await offload(resources, partial(_service_translations, resources.values(), namespaces))
     older = [node for node, tags in members.items() if release_of(tags) != "current"] if translations else []
     found = [
         config_finding(code, str(translation.source), text, advice)
@@ -43,14 +43,14 @@ async def route_findings(backend: Backend, entries: Iterable[ConfigEntry], membe
         )
     ]
     if older:
-        text = f"callers on {some_names(older)} have an older agent, which skips the rules that delegate"
+        text = f"callers on {list_names(older)} have an older agent, which skips the rules that delegate"
         found += (
             config_finding(_OLDER_CALLER, str(one.source), text, _UPGRADE) for one in translations if one.delegates
         )
     return found
 
 
-def _translated(entries: Iterable[ConfigEntry], namespaces: Namespaces) -> list[Translation]:
+def _service_translations(entries: Iterable[ConfigEntry], namespaces: Namespaces) -> list[Translation]:
     """Return the translations that concern services. Only those for sidecars keep their delegates."""
     found = []
     for document in map(document_of, entries):
@@ -66,20 +66,20 @@ def _problems(
     rows: Sequence[ServiceHealth],
     older: Sequence[str],
 ) -> Iterator[tuple[str, str, str]]:
-    name, meant = shown(service.name), service.namespace or qualified.get(fold(service.name), DEFAULT_NAMESPACE)
+    name, meant = display_name(service.name), service.namespace or qualified.get(fold(service.name), DEFAULT_NAMESPACE)
     namespaces = {meta_namespace((row.service.meta,)) for row in rows}
     configured = (*translation.routes, *translation.parts, *translation.tcp_routes, *translation.subsets)
     if rows and meant not in namespaces:
         yield (
             WRONG_NAMESPACE,
             f"{name} is in the namespace {min(namespaces)}, not in {meant}",
-            in_namespace(name, min(namespaces)),
+            namespace_advice(name, min(namespaces)),
         )
     elif len(namespaces) > 1 and service in configured:
-        text = f"{name} has instances in {some_names(namespaces)}, so only callers in {meant} follow this resource"
+        text = f"{name} has instances in {list_names(namespaces)}, so only callers in {meant} follow this resource"
         yield "shared-name", text, "other callers reach all instances: give the services different names"
     if older and (effect := _effect_at_older_callers(translation, service, rows)):
-        text = f"callers of {name} on {some_names(older)} have an older agent, which {effect}"
+        text = f"callers of {name} on {list_names(older)} have an older agent, which {effect}"
         yield _OLDER_CALLER, text, _UPGRADE
 
 

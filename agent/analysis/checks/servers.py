@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from agent.analysis.checks.cluster import Health, Member, some_names
+from agent.analysis.checks.cluster import Health, Member, list_names
 from agent.analysis.checks.finding import Finding
 from agent.gossip.servers import SERVER_ROLE
 
@@ -48,16 +48,16 @@ class AgentOverload(msgspec.Struct, rename="pascal", frozen=True):
     throttled: tuple[ThrottledRead, ...]
 
 
-def of_raft_membership(health: Health, members: Sequence[Member]) -> Iterator[Finding]:
+def check_raft_membership(health: Health, members: Sequence[Member]) -> Iterator[Finding]:
     """Report servers that are alive in gossip, but that the leader has not added to Raft."""
     alive = {one.name for one in members if one.status == _ALIVE and one.tags.get("role") == SERVER_ROLE}
     if missing := sorted(alive - {server.name for server in health.servers}):
-        text = f"{some_names(missing)}: running as a server, but the leader has not added it to Raft"
+        text = f"{list_names(missing)}: running as a server, but the leader has not added it to Raft"
         fix = f"search the leader's log for `not added`; if it gives no reason, restart the agent on {missing[0]}"
         yield Finding("cluster", "raft", "warning", text, fix)
 
 
-def of_overload(agents: Sequence[AgentOverload]) -> Iterator[Finding]:
+def check_overload(agents: Sequence[AgentOverload]) -> Iterator[Finding]:
     """Name the callers and queries that overload protection throttled in the last five minutes."""
     for agent in agents:
         if agent.query_error:
@@ -76,7 +76,7 @@ def of_overload(agents: Sequence[AgentOverload]) -> Iterator[Finding]:
         yield Finding("cluster", "overload", "well", "no caller was throttled in the last five minutes")
 
 
-def of_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[Finding]:
+def check_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[Finding]:
     """Check that scheduled backups succeed and would continue under another leader. Yield nothing if none are set."""
     scheduled = [one for one in servers if one.path]
     if not scheduled:
@@ -96,7 +96,7 @@ def of_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[Find
             else:
                 yield Finding("cluster", "backups", "well", text)
     if others := [one for one in servers if not one.path and not one.query_error]:
-        text = f"not scheduled on {some_names([one.node for one in others])}: backups stop while such a server leads"
+        text = f"not scheduled on {list_names([one.node for one in others])}: backups stop while such a server leads"
         fix = "set snapshot_agent.local_storage.path on all servers and restart them"
         yield Finding("cluster", "backups", "failure" if any(one.leader for one in others) else "warning", text, fix)
     for server in servers:

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.analysis.checks.cluster import Member, Own, some_names
+from agent.analysis.checks.cluster import AgentSelf, Member, list_names
 from agent.analysis.checks.finding import Finding
 from agent.gossip.security_tags import ACL_DEFAULT_TAG, INTENTIONS_TAG, KEY_LIST_TAG, PRIMARY_TAG
 from agent.gossip.servers import SERVER_ROLE, VERSION_TAG
@@ -31,7 +31,7 @@ class AuthMethod(msgspec.Struct, rename="pascal", frozen=True):
     config: dict[str, Any] | None = None
 
 
-def of_intention_policies(own: Own, members: Sequence[Member]) -> Iterator[Finding]:
+def check_intention_policies(own: AgentSelf, members: Sequence[Member]) -> Iterator[Finding]:
     """Report the agents whose default intention policy differs from the cluster's, or is unknown."""
     agents = [one for one in members if one.status in _PRESENT and VERSION_TAG in one.tags]
     settings = {one.name: one.tags.get(INTENTIONS_TAG, "") for one in agents}
@@ -47,37 +47,37 @@ def of_intention_policies(own: Own, members: Sequence[Member]) -> Iterator[Findi
     if cluster is None and any(settings[one.name] == "deny" for one in servers):
         cluster = "deny"  # the agent that was asked is too old to know
     if cluster == "deny":
-        yield from _of_cluster_that_denies(allowing, older)
+        yield from _default_deny_findings(allowing, older)
     elif denying and older_servers:
         text = (
-            f"{some_names(denying)} set deny, but other agents inherit nothing while a server runs an older release: "
+            f"{list_names(denying)} set deny, but other agents inherit nothing while a server runs an older release: "
             "they admit callers without an intention"
         )
-        yield Finding("access", _NAME, "warning", text, f"upgrade {some_names(older_servers)}")
+        yield Finding("access", _NAME, "warning", text, f"upgrade {list_names(older_servers)}")
     elif denying and cluster == "allow":
         text = (
-            f"the cluster's default for intentions is allow, but the configuration of {some_names(denying)} sets deny"
+            f"the cluster's default for intentions is allow, but the configuration of {list_names(denying)} sets deny"
         )
         yield Finding("access", _NAME, "warning", text, 'set default_intention_policy = "deny" on the servers')
 
 
-def _of_cluster_that_denies(allowing: Sequence[str], older: Sequence[str]) -> Iterator[Finding]:
+def _default_deny_findings(allowing: Sequence[str], older: Sequence[str]) -> Iterator[Finding]:
     if allowing:
         text = (
-            f"the cluster's default for intentions is deny, but it is allow on {some_names(allowing)}: "
+            f"the cluster's default for intentions is deny, but it is allow on {list_names(allowing)}: "
             "sidecars there admit callers without an intention"
         )
         fix = 'set default_intention_policy = "deny" on these agents and restart them'
         yield Finding("access", _NAME, "failure", text, fix)
     if older:
         text = (
-            f"the cluster's default for intentions is deny, but the older release on {some_names(older)} does not "
+            f"the cluster's default for intentions is deny, but the older release on {list_names(older)} does not "
             "inherit it: unless their own configuration sets deny, sidecars there admit callers without an intention"
         )
         yield Finding("access", _NAME, "warning", text, "upgrade these agents, or run `mesh check` on each of them")
 
 
-def of_server_settings(members: Sequence[Member]) -> Iterator[Finding]:
+def check_server_settings(members: Sequence[Member]) -> Iterator[Finding]:
     """Report settings on which servers disagree: their effect depends on which server leads or responds."""
     servers = [
         one
@@ -90,12 +90,12 @@ def of_server_settings(members: Sequence[Member]) -> Iterator[Finding]:
             if value := server.tags.get(tag, otherwise):
                 names.setdefault(value, []).append(server.name)
         if len(names) > 1:
-            values = "; ".join(f"{value} on {some_names(sorted(found))}" for value, found in sorted(names.items()))
+            values = "; ".join(f"{value} on {list_names(sorted(found))}" for value, found in sorted(names.items()))
             fix = f"set the same {key} on all servers and restart them"
             yield Finding("access", key, "warning", f"differs between the servers: {values}", fix)
 
 
-def of_auth_method(method: AuthMethod) -> Iterator[Finding]:
+def check_auth_method(method: AuthMethod) -> Iterator[Finding]:
     """Report an auth method whose stored configuration is no longer valid, so that it denies every login."""
     try:
         method_config(AclAuthMethod(method.name, method.type, config=method.config or {}))

@@ -8,10 +8,10 @@ from typing import Final
 
 import msgspec
 
-from agent.analysis.checks.cluster import Analyzed, Overview, Service, some_names
+from agent.analysis.checks.cluster import Analyzed, Overview, Service, list_names
 from agent.analysis.checks.finding import Finding, Level
 from agent.analysis.traffic_metrics import FAILURES_MIN, WARNING_SHARE, EdgeRow, FailingHop, Traffic
-from mesh.errors import counted
+from mesh.errors import format_count
 from mesh.model.destinations import is_local, split_label
 from mesh.names import fold
 
@@ -74,7 +74,7 @@ FindHop = Callable[[str, str], FailingHop | None]
 FindGateways = Callable[[str], Sequence[str]]
 
 
-def of_traffic(
+def check_traffic(
     traffic: Traffic,
     overview: Overview,
     analysis: Sequence[Analyzed],
@@ -88,16 +88,16 @@ def of_traffic(
     `find_hop` returns the hop that fails between a caller and a service in another cluster. `find_gateways`
     returns the terminating gateways of a service.
     """
-    found = [*_of_failing(traffic, overview, analysis, sample, find_hop, find_gateways), *_of_denied(traffic)]
+    found = [*_check_failing(traffic, overview, analysis, sample, find_hop, find_gateways), *_check_denied(traffic)]
     yield from found
     if traffic.missing:
-        yield Finding("services", "traffic", "unknown", f"no traffic metrics from {some_names(traffic.missing)}")
+        yield Finding("services", "traffic", "unknown", f"no traffic metrics from {list_names(traffic.missing)}")
     elif not found and not any(one.level == "failing" for one in traffic.services):
         calls = sum(one.requests for one in traffic.services)
-        yield Finding("services", "traffic", "well", f"{counted(calls, 'call')} in the last {traffic.window_s} s")
+        yield Finding("services", "traffic", "well", f"{format_count(calls, 'call')} in the last {traffic.window_s} s")
 
 
-def _of_failing(
+def _check_failing(
     traffic: Traffic,
     overview: Overview,
     analysis: Sequence[Analyzed],
@@ -122,7 +122,7 @@ def _of_failing(
         (failed, total), name = counts[key], edges[key][0].destination
         callers = sorted({edge.source for edge in edges[key] if edge.failed and edge.source}) or ["CALLER"]
         level: Level = "failure" if failed >= OUTAGE_SHARE * total else "warning"
-        text = f"{failed} of {total} calls failed in the last {traffic.window_s} s (from {some_names(callers)})"
+        text = f"{failed} of {total} calls failed in the last {traffic.window_s} s (from {list_names(callers)})"
         tap: Sample = sample if number < SAMPLED_MAX else lambda _: ()
         calls = tap({"direction": "outbound", "target": name})
         if level == "failure" and len(calls) >= RECOVERED_CALLS_MIN and not any(one.has_failed for one in calls):
@@ -162,7 +162,7 @@ def _configured_cause(
         if any((one := known.get(fold(gateway))) and one.critical < one.instances for gateway in gateways):
             return None
         fix = f"start it with `mesh gateway {gateways[0]}`, or correct what its health check reports"
-        return f"its terminating gateway {some_names(gateways)} has no healthy instance", fix
+        return f"its terminating gateway {list_names(gateways)} has no healthy instance", fix
     # Some services are called without a sidecar, such as those of Kubernetes that are outside the mesh.
     if service is not None and not service.in_mesh and not any(one.endpoint for one in calls):
         fix = f"register {name} with `connect {{ sidecar_service {{}} }}`"
@@ -172,7 +172,7 @@ def _configured_cause(
     if service is None and "." not in name:  # external hosts are not in the catalog
         close = difflib.get_close_matches(fold(name), known, n=1)
         hint = f" (did you mean {known[close[0]].name}?)" if close else ""
-        fix = f"correct the upstream in the registration of {some_names(callers)}, or register {name}"
+        fix = f"correct the upstream in the registration of {list_names(callers)}, or register {name}"
         return f"no service named {name} is registered{hint}", fix
     return None
 
@@ -192,9 +192,9 @@ def _live_cause(name: str, caller: str, calls: Sequence[Call], sample: Sample) -
     """Return the cause and the fix that the response flags of live calls indicate. The cause is "" if unknown."""
     failed = [one for one in calls if one.has_failed]
     # The response came from the destination's sidecar or application, or the target is a subset with another name.
-    if not _flagged(failed):
+    if not _flagged_calls(failed):
         failed = [one for one in sample({"direction": "inbound", "service": name}) if one.has_failed]
-    if flagged := _flagged(failed):
+    if flagged := _flagged_calls(failed):
         key = Counter(key for key, _ in flagged).most_common(1)[0][0]
         endpoint = next(call.endpoint for one, call in flagged if one == key) or "its sidecar"
         words = {"name": name, "caller": caller, "endpoint": endpoint}
@@ -208,12 +208,12 @@ def _live_cause(name: str, caller: str, calls: Sequence[Call], sample: Sample) -
     return "", f"see the calls' status and response flags: mesh tap -everywhere -direction outbound -service {caller}"
 
 
-def _flagged(calls: Sequence[Call]) -> list[tuple[tuple[str, str], Call]]:
+def _flagged_calls(calls: Sequence[Call]) -> list[tuple[tuple[str, str], Call]]:
     pairs = (((call.direction, flag), call) for call in calls for flag in call.flags.split(","))
     return [(key, call) for key, call in pairs if key in _CAUSES]
 
 
-def _of_denied(traffic: Traffic) -> Iterator[Finding]:
+def _check_denied(traffic: Traffic) -> Iterator[Finding]:
     """Report denied calls. They are warnings, because a denial may be intended."""
     for edge in sorted(traffic.edges, key=lambda one: -one.denied):
         if edge.denied < FAILURES_MIN:
@@ -242,7 +242,7 @@ class ObservedEgress(msgspec.Struct, rename="pascal", frozen=True):
     hosts: tuple[ExternalCalls, ...]
 
 
-def of_egress(observed: ObservedEgress, now: datetime) -> Iterator[Finding]:
+def check_egress(observed: ObservedEgress, now: datetime) -> Iterator[Finding]:
     """Report the services whose connections were recently closed because no ServiceEntry lists their host."""
     last_listed = {(one.service, one.host, one.port): one.last_at for one in observed.hosts if one.outcome == "listed"}
     blocked: dict[str, set[str]] = {}
@@ -251,5 +251,5 @@ def of_egress(observed: ObservedEgress, now: datetime) -> Iterator[Finding]:
         if is_recent and last_listed.get((one.service, one.host, one.port), one.last_at) <= one.last_at:
             blocked.setdefault(one.service, set()).add(f"{one.host}:{one.port}")
     for service, hosts in sorted(blocked.items()):
-        text = f"its connections to {some_names(sorted(hosts))} were blocked, because no ServiceEntry lists the host"
+        text = f"its connections to {list_names(sorted(hosts))} were blocked, because no ServiceEntry lists the host"
         yield Finding("services", service, "warning", text, "to allow them, review and apply `mesh egress -suggest`")

@@ -6,8 +6,8 @@ from functools import partial
 from agent.analysis.checks.finding import Finding, config_finding
 from agent.analysis.checks.ports import port_problems
 from agent.analysis.checks.remote_references import remote_problems
-from agent.analysis.located import Located, in_namespace
-from agent.sidecars.chain_check import computed, proposed_entries, stored_entries
+from agent.analysis.located import Located, namespace_advice
+from agent.sidecars.chain_check import offload, proposed_entries, stored_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
@@ -24,7 +24,7 @@ from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRe
 from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, Instances, compile_chain
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import Rule
 from mesh.traffic.service_resources import service_label
@@ -39,8 +39,8 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     compiler, located = ConfigCompiler(), Located(backend)
     is_new = True
     while is_new:
-        config = await computed(stored, partial(compiler.compile, stored, located.homes))
-        chains, invalid = await computed(stored, partial(_chains, config, datacenter))
+        config = await offload(stored, partial(compiler.compile, stored, located.homes))
+        chains, invalid = await offload(stored, partial(_chains, config, datacenter))
         others = (name for chain in chains for name in other_spellings(chain, is_backend=True))
         is_new = await located.read((*others, *(service for chain in chains for service in _services_of(chain))))
     instances = located.instances
@@ -56,15 +56,15 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     }
     intentions = (await backend.read(ListIntentions(), ReadOptions())).value
     remote = await remote_problems(backend, chains, intentions)
-    return await computed(
+    return await offload(
         stored,
         lambda: (
             *remote,
-            *_of_resources(config),
-            *_of_invalid_chains(invalid, config),
-            *_permissive(config),
+            *_check_resources(config),
+            *_check_invalid_chains(invalid, config),
+            *_check_permissive(config),
             *_shadowed_intentions(intentions),
-            *dict.fromkeys(_of_chains(chains, partly_hidden | gateways, instances, datacenter)),
+            *dict.fromkeys(_check_chains(chains, partly_hidden | gateways, instances, datacenter)),
         ),
     )
 
@@ -98,7 +98,7 @@ def _chains(config: EffectiveConfig, datacenter: str) -> tuple[list[Chain], dict
     return chains, invalid
 
 
-def _of_invalid_chains(errors: Mapping[str, str], config: EffectiveConfig) -> Iterator[Finding]:
+def _check_invalid_chains(errors: Mapping[str, str], config: EffectiveConfig) -> Iterator[Finding]:
     """Report the invalid chains of a secondary datacenter. The primary validates no write against its entries."""
     if errors and any(entry.is_replicated for entry in config.entries.values()):
         advice = "change or delete the local entry that conflicts with the primary's; see `mesh replication status`"
@@ -108,7 +108,7 @@ def _of_invalid_chains(errors: Mapping[str, str], config: EffectiveConfig) -> It
             )
 
 
-def _of_resources(config: EffectiveConfig) -> Iterator[Finding]:
+def _check_resources(config: EffectiveConfig) -> Iterator[Finding]:
     for translation in config.translations.values():
         subject = str(translation.source)
         for text in undefined_hosts(translation, config):
@@ -124,7 +124,7 @@ def _of_resources(config: EffectiveConfig) -> Iterator[Finding]:
             yield config_finding("does-not-count", subject, str(error), "merge them into one resource")
 
 
-def _permissive(config: EffectiveConfig) -> Iterator[Finding]:
+def _check_permissive(config: EffectiveConfig) -> Iterator[Finding]:
     kinds: dict[str, type[ServiceDefaults | ProxyDefaults]] = {
         "service-defaults": ServiceDefaults,
         "proxy-defaults": ProxyDefaults,
@@ -171,12 +171,12 @@ def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
                 break
 
 
-def _of_chains(
+def _check_chains(
     chains: Iterable[Chain], uncounted: Set[str], instances: Mapping[str, Sequence[ServiceHealth]], datacenter: str
 ) -> Iterator[Finding]:
     here = CallerContext(datacenter, "", None)
     for chain in chains:
-        service = shown(chain.service)
+        service = display_name(chain.service)
         yield from _unreachable_rules(service, [rule for host in chain.routes.hosts for rule in host.rules])
         if service in uncounted or is_external(chain.service):  # its routes may lead to a gateway
             continue
@@ -222,7 +222,7 @@ def _advice_for_no_instances(wanted: Instances, instances: Mapping[str, Sequence
     name, rows = wanted.service, instances[wanted.service]
     other_namespaces = sorted({meta_namespace((row.service.meta,)) for row in rows} - {wanted.namespace})
     if wanted.namespace and other_namespaces:
-        return f"{name} is in the namespace {other_namespaces[0]}: {in_namespace(name, other_namespaces[0])}"
+        return f"{name} is in the namespace {other_namespaces[0]}: {namespace_advice(name, other_namespaces[0])}"
     return "register an instance" + (", or check the instances' `version` metadata" if wanted.filter else "")
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.analysis.checks.finding import Finding, config_finding, some_names
+from agent.analysis.checks.finding import Finding, config_finding, list_names
 from agent.analysis.checks.ignored_settings import is_about_no_effect
 from agent.analysis.workloads import MemberTags, Workloads
 from agent.config.documents import read_yaml
@@ -39,9 +39,9 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
             nodes.setdefault(fold(one.service), set()).add(one.node)
     tls = mesh_tls_of(MeshEntry.of(stored.get(MESH_ENTRY)))
     if nodes and (tls.incoming, tls.outgoing) != (TlsOptions(), TlsOptions()):
-        native = f", such as the Connect-native {some_names(workloads.native)}," if workloads.native else ""
+        native = f", such as the Connect-native {list_names(workloads.native)}," if workloads.native else ""
         text = (
-            f"TLS takes effect when you upgrade {some_names(set[str]().union(*nodes.values()))}. Clients and servers "
+            f"TLS takes effect when you upgrade {list_names(set[str]().union(*nodes.values()))}. Clients and servers "
             f"that are not proxies of this cluster{native} then need one of its versions and cipher suites"
         )
         yield config_finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
@@ -49,7 +49,7 @@ def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -
         limit_kb = ServiceDefaults.of(stored.get(("service-defaults", service))).max_request_headers_kb
         if 0 < limit_kb * 1024 < HEAD_BYTES_MAX:
             text = (
-                f"MaxRequestHeadersKB takes effect when you upgrade {some_names(older)}. Requests with more than "
+                f"MaxRequestHeadersKB takes effect when you upgrade {list_names(older)}. Requests with more than "
                 f"{limit_kb} KiB of headers then get 431"
             )
             yield config_finding(
@@ -72,7 +72,7 @@ def ignored_addresses(entries: Iterable[ConfigEntry], workloads: Workloads, memb
     for entry in filter(limits_addresses, entries):
         nodes = (node for node, name in workloads.terminating if name == fold(entry.name))
         if older := {node for node in nodes if is_before_0_4(node, members)}:
-            text = f"the older agent on {some_names(older)} ignores AllowedAddresses, and connects to any address"
+            text = f"the older agent on {list_names(older)} ignores AllowedAddresses, and connects to any address"
             advice = "upgrade the agent, or stop the gateway there"
             yield config_finding("older-agent", f"{entry.kind} {entry.name}", text, advice)
 
@@ -94,10 +94,10 @@ def upgrade_problems(document: Document) -> Iterator[tuple[str, str, str]]:
         text = "-warn-only dropped spec.gateways, so rules for a gateway apply to all sidecars and to no gateway"
         yield _OUTDATED, text, "apply it again"
     if document.kind in ("HTTPRoute", "GRPCRoute"):
-        yield from _of_manifest(document)
+        yield from _check_manifest(document)
 
 
-def _of_manifest(document: Document) -> Iterator[tuple[str, str, str]]:
+def _check_manifest(document: Document) -> Iterator[tuple[str, str, str]]:
     """Check the parts of a route that earlier releases stored only in its text: parents' kinds, and annotations."""
     reading = read_resources({"": document.source.encode()})
     if not gateway_parents(document.table):

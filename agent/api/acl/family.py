@@ -52,13 +52,13 @@ class AclFamily(StateFamily):
         return tuple(
             replace(
                 route,
-                handler=self._where_there_are_acls(route.handler),
+                handler=self._require_acls(route.handler),
                 headers=READ_HEADERS if "stale" in route.query else (),
             )
             for route in super().routes()
         )
 
-    def _where_there_are_acls(self, inner: Handler) -> Handler:
+    def _require_acls(self, inner: Handler) -> Handler:
         def handler(request: ApiRequest) -> Reply:
             return self._check_acls_enabled(inner, request) if self._mode() == "off" else inner(request)
 
@@ -82,7 +82,9 @@ class AclFamily(StateFamily):
         found: tuple[AclRow, ...] = (await self._agents_own.read(ListAcl(_KINDS[kind], key), ReadOptions())).value
         return tuple(row for row in found if isinstance(row, kind))
 
-    async def _seen(self, request: ApiRequest, kind: type[RowT], key: str = "") -> tuple[tuple[RowT, ...], ReadResult]:
+    async def _read_visible(
+        self, request: ApiRequest, kind: type[RowT], key: str = ""
+    ) -> tuple[tuple[RowT, ...], ReadResult]:
         """Read all ACL objects of one type with the caller's token, or only the one whose ID or name is `key`.
 
         Return the objects and the query metadata for the response headers.
@@ -134,7 +136,7 @@ def body_fields(request: ApiRequest, names: tuple[str, ...], what: str) -> Field
         raise InvalidRequest(f"Bad request: {what} decoding failed: {error}", code=error.code) from None
 
 
-def only(rows: Sequence[RowT], what: str) -> RowT:
+def first_or_error(rows: Sequence[RowT], what: str) -> RowT:
     """Return the first ACL object that a lookup found. Raise NotFound if the lookup found none.
 
     `what` is the word for the object in the error message, such as "policy".

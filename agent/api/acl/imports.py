@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from agent.api.acl.family import AclFamily
 from agent.api.common.endpoints import route
 from agent.api.query_descriptions import FLAG
-from agent.definitions.acl_import import BATCH_FIELDS, Known, read_imported
+from agent.definitions.acl_import import BATCH_FIELDS, ExistingObjects, read_imported
 from agent.http.permission import by_agent
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.parsing.error_texts import NOT_UPDATABLE
@@ -76,7 +76,7 @@ class AclImportApi(AclFamily):
     )
     async def _import(self, request: ApiRequest) -> ApiResponse:
         kind, bodies = _batch(request)
-        known = await self._known(assumes_links=request.params.flag("dry-run"))
+        known = await self._existing_objects(assumes_links=request.params.flag("dry-run"))
         results: dict[int, ImportResult] = {}
         waiting, seen = enumerate(bodies), set[str]()
         failures: list[MeshError] = []
@@ -104,31 +104,31 @@ class AclImportApi(AclFamily):
             raise failures[0]
         return json_response([results[position] for position in range(len(bodies))])
 
-    async def _known(self, *, assumes_links: bool) -> Known:
-        return Known(
+    async def _existing_objects(self, *, assumes_links: bool) -> ExistingObjects:
+        return ExistingObjects(
             {**BUILTIN_POLICIES, **{row.policy_id: row for row in await self._rows(AclPolicy)}},
             {row.role_id: row for row in await self._rows(AclRole)},
             {fold(row.name): row for row in await self._rows(AclAuthMethod)},
             assumes_links,
         )
 
-    async def _store(self, request: ApiRequest, row: AclRow, known: Known) -> ImportResult:
+    async def _store(self, request: ApiRequest, row: AclRow, known: ExistingObjects) -> ImportResult:
         """Compare the object with the stored one, and write it if the request allows that. Raise Refused."""
         if isinstance(row, AclToken) and 0 < row.expires_at_s <= self._unix_time_s():
             return _result("skipped", "the token has expired")
-        old = await self._stored(request, *key_of(row))
+        old = await self._read_stored(request, *key_of(row))
         if old is not None and _contents(old, known) == _contents(row, known):
             return _result("unchanged")
         _require_same_identity(old, row)
         if isinstance(old, AclToken) and _is_initial_anonymous(old, known):
             old = None  # every cluster has this token, and nobody has granted it anything here
         elif isinstance(row, AclPolicy | AclRole):
-            namesake = await self._stored(request, key_of(row)[0], row.name)
+            namesake = await self._read_stored(request, key_of(row)[0], row.name)
             if namesake is not None and key_of(namesake) != key_of(row):
                 raise Refused(f"another {key_of(row)[0]} has the name {row.name}; rename or delete one of them")
         elif isinstance(row, AclToken) and old is None:
             holder = (await self._agents_own.read(FindAclToken(row.secret), ReadOptions())).value
-            if holder is not None and _access(holder) == _access(row):
+            if holder is not None and _access_fields(holder) == _access_fields(row):
                 return _result("skipped", "another token has the same secret and permissions")
             if holder is not None:
                 raise Refused(f"token {holder.accessor} has the same secret and other permissions, or another lifetime")
@@ -142,7 +142,7 @@ class AclImportApi(AclFamily):
                 raise Refused(applied.reason)
         return _result("created" if old is None else "updated")
 
-    async def _stored(self, request: ApiRequest, kind: AclKind, key: str) -> AclRow | None:
+    async def _read_stored(self, request: ApiRequest, kind: AclKind, key: str) -> AclRow | None:
         """Read an object with the caller's token, because the servers hide secrets from a client agent's own."""
         rows: tuple[AclRow, ...] = (await self._backend(request).read(ListAcl(kind, key), ReadOptions())).value
         return rows[0] if rows else None
@@ -163,7 +163,7 @@ def _result(outcome: Outcome, reason: str = "") -> ImportResult:
     return {"Outcome": outcome, "Reason": reason}
 
 
-def _contents(row: AclRow, known: Known) -> AclRow:
+def _contents(row: AclRow, known: ExistingObjects) -> AclRow:
     """Return the object without its history, and without links to deleted objects, for a comparison."""
     row = replace(row, create_index=0, modify_index=0)
     if isinstance(row, AclRole | AclToken):
@@ -175,7 +175,7 @@ def _contents(row: AclRow, known: Known) -> AclRow:
     return row
 
 
-def _is_initial_anonymous(token: AclToken, known: Known) -> bool:
+def _is_initial_anonymous(token: AclToken, known: ExistingObjects) -> bool:
     token = replace(token, description=ANONYMOUS.description)  # earlier releases stored another one
     return _contents(token, known) == _contents(ANONYMOUS, known)
 
@@ -202,6 +202,6 @@ def _not_updatable(cause: str) -> Refused:
     return Refused(f"{NOT_UPDATABLE}, because {cause}", code=Code.NOT_UPDATABLE)
 
 
-def _access(token: AclToken) -> tuple[object, ...]:
+def _access_fields(token: AclToken) -> tuple[object, ...]:
     """Return the fields that decide what a token's secret may do, where, and for how long."""
     return token.grants, token.roles, token.is_local, token.expires_at_s

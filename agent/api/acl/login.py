@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from agent.api.acl.family import AclFamily, body_fields
 from agent.api.acl.shapes import Token, token_json
 from agent.api.common.endpoints import route
-from agent.http.permission import ANYBODY
+from agent.http.permission import PUBLIC
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import LoginCall, LogoutCall
 from agent.state.backend import Backend
@@ -37,7 +37,7 @@ class LoginApi(AclFamily):
     @route(
         "POST /v1/acl/login",
         "Log in with an auth method and receive an ACL token",
-        ANYBODY,
+        PUBLIC,
         body=_LOGIN_FIELDS,
         answer=Token,
     )
@@ -52,7 +52,7 @@ class LoginApi(AclFamily):
     @route(
         "POST /v1/acl/logout",
         "Log out: delete the caller's token, which must come from a login",
-        ANYBODY,  # deletes the caller's own token
+        PUBLIC,  # deletes the caller's own token
         answer=bool,
     )
     async def _logout(self, request: ApiRequest) -> ApiResponse:

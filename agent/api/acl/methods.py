@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from agent.api.acl.family import FRESH, AclFamily, body_fields, only
+from agent.api.acl.family import FRESH, AclFamily, body_fields, first_or_error
 from agent.api.common import answers
 from agent.api.common.answers import omit_empty
 from agent.api.common.endpoints import route
@@ -65,7 +65,7 @@ class AuthMethodsApi(AclFamily):
         answer=list[AuthMethodEntry],
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
-        rows, result = await self._seen(request, AclAuthMethod)
+        rows, result = await self._read_visible(request, AclAuthMethod)
         return result.response([_method_entry(row) for row in rows])
 
     @route(
@@ -78,8 +78,8 @@ class AuthMethodsApi(AclFamily):
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Bad request: Missing auth method name")
-        rows, result = await self._seen(request, AclAuthMethod, name)
-        return result.response(_method_json(only(rows, "auth method")))
+        rows, result = await self._read_visible(request, AclAuthMethod, name)
+        return result.response(_method_json(first_or_error(rows, "auth method")))
 
     @route(
         "PUT /v1/acl/auth-method",
@@ -136,7 +136,7 @@ class AuthMethodsApi(AclFamily):
     )
     async def _list_rules(self, request: ApiRequest) -> ApiResponse:
         wanted = request.params.get("authmethod")
-        rows, result = await self._seen(request, AclBindingRule)
+        rows, result = await self._read_visible(request, AclBindingRule)
         return result.response([_rule_json(row) for row in rows if wanted in ("", row.auth_method)])
 
     @route(
@@ -149,8 +149,8 @@ class AuthMethodsApi(AclFamily):
     )
     async def _get_rule(self, request: ApiRequest) -> ApiResponse:
         rule_id = request.capture("id", "Bad request: Missing binding rule ID")
-        rows, result = await self._seen(request, AclBindingRule, rule_id)
-        return result.response(_rule_json(only(rows, "binding rule")))
+        rows, result = await self._read_visible(request, AclBindingRule, rule_id)
+        return result.response(_rule_json(first_or_error(rows, "binding rule")))
 
     @route(
         "PUT /v1/acl/binding-rule",

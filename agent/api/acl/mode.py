@@ -4,7 +4,7 @@ from typing import Annotated, TypedDict, cast, get_args
 
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.http.permission import ANYBODY, by_agent
+from agent.http.permission import PUBLIC, by_agent
 from agent.http.request import ApiRequest, ApiResponse, json_response, require_applied
 from agent.parsing.strict_json import Fields
 from mesh.errors import Refused
@@ -23,7 +23,7 @@ class ClusterMode(TypedDict):
 class AclModeApi(StateFamily):
     """The endpoints that read and set the cluster's ACL mode."""
 
-    @route("GET /v1/acl/mode", "Read the ACL mode and default policy", ANYBODY, answer=ClusterMode)
+    @route("GET /v1/acl/mode", "Read the ACL mode and default policy", PUBLIC, answer=ClusterMode)
     async def _get(self, request: ApiRequest) -> ApiResponse:
         mode, _ = await self._read(request, GetAclMode())
         return json_response(_mode_json(mode))

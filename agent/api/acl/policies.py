@@ -5,7 +5,7 @@ from typing import Annotated, TypedDict
 
 from msgspec.structs import replace
 
-from agent.api.acl.family import FRESH, AclFamily, body_fields, only
+from agent.api.acl.family import FRESH, AclFamily, body_fields, first_or_error
 from agent.api.acl.shapes import Policy, PolicyEntry, Role, policy_entry, policy_json, role_json
 from agent.api.common.endpoints import route
 from agent.definitions.acl import POLICY_FIELDS, ROLE_FIELDS, read_policy, read_role, read_template
@@ -38,7 +38,7 @@ class PoliciesApi(AclFamily):
 
     @route("GET /v1/acl/policies", "List policies", by_servers("acl", "read"), query=FRESH, answer=list[PolicyEntry])
     async def _list(self, request: ApiRequest) -> ApiResponse:
-        rows, result = await self._seen(request, AclPolicy)
+        rows, result = await self._read_visible(request, AclPolicy)
         return result.response([policy_entry(row) for row in rows])
 
     @route(
@@ -68,8 +68,8 @@ class PoliciesApi(AclFamily):
         return await self._show(request, request.capture("name", "Bad request: Missing policy Name"))
 
     async def _show(self, request: ApiRequest, key: str) -> ApiResponse:
-        rows, result = await self._seen(request, AclPolicy, key)
-        return result.response(policy_json(only(rows, "policy")))
+        rows, result = await self._read_visible(request, AclPolicy, key)
+        return result.response(policy_json(first_or_error(rows, "policy")))
 
     @route("PUT /v1/acl/policy", "Create a policy", by_agent("acl", "write"), body=POLICY_FIELDS, answer=Policy)
     async def _create(self, request: ApiRequest) -> ApiResponse:
@@ -88,7 +88,7 @@ class PoliciesApi(AclFamily):
         if old is None or old.policy_id != policy_id:
             raise Refused(f"cannot find policy {policy_id}")
         builtin = BUILTIN_POLICIES.get(policy_id)
-        policy = read_policy(fields, policy_id) if builtin is None else _renamed(fields, old, builtin)
+        policy = read_policy(fields, policy_id) if builtin is None else _rename_builtin(fields, old, builtin)
         return json_response(policy_json(await self._write(request, policy, old)))
 
     @route("DELETE /v1/acl/policy/:id", "Delete a policy", by_agent("acl", "write"), answer=bool, others=(NOT_FOUND,))
@@ -104,7 +104,7 @@ class PoliciesApi(AclFamily):
     @route("GET /v1/acl/roles", "List roles", by_servers("acl", "read"), query=(*FRESH, "policy"), answer=list[Role])
     async def _list_roles(self, request: ApiRequest) -> ApiResponse:
         wanted, names = request.params.get("policy"), await self._names(AclPolicy)
-        rows, result = await self._seen(request, AclRole)
+        rows, result = await self._read_visible(request, AclRole)
         return result.response([role_json(row, names) for row in rows if not wanted or wanted in row.grants.policies])
 
     @route(
@@ -131,8 +131,8 @@ class PoliciesApi(AclFamily):
         return await self._show_role(request, request.capture("name", "Bad request: Missing role Name"))
 
     async def _show_role(self, request: ApiRequest, key: str) -> ApiResponse:
-        rows, result = await self._seen(request, AclRole, key)
-        return result.response(role_json(only(rows, "role"), await self._names(AclPolicy)))
+        rows, result = await self._read_visible(request, AclRole, key)
+        return result.response(role_json(first_or_error(rows, "role"), await self._names(AclPolicy)))
 
     @route("PUT /v1/acl/role", "Create a role", by_agent("acl", "write"), body=ROLE_FIELDS, answer=Role)
     async def _create_role(self, request: ApiRequest) -> ApiResponse:
@@ -197,7 +197,7 @@ class PoliciesApi(AclFamily):
         return json_response(policy_json(policy))
 
 
-def _renamed(fields: Fields, old: AclPolicy, builtin: AclPolicy) -> AclPolicy:
+def _rename_builtin(fields: Fields, old: AclPolicy, builtin: AclPolicy) -> AclPolicy:
     """Return the built-in policy `builtin` with the name and description from the request body `fields`.
 
     `old` is the stored version of the policy. Raise Refused if the request changes the rules or sets datacenters.

@@ -6,7 +6,7 @@ from typing import Annotated, Literal, TypedDict
 from agent.api.acl.family import AclFamily
 from agent.api.common.endpoints import route
 from agent.api.common.shapes import rfc3339
-from agent.http.permission import ANYBODY
+from agent.http.permission import PUBLIC
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import AclCopyCall, AclCopyReport
 from agent.state.backend import Backend
@@ -47,7 +47,7 @@ class ReplicationApi(AclFamily):
     @route(
         "GET /v1/acl/replication",
         "Read the status of ACL replication from the primary datacenter",
-        ANYBODY,
+        PUBLIC,
         answer=Replication,
     )
     async def _get(self, _: ApiRequest) -> ApiResponse:

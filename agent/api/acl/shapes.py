@@ -135,7 +135,7 @@ def token_json(token: AclToken, policies: Names, roles: Names) -> Token:
         "AccessorID": token.accessor,
         "SecretID": token.secret or HIDDEN,
         "Description": token.description,
-        **_granted(token.grants, policies),
+        **_grants_json(token.grants, policies),
         "Roles": _links(token.roles, roles),
         "Local": token.is_local,
         "AuthMethod": token.auth_method,
@@ -182,7 +182,7 @@ def role_json(role: AclRole, policies: Names) -> Role:
         "ID": role.role_id,
         "Name": role.name,
         "Description": role.description,
-        **_granted(role.grants, policies),
+        **_grants_json(role.grants, policies),
         "Hash": _hash(role.name, role.description, role.grants),
         "CreateIndex": role.create_index,
         "ModifyIndex": role.modify_index,
@@ -190,7 +190,7 @@ def role_json(role: AclRole, policies: Names) -> Role:
     return omit_empty(json_form, Role)
 
 
-def _granted(grants: Grants, policies: Names) -> Granted:
+def _grants_json(grants: Grants, policies: Names) -> Granted:
     return {
         "Policies": _links(grants.policies, policies),
         "ServiceIdentities": [
@@ -198,11 +198,11 @@ def _granted(grants: Grants, policies: Names) -> Granted:
             for one in grants.service_identities
         ],
         "NodeIdentities": [{"NodeName": one.node, "Datacenter": one.datacenter} for one in grants.node_identities],
-        "TemplatedPolicies": [_templated(one) for one in grants.templated_policies],
+        "TemplatedPolicies": [_templated_policy_json(one) for one in grants.templated_policies],
     }
 
 
-def _templated(policy: mesh_acl.TemplatedPolicy) -> TemplatedPolicy:
+def _templated_policy_json(policy: mesh_acl.TemplatedPolicy) -> TemplatedPolicy:
     json_form: TemplatedPolicy = {"TemplateName": policy.template, "Datacenters": list(policy.datacenters)}
     if policy.name:
         json_form["TemplateVariables"] = {"name": policy.name}

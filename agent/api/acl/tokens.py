@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from agent.api.acl.family import FRESH, AclFamily, body_fields
 from agent.api.acl.shapes import ExpandedToken, FirstToken, Token, policy_json, role_json, token_json
 from agent.api.common.endpoints import route
-from agent.api.common.family import ReadResult, ready
+from agent.api.common.family import ReadResult, await_response
 from agent.api.query_descriptions import FLAG
 from agent.config.acl import Acl
 from agent.definitions.acl_token import TOKEN_FIELDS, Links, read_changed_token, read_new_token
-from agent.http.permission import ANYBODY, by_agent, by_servers
+from agent.http.permission import PUBLIC, by_agent, by_servers
 from agent.http.request import ApiRequest, ApiResponse, ResponseSpec, json_response
 from agent.parsing.strict_json import MalformedJson
 from agent.rpc.calls import AclCopyCall, AclCopyReport, FirstTokenCall
@@ -59,7 +59,7 @@ class TokensApi(AclFamily):
     @route(
         "PUT /v1/acl/bootstrap",
         "Create the initial management token; this works only once",
-        ANYBODY,
+        PUBLIC,
         body=("BootstrapSecret",),
         answer=FirstToken,
     )
@@ -84,9 +84,11 @@ class TokensApi(AclFamily):
         if sum(map(bool, wanted.values())) > 1:
             raise Refused("can only filter by one of policy, role, servicename, or methodName at a time")
         policies, roles = await self._names(AclPolicy), await self._names(AclRole)
-        rows, result = await self._whole(request)
-        found = [row for row in rows if _fits(row, wanted)]
-        return await ready(self._rows_response(request, found, result, lambda row: token_json(row, policies, roles)))
+        rows, result = await self._read_tokens(request)
+        found = [row for row in rows if _matches_filter(row, wanted)]
+        return await await_response(
+            self._rows_response(request, found, result, lambda row: token_json(row, policies, roles))
+        )
 
     @route(
         "GET /v1/acl/token/:id",
@@ -99,12 +101,12 @@ class TokensApi(AclFamily):
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         accessor = request.capture("id", "Bad request: Missing token ID")
-        rows, result = await self._whole(request, accessor)
+        rows, result = await self._read_tokens(request, accessor)
         if not rows:
             raise UnknownToken(_MISSING, code=Code.ACL_OBJECT_NOT_FOUND)
         return await self._token_response(request, rows[0], result)
 
-    @route("GET /v1/acl/token/self", "Read the caller's token", ANYBODY, query=FRESH, answer=Token)
+    @route("GET /v1/acl/token/self", "Read the caller's token", PUBLIC, query=FRESH, answer=Token)
     async def _get_own(self, request: ApiRequest) -> ApiResponse:
         found, result = await self._read(request, FindAclToken(request.token))
         if found is None:
@@ -134,7 +136,7 @@ class TokensApi(AclFamily):
     async def _links(self) -> Links:
         return Links(await self._rows(AclPolicy), await self._rows(AclRole))
 
-    async def _written(
+    async def _write_response(
         self, request: ApiRequest, token: AclToken, old: AclToken | None = None, *, life_s: float = 0.0
     ) -> ApiResponse:
         written = await self._write(request, token, old, life_s=life_s)
@@ -152,7 +154,7 @@ class TokensApi(AclFamily):
             raise InvalidRequest(f"Bad request: Token decoding failed: {error}", code=error.code) from None
         if await self._rows(AclToken, token.accessor):
             raise Refused("Invalid Token: AccessorID is already in use")
-        return await self._written(request, token, life_s=fields.duration_s("ExpirationTTL", bare=True))
+        return await self._write_response(request, token, life_s=fields.duration_s("ExpirationTTL", bare=True))
 
     @route(
         "PUT /v1/acl/token/:id",
@@ -176,7 +178,7 @@ class TokensApi(AclFamily):
             token = read_changed_token(fields, links, old, now_s=self._unix_time_s())
         except MalformedJson as error:
             raise InvalidRequest(f"Bad request: Token decoding failed: {error}", code=error.code) from None
-        return await self._written(request, token, old)
+        return await self._write_response(request, token, old)
 
     async def _clone(self, request: ApiRequest, accessor: str) -> ApiResponse:
         fields = body_fields(request, TOKEN_FIELDS, "Token")
@@ -188,15 +190,15 @@ class TokensApi(AclFamily):
         new = self._runtime.new_uuid
         description = fields.text("Description") or old.description
         token = replace(old, accessor=new(), secret=new(), description=description, created_at_s=self._unix_time_s())
-        return await self._written(request, token)
+        return await self._write_response(request, token)
 
-    async def _whole(self, request: ApiRequest, accessor: str = "") -> tuple[tuple[AclToken, ...], ReadResult]:
+    async def _read_tokens(self, request: ApiRequest, accessor: str = "") -> tuple[tuple[AclToken, ...], ReadResult]:
         """Read all tokens, or the one whose accessor ID is `accessor`. Return the tokens and the query metadata.
 
         Secrets are included if the caller may see them. Tokens replicated from another datacenter are stored without
         secrets, so their secrets are fetched from that datacenter. If it is unreachable, the secrets stay empty.
         """
-        rows, result = await self._seen(request, AclToken, accessor)
+        rows, result = await self._read_visible(request, AclToken, accessor)
         if all(row.secret for row in rows):
             return rows, result
         secrets: dict[str, str] = {}
@@ -212,7 +214,7 @@ class TokensApi(AclFamily):
 
     async def _old(self, request: ApiRequest, accessor: str) -> AclToken | None:
         """Return the stored token with this accessor ID, or None."""
-        return next(iter((await self._whole(request, accessor))[0]), None)
+        return next(iter((await self._read_tokens(request, accessor))[0]), None)
 
     @route(
         "DELETE /v1/acl/token/:id", "Delete a token", by_agent("acl", "write"), answer=bool, others=(ResponseSpec(404),)
@@ -227,7 +229,7 @@ class TokensApi(AclFamily):
         return await self._delete(request, AclToken, accessor, "token")
 
 
-def _fits(token: AclToken, wanted: dict[str, str]) -> bool:
+def _matches_filter(token: AclToken, wanted: dict[str, str]) -> bool:
     services = {one.service for one in token.grants.service_identities}
     return (
         wanted["policy"] in ("", *token.grants.policies)

@@ -11,7 +11,7 @@ from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import EdgesGathered
 from agent.state.backend import Backend
 from mesh.acl.rights import Access
-from mesh.acl.usage import Note
+from mesh.acl.usage import UsageRecord
 from mesh.model.acl import Resource
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.query import ListIntentions, ReadOptions
@@ -56,7 +56,7 @@ class AclUsageApi(StateFamily):
         backend: Backend,
         datacenter: str,
         *,
-        notes: Callable[[str], Awaitable[Sequence[Note]]],
+        notes: Callable[[str], Awaitable[Sequence[UsageRecord]]],
         edges: Callable[[float], Awaitable[EdgesGathered]],
     ) -> None:
         """Create the endpoint.
@@ -89,12 +89,12 @@ class AclUsageApi(StateFamily):
                 for note in notes
                 if accessor in ("", note.accessor) and (note.refused or not only_denied)
             ],
-            "CallsWithoutIntention": _undecided(await self._edges(SINCE_S), rules),
+            "CallsWithoutIntention": _undecided_calls(await self._edges(SINCE_S), rules),
         }
         return json_response(result)
 
 
-def _use_json(note: Note) -> Use:
+def _use_json(note: UsageRecord) -> Use:
     return {
         "AccessorID": note.accessor,
         "Resource": note.resource,
@@ -107,7 +107,7 @@ def _use_json(note: Note) -> Use:
     }
 
 
-def _undecided(gathered: EdgesGathered, rules: Sequence[Intention]) -> list[ServiceCall]:
+def _undecided_calls(gathered: EdgesGathered, rules: Sequence[Intention]) -> list[ServiceCall]:
     pairs = {(fold(rule.source), fold(rule.destination)) for rule in rules}
     counts: dict[tuple[str, str], int] = {}
     for listener in gathered.listeners:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from agent.api.common import answers
 from agent.api.common.endpoints import Endpoints
-from agent.api.common.filtering import RowKind, filtered, matcher
+from agent.api.common.filtering import RowKind, filter_rows, matcher
 from agent.http.large_body import LargeBody, json_list
 from agent.http.messages import FILTERED_BY_ACLS, TextHeaders
 from agent.http.request import (
@@ -90,7 +90,7 @@ class ReadResult(msgspec.Struct, frozen=True):
         return text_response(text, status=404, headers=(*self.headers, (CODE_HEADER, code)))
 
 
-class Given:
+class ResponseCache:
     """A cache of encoded JSON responses, keyed by the identity of the query result.
 
     Identity works as a key because the state store returns the same object until the result changes.
@@ -114,10 +114,10 @@ class Given:
         is_new = id(value) not in self._responses
         if is_new and self._is_repeated(id(value)) and len(response.body) <= BODY_KEPT_BYTES_MAX:
             self._responses[id(value)] = (value, response)  # holding `value` prevents reuse of its ID
-            self._bytes += _kept_bytes(response)
+            self._bytes += _cached_bytes(response)
             while self._bytes > KEPT_BYTES_MAX and len(self._responses) > KEPT_MIN:
                 _, (_, oldest) = self._responses.popitem(last=False)
-                self._bytes -= _kept_bytes(oldest)
+                self._bytes -= _cached_bytes(oldest)
         return response
 
     def known(self, value: object, headers: TextHeaders) -> ApiResponse | None:
@@ -145,7 +145,7 @@ class Given:
         return False
 
 
-def _kept_bytes(response: ApiResponse) -> int:
+def _cached_bytes(response: ApiResponse) -> int:
     return RESPONSE_OVERHEAD_BYTES + 2 * len(response.body)
 
 
@@ -158,7 +158,7 @@ class StateFamily(Endpoints):
         self._agents_own = backend  # not filtered by the caller's ACLs: use it to validate, not to respond
         self._cache = cache
         self._datacenter = datacenter
-        self._given = Given()
+        self._given = ResponseCache()
         self._bodies: SharedWork[LargeBody] = SharedWork(
             lambda body: len(body.data) + RESPONSE_OVERHEAD_BYTES, SHARED_BYTES_MAX
         )
@@ -179,15 +179,17 @@ class StateFamily(Endpoints):
 
         If the query has to wait, return an awaitable of that response instead.
         """
-        found = self._at_hand(request, query)
+        found = self._read_immediately(request, query)
         return self._respond_async(request, query, respond) if found is None else respond(*found)
 
     async def _respond_async(
         self, request: ApiRequest, query: ReadQuery[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
     ) -> ApiResponse:
-        return await ready(respond(*await self._read(request, query)))
+        return await await_response(respond(*await self._read(request, query)))
 
-    def _at_hand(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> tuple[QueryResultT, ReadResult] | None:
+    def _read_immediately(
+        self, request: ApiRequest, query: ReadQuery[QueryResultT]
+    ) -> tuple[QueryResultT, ReadResult] | None:
         """Run a state query without waiting, and return its result and metadata. Return None if it would have to wait.
 
         Most reads on a server need no waiting. Raise InvalidRequest for invalid read options.
@@ -207,7 +209,7 @@ class StateFamily(Endpoints):
         Raise InvalidRequest for invalid parameters, Unreachable if no server can be reached, and NoLeader if the read
         needs a leader and there is none.
         """
-        found = self._at_hand(request, query)
+        found = self._read_immediately(request, query)
         if found is not None:
             return found
         options = request.read_options()
@@ -237,7 +239,7 @@ class StateFamily(Endpoints):
         kind: RowKind | None = None,
     ) -> ApiResponse:
         """Run a state query and respond with its rows. See `_rows_response` for `to_json` and `kind`."""
-        return await ready(self._rows_response(request, *await self._read(request, query), to_json, kind))
+        return await await_response(self._rows_response(request, *await self._read(request, query), to_json, kind))
 
     def _rows_response(
         self,
@@ -257,19 +259,19 @@ class StateFamily(Endpoints):
         expression = request.params.get("filter") if kind else ""
         if expression and kind:
             if len(expression) <= _PLAIN_FILTER_CHARS_MAX and "matches" not in expression and fits_one_step(rows):
-                return result.response(filtered(request, [to_json(row) for row in rows], kind))
-            return self._sliced(
+                return result.response(filter_rows(request, [to_json(row) for row in rows], kind))
+            return self._respond_in_slices(
                 rows, result, f"{kind} {expression}", lambda: json_list(rows, to_json, matcher(request, kind))
             )
         is_kept = is_kept or result.options.min_index > 0  # blocking queries that wake together get the same object
         if is_kept and (known := self._given.known(rows, result.headers)) is not None:
             return known
         if not fits_one_step(rows):
-            return self._sliced(rows, result, "", lambda: json_list(rows, to_json), is_kept=is_kept)
+            return self._respond_in_slices(rows, result, "", lambda: json_list(rows, to_json), is_kept=is_kept)
         response = result.response([to_json(row) for row in rows])
         return self._given.keep(rows, response) if is_kept else response
 
-    async def _sliced(
+    async def _respond_in_slices(
         self,
         rows: object,
         result: ReadResult,
@@ -328,7 +330,7 @@ class StateFamily(Endpoints):
         return replace(options, min_index=0)
 
 
-async def ready(reply: Reply) -> ApiResponse:
+async def await_response(reply: Reply) -> ApiResponse:
     """Return the response of a reply, and wait for it if necessary."""
     return reply if isinstance(reply, ApiResponse) else await reply
 

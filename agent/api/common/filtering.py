@@ -123,7 +123,7 @@ _SELECTABLE: dict[RowKind, FieldTree | None] = {
 }
 
 
-def filtered(request: ApiRequest, rows: Sequence[RowT], kind: RowKind) -> list[RowT]:
+def filter_rows(request: ApiRequest, rows: Sequence[RowT], kind: RowKind) -> list[RowT]:
     """Return the items of `rows` that match the request's `?filter=` expression, or all items if there is no filter.
 
     `kind` is the type of the items, which determines the fields that the filter may use. Raise Refused for an invalid
@@ -151,14 +151,14 @@ def matcher(request: ApiRequest, kind: RowKind) -> Callable[[Mapping[str, object
 
     def matches(row: Mapping[str, object]) -> bool:
         try:
-            return wanted.matches(_completed(dict(row), kind))
+            return wanted.matches(_with_omitted_fields(dict(row), kind))
         except InvalidRequest as error:
             raise Refused(str(error)) from error
 
     return matches
 
 
-def _completed(row: JsonObject, kind: RowKind) -> JsonObject:
+def _with_omitted_fields(row: JsonObject, kind: RowKind) -> JsonObject:
     match kind:
         case "node-service":
             return _completed_service(row)

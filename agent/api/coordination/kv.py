@@ -127,14 +127,14 @@ class KvApi(StateFamily):
         _require_key(key)
         _reject_conflicting_flags(request, "cas", "acquire", "release")
         _check_key(key)
-        flags = _number(request, "flags") or 0
+        flags = _uint64_param(request, "flags") or 0
         command: KvSet | KvLock | KvUnlock
         if params.has("acquire"):
             command = KvLock(key, params.get("acquire"), request.body, flags)
         elif params.has("release"):
             command = KvUnlock(key, params.get("release"), request.body, flags)
         else:
-            command = KvSet(key=key, value=request.body, flags=flags, cas_index=_number(request, "cas"))
+            command = KvSet(key=key, value=request.body, flags=flags, cas_index=_uint64_param(request, "cas"))
         return _Write(self._backend(request), command)
 
     @route(
@@ -151,7 +151,7 @@ class KvApi(StateFamily):
             command = KvDelete(key=key, recurse=True)
         else:
             _require_key(key)
-            command = KvDelete(key=key, cas_index=_number(request, "cas"))
+            command = KvDelete(key=key, cas_index=_uint64_param(request, "cas"))
         return _Write(self._backend(request), command)
 
 
@@ -167,7 +167,7 @@ class _Write(Promise):
         return self._apply().__await__()
 
     async def _apply(self) -> ApiResponse:
-        return _written(await self._backend.apply(self._command))
+        return _write_response(await self._backend.apply(self._command))
 
     def begin(self, tell: Callable[[], None]) -> bool:
         """Submit the KV write without waiting. Return True if the callback `tell` will be called when it completes.
@@ -190,10 +190,10 @@ class _Write(Promise):
             return self._apply()  # the write is in no Raft log, so it is safe to retry
         if isinstance(self._result, MeshError):
             raise self._result
-        return _written(self._result)
+        return _write_response(self._result)
 
 
-def _written(result: CommandResult) -> ApiResponse:
+def _write_response(result: CommandResult) -> ApiResponse:
     return _WRITTEN if require_applied(result, prefix="raft apply failed: ") else _NOT_WRITTEN
 
 
@@ -233,7 +233,7 @@ def _reject_conflicting_flags(request: ApiRequest, *names: str) -> None:
         raise InvalidRequest(f"Conflicting flags: {request.params.encoded()}")
 
 
-def _number(request: ApiRequest, name: str) -> int | None:
+def _uint64_param(request: ApiRequest, name: str) -> int | None:
     """Return the query parameter `name` as an unsigned 64-bit integer, or None if the parameter is absent.
 
     For an invalid value, raise Refused with the message of Go's `strconv.ParseUint`, as Consul does.

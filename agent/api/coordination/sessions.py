@@ -60,7 +60,7 @@ class SessionsApi(StateFamily):
     )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json() if request.body else None, _FIELDS)
-        session = _session(fields, self._runtime.new_uuid(), self._node, self._ttl_s_min)
+        session = _parse_session(fields, self._runtime.new_uuid(), self._node, self._ttl_s_min)
         require_applied(await self._backend(request).apply(SessionCreate(session)), prefix="apply failed: ")
         return json_response({"ID": session.session_id})
 
@@ -101,7 +101,7 @@ class SessionsApi(StateFamily):
         query=READ,
         answer=list[answers.Session],
     )
-    async def _of_node(self, request: ApiRequest) -> ApiResponse:
+    async def _list_for_node(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListSessions(request.capture("node", "Missing node name")), session_json)
 
     @route(
@@ -121,7 +121,7 @@ class SessionsApi(StateFamily):
         return await self._list_of(request, ListSessions(), session_json)
 
 
-def _session(fields: Fields, session_id: str, own_node: str, ttl_s_min: float) -> Session:
+def _parse_session(fields: Fields, session_id: str, own_node: str, ttl_s_min: float) -> Session:
     """Build a session from the request body `fields`. The session belongs to `own_node` if the body names no node.
 
     `ttl_s_min` is the shortest allowed TTL in seconds. For an invalid body, raise MalformedJson, InvalidRequest or

@@ -14,7 +14,7 @@ from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import check_row, node_row, service_row, with_upstream_types
 from agent.definitions.fields import reject_tenancy
 from agent.http.body_types import Schema, describe_body
-from agent.http.large_body import enclosed, json_list
+from agent.http.large_body import json_list, wrap_body
 from agent.http.permission import by_servers
 from agent.http.request import (
     BODY_BYTES_MAX,
@@ -144,7 +144,7 @@ class TransactionsApi(StateFamily):
             if len(items) > TRANSACTION_OPERATIONS_MAX:
                 text = f"Transaction contains too many operations ({len(items)} > {TRANSACTION_OPERATIONS_MAX})"
                 return text_response(text, status=413)
-            operations = tuple(_operation(item, self._datacenter) for item in items)
+            operations = tuple(_parse_operation(item, self._datacenter) for item in items)
         except MalformedJson as error:
             raise InvalidRequest(f"Failed to parse body: {error}", code=error.code) from None
         for operation in operations:
@@ -194,7 +194,7 @@ async def _response(response: TransactionAnswer, headers: tuple[tuple[str, str],
         return json_response(failure, status=409, headers=(*headers, (CODE_HEADER, code)))
     if not fits_one_step(response.rows):
         rows = await run_sliced(json_list(response.rows, _row_json))
-        body = await run_sliced(enclosed(b'{"Results":', rows, b',"Errors":null}'))
+        body = await run_sliced(wrap_body(b'{"Results":', rows, b',"Errors":null}'))
         return ApiResponse(200, body.data, JSON_TYPE, headers)
     result: TransactionResult = {"Results": [_row_json(row) for row in response.rows], "Errors": None}
     return json_response(result, headers=headers)
@@ -211,7 +211,7 @@ def _row_json(row: ResultRow) -> TransactionRow:
     return {"Check": check_json(row.check)}
 
 
-def _operation(item: object, datacenter: str) -> Operation:
+def _parse_operation(item: object, datacenter: str) -> Operation:
     """Parse one operation of a transaction. Raises MalformedJson, InvalidRequest, Refused."""
     given = Fields(item, _KINDS)
     kinds = [kind for kind in _KINDS if kind in given]

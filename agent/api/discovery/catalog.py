@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.filtering import filtered, filtered_map, matcher
+from agent.api.common.filtering import filter_rows, filtered_map, matcher
 from agent.api.common.shapes import node_json, node_service_json, service_node_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import (
@@ -17,7 +17,7 @@ from agent.api.discovery.registration import (
     register_command,
     with_upstream_types,
 )
-from agent.http.permission import ANYBODY, Precheck, by_servers, readable
+from agent.http.permission import PUBLIC, Precheck, by_servers, readable
 from agent.http.request import READ, ApiRequest, ApiResponse, Reply, json_response, require_applied
 from agent.system.slices import run_sliced
 from mesh.errors import TooNew
@@ -45,7 +45,7 @@ class NodeServiceList(TypedDict):
 class CatalogApi(StateFamily):
     """The catalog endpoints. They list instances regardless of their health."""
 
-    @route("GET /v1/catalog/datacenters", "List the known datacenters, nearest first", ANYBODY, answer=list[str])
+    @route("GET /v1/catalog/datacenters", "List the known datacenters, nearest first", PUBLIC, answer=list[str])
     async def _datacenters(self, request: ApiRequest) -> ApiResponse:
         return json_response(list(await self._backend(request).datacenters()))
 
@@ -134,7 +134,7 @@ class CatalogApi(StateFamily):
         peer, query = request.params.get("peer"), GetNodeServices(request.capture("node", "Missing node name"))
         found, result = await self._read(request, of_peer(peer, query))
         if found is None:
-            filtered(request, (), "node-service")  # reject an invalid filter even when there are no rows
+            filter_rows(request, (), "node-service")  # reject an invalid filter even when there are no rows
             return result.response(None)
         services = {service.service_id: node_service_json(service, peer) for service in found.services}
         json_form: NodeServices = {
@@ -154,12 +154,12 @@ class CatalogApi(StateFamily):
         peer, query = request.params.get("peer"), GetNodeServices(request.capture("node", "Missing node name"))
         found, result = await self._read(request, of_peer(peer, query))
         if found is None:
-            filtered(request, (), "node-service")
+            filter_rows(request, (), "node-service")
             return result.response({"Node": None, "Services": None})
         services = [node_service_json(service, peer) for service in found.services]
         json_form: NodeServiceList = {
             "Node": node_json(found.node, peer),
-            "Services": filtered(request, services, "node-service"),
+            "Services": filter_rows(request, services, "node-service"),
         }
         return result.response(json_form)
 

@@ -5,12 +5,12 @@ from typing import Annotated, TypedDict
 
 from agent.api.common import answers
 from agent.api.common.endpoints import route
-from agent.api.common.family import StateFamily, ready
+from agent.api.common.family import StateFamily, await_response
 from agent.api.common.shapes import coordinate_json
-from agent.http.permission import ANYBODY, Precheck, by_agent, by_servers, readable
+from agent.http.permission import PUBLIC, Precheck, by_agent, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.parsing.strict_json import Fields, MalformedJson
-from agent.rpc.calls import Place
+from agent.rpc.calls import ServerCoordinate
 from agent.state.backend import Backend
 from mesh.coordinate import Coordinate
 from mesh.errors import InvalidRequest
@@ -41,14 +41,16 @@ class DatacenterCoordinates(TypedDict):
 class CoordinatesApi(StateFamily):
     """The network coordinate endpoints, for the nodes of a datacenter and for the servers in the WAN pool."""
 
-    def __init__(self, backend: Backend, datacenter: str, places: Callable[[], Awaitable[Sequence[Place]]]) -> None:
+    def __init__(
+        self, backend: Backend, datacenter: str, places: Callable[[], Awaitable[Sequence[ServerCoordinate]]]
+    ) -> None:
         super().__init__(backend, datacenter)
         self._places = places
 
     @route(
         "GET /v1/coordinate/datacenters",
         "List the WAN coordinates of the servers, by datacenter",
-        ANYBODY,
+        PUBLIC,
         answer=list[DatacenterCoordinates],
     )
     async def _datacenters(self, request: ApiRequest) -> ApiResponse:
@@ -70,7 +72,9 @@ class CoordinatesApi(StateFamily):
     )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListCoordinates())
-        return await ready(self._rows_response(request, () if request.params.get("segment") else rows, result, _row))
+        return await await_response(
+            self._rows_response(request, () if request.params.get("segment") else rows, result, _row)
+        )
 
     @route(
         "GET /v1/coordinate/node/:node",

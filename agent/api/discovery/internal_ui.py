@@ -25,7 +25,7 @@ from mesh.errors import InvalidRequest
 from mesh.model.check import CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.query import IndexedResult, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions, of_peer
-from mesh.model.slices import Sliced, each
+from mesh.model.slices import Sliced, visit_in_steps
 from mesh.model.summary import (
     EXTERNAL_SOURCE,
     CatalogSummary,
@@ -165,21 +165,21 @@ class InternalUiApi(StateFamily):
         found = summary.value.services
         links = links_in((entry for read_result in entries for entry in read_result.value), found)
         if request.params.get("filter"):
-            found = await self._chosen(request, options)
+            found = await self._filtered_summaries(request, options)
         names = {one.name for one in found}
         gateways = Counter(link.gateway for link in links)
         behind = {link.service for link in links if link.gateway in names}
-        return result.response([_listed(one, gateways[one.name], one.name in behind) for one in found])
+        return result.response([_encode_service(one, gateways[one.name], one.name in behind) for one in found])
 
     async def _peer_services(self, request: ApiRequest, peer: str) -> ApiResponse:
         nodes, result = await self._read(request, of_peer(peer, ListNodeHealth()))
-        found = await run_sliced(_matching(nodes, matcher(request, "service-health"), peer))
-        return result.response([_listed(one, 0, is_behind=False) for one in found])
+        found = await run_sliced(_matching_summaries(nodes, matcher(request, "service-health"), peer))
+        return result.response([_encode_service(one, 0, is_behind=False) for one in found])
 
-    async def _chosen(self, request: ApiRequest, options: ReadOptions) -> tuple[ServiceSummary, ...]:
+    async def _filtered_summaries(self, request: ApiRequest, options: ReadOptions) -> tuple[ServiceSummary, ...]:
         """Return one summary for each service, counting only the instances that match the request's `?filter=`."""
         nodes = await self._backend(request).read(ListNodeHealth(), options)
-        return await run_sliced(_matching(nodes.value, matcher(request, "service-health")))
+        return await run_sliced(_matching_summaries(nodes.value, matcher(request, "service-health")))
 
     @route(
         "GET /v1/internal/ui/catalog-overview",
@@ -190,7 +190,7 @@ class InternalUiApi(StateFamily):
     )
     async def _overview(self, request: ApiRequest) -> ApiResponse:
         nodes, result = await self._read(request, ListNodeHealth())
-        return result.response(await run_sliced(_counted(nodes)))
+        return result.response(await run_sliced(_count_by_status(nodes)))
 
     # -- service topology
 
@@ -237,7 +237,7 @@ class InternalUiApi(StateFamily):
         return ReadResult.of_all(metas, options).response(json_form)
 
 
-def _matching(
+def _matching_summaries(
     nodes: Sequence[NodeHealth], matches: Callable[[Mapping[str, object]], bool], peer: str = ""
 ) -> Sliced[tuple[ServiceSummary, ...]]:
     rows = []
@@ -248,7 +248,7 @@ def _matching(
     return tuple((yield from summaries_in_steps(rows)).values())
 
 
-def _counted(nodes: Sequence[NodeHealth]) -> Sliced[CatalogOverview]:
+def _count_by_status(nodes: Sequence[NodeHealth]) -> Sliced[CatalogOverview]:
     of_nodes: _Statuses = Counter()
     of_services: _Statuses = Counter()
     of_checks: _Statuses = Counter()
@@ -276,7 +276,7 @@ def _services_and_upstreams(
             declared.update((proxy.destination_service_name, name) for name in names)
 
     rows = yield from instances_in_steps(nodes)
-    yield from each(rows, note)
+    yield from visit_in_steps(rows, note)
     return (yield from summaries_in_steps(rows)), declared
 
 
@@ -347,7 +347,7 @@ class _Graph:
 
 
 @lru_cache(ROWS_KEPT)
-def _listed(service: ServiceSummary, behind_it: int, is_behind: bool) -> msgspec.Raw:  # noqa: FBT001 - for the cache
+def _encode_service(service: ServiceSummary, behind_it: int, is_behind: bool) -> msgspec.Raw:  # noqa: FBT001 - for the cache
     """Encode one service for the web UI's service list. The JSON is cached, because services rarely change.
 
     If the service is a gateway, `behind_it` is the number of services that it serves. `is_behind` is true if a gateway

@@ -16,7 +16,7 @@ from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_r
 from agent.parsing.error_texts import query_rejection
 from agent.parsing.strict_json import Fields
 from agent.state.backend import Backend
-from agent.state.steps import carry_out, read_anywhere, with_captured
+from agent.state.steps import read_anywhere, run_steps, with_captured
 from agent.system.runtime import Runtime
 from mesh.acl.secrets import HIDDEN
 from mesh.errors import InvalidRequest, Refused
@@ -200,7 +200,7 @@ class PreparedQueriesApi(StateFamily):
             connect=bool(request.params.get("connect")) and request.params.flag("connect"),
             limit=_limit(request),
         )
-        found = await carry_out(steps, read)
+        found = await run_steps(steps, read)
         result = ReadResult(meta, options)
         if found is None:
             return result.not_found(_NOT_FOUND)

@@ -13,7 +13,7 @@ from agent.config.checks import meta_problem
 from agent.definitions import is_unspecified, proxy_definition, service_problems
 from agent.definitions.fields import locality, ports, reject_tenancy, tagged_addresses
 from agent.parsing.strict_json import Fields
-from mesh.errors import InvalidRequest, Refused, listed
+from mesh.errors import InvalidRequest, Refused, format_problems
 from mesh.model.catalog import Node, Proxy, Service, ServiceKind, Weights
 from mesh.model.check import Check, CheckDefinition, CheckStatus
 from mesh.model.command import Deregister, Register
@@ -77,7 +77,7 @@ def register_command(body: object, datacenter: str) -> tuple[Register, str]:
         meta=fields.text_map("NodeMeta"),
         locality=locality(fields),
     )
-    service = _service(Fields(fields.raw("Service"), _SERVICE, where="Service")) if "Service" in fields else None
+    service = _parse_service(Fields(fields.raw("Service"), _SERVICE, where="Service")) if "Service" in fields else None
     if service is not None:
         _require_service(service, node_name)
     # If two checks have the same ID, the last one wins.
@@ -129,7 +129,7 @@ def node_row(value: object, datacenter: str) -> Node:
 def service_row(value: object) -> Service:
     """Parse a service in a transaction, including its ModifyIndex. Raises MalformedJson, InvalidRequest, Refused."""
     fields = Fields(value, _SERVICE, where="Service")
-    return replace(_service(fields), modify_index=_modify_index(fields))
+    return replace(_parse_service(fields), modify_index=_modify_index(fields))
 
 
 def check_row(value: object) -> Check:
@@ -148,7 +148,7 @@ def _reject_peers_and_tenancy(fields: Fields) -> None:
         raise Refused("cannot register requests with PeerName in them")
 
 
-def _service(fields: Fields) -> Service:
+def _parse_service(fields: Fields) -> Service:
     _reject_peers_and_tenancy(fields)
     name = fields.text("Service")
     port, several = ports(fields)
@@ -168,7 +168,7 @@ def _service(fields: Fields) -> Service:
         port=port,
         ports=several,
         socket_path=fields.text("SocketPath"),
-        weights=_weights(fields.raw("Weights")),
+        weights=_parse_weights(fields.raw("Weights")),
         enable_tag_override=fields.boolean("EnableTagOverride"),
         proxy=proxy if kind else None,
         connect_native=connect.boolean("Native"),
@@ -176,7 +176,7 @@ def _service(fields: Fields) -> Service:
     )
 
 
-def _weights(value: object) -> Weights:
+def _parse_weights(value: object) -> Weights:
     """Parse a service's `Weights` object, and return the default weights if a weight is out of range.
 
     Consul does the same, because Go clients send zeroes when the weights are not set.
@@ -191,7 +191,7 @@ def _require_service(service: Service, node_name: str) -> None:
     """Raise Refused, with Consul's messages, if the service is not valid for the catalog."""
     problems = service_problems(service)
     if problems:
-        raise Refused(listed(problems))
+        raise Refused(format_problems(problems))
     if not service.service:
         raise Refused("Must provide service name (Service.Service) when service ID is provided")
     if is_unspecified(service.address):
@@ -206,7 +206,7 @@ def _check(fields: Fields, node_name: str, service: Service | None) -> Check:
     _reject_peers_and_tenancy(fields)
     name = fields.text("Name")
     check_id = fields.text("CheckID") or name
-    definition = _definition(fields.raw("Definition")) if fields.mapping("Definition") else None
+    definition = _parse_definition(fields.raw("Definition")) if fields.mapping("Definition") else None
     if fold(fields.text("Node")) not in ("", fold(node_name)):
         given = f"Node '{fields.text('Node')}' for check '{check_id}'"
         raise Refused(f"{given} doesn't match register request node '{node_name}'")
@@ -232,7 +232,7 @@ def _check(fields: Fields, node_name: str, service: Service | None) -> Check:
     )
 
 
-def _definition(value: object) -> CheckDefinition:
+def _parse_definition(value: object) -> CheckDefinition:
     """Parse a check's definition, which is stored for external monitors."""
     fields = Fields(value, _DEFINITION, where="Definition")
     header: dict[str, tuple[str, ...]] = {}

@@ -9,14 +9,14 @@ from typing import Annotated, Protocol, TypedDict
 from agent.api.common import answers
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
-from agent.api.common.filtering import filtered
+from agent.api.common.filtering import filter_rows
 from agent.api.common.shapes import JsonObject, coordinate_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.local.debug_config import debug_config
 from agent.api.local.host_facts import HostFacts, host_info
 from agent.api.query_descriptions import FLAG
 from agent.config import AgentConfig
-from agent.http.permission import AGENT, ANYBODY, by_agent, by_handler
+from agent.http.permission import AGENT, PUBLIC, by_agent, by_handler
 from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, ResponseSpec, empty_response, json_response
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
@@ -273,7 +273,7 @@ class AgentApi(Endpoints):
             own[section] = own.get(section, {}) | dict(values)
         return {section: dict(sorted(own[section].items())) for section in sorted(own)}
 
-    @route("GET /v1/agent/version", "Read the agent's version", ANYBODY, answer=AgentVersion)
+    @route("GET /v1/agent/version", "Read the agent's version", PUBLIC, answer=AgentVersion)
     async def _version(self, request: ApiRequest) -> ApiResponse:
         human = f"{CONSUL_API_VERSION}+mesh.{VERSION.replace('+', '.')}"  # clients parse it as a semantic version
         json_form: AgentVersion = {"SHA": "", "BuildDate": _BUILD_DATE, "HumanVersion": human, "FIPS": ""}
@@ -326,9 +326,9 @@ class AgentApi(Endpoints):
         gossip = self._pool(request)
         # Client agents are not in the WAN pool. As in Consul, they return an empty list.
         members = [] if gossip is None else gossip.members()
-        rows = [member_json(member) for member in members if _is_seen(request.rights, member)]
+        rows = [member_json(member) for member in members if _is_visible(request.rights, member)]
         headers = filtered_header(request, is_filtered=len(rows) < len(members))
-        return json_response(filtered(request, rows, "member"), headers=headers)
+        return json_response(filter_rows(request, rows, "member"), headers=headers)
 
     @route(
         "PUT /v1/agent/join/:address",
@@ -396,7 +396,7 @@ class AgentApi(Endpoints):
         return self._wan if request.params.flag("wan") else self._gossip
 
 
-def _is_seen(authorizer: AclAuthorizer, member: Member) -> bool:
+def _is_visible(authorizer: AclAuthorizer, member: Member) -> bool:
     """Return whether the caller has `node:read` on the node of a gossip member.
 
     In the WAN pool, a member's name ends with `.<datacenter>`. That suffix is removed to get the node name.

@@ -13,7 +13,7 @@ from agent.api.local.caller_cluster import origin_of
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.ca.declarations import Declaration, declaration_of
 from agent.ca.leaves import Leaf
-from agent.http.permission import ANYBODY, Precheck, by_agent, by_handler
+from agent.http.permission import PUBLIC, Precheck, by_agent, by_handler
 from agent.http.request import READ, ApiRequest, ApiResponse, index_header, json_response
 from agent.parsing.strict_json import Fields
 from agent.sidecars.connection_policies import ConnectionPolicies
@@ -103,7 +103,7 @@ class AgentConnectApi(StateFamily):
     @route(
         "GET /v1/agent/connect/ca/roots",
         "List the trusted CA root certificates",
-        ANYBODY,
+        PUBLIC,
         query=READ,
         answer=answers.CaRoots,
     )
@@ -198,11 +198,11 @@ class AgentConnectApi(StateFamily):
             source = caller.name
         elif origin and not pem:  # the local catalog does not describe this caller
             caller = ServiceRef(source, UNVERIFIED)
-        by_intentions = await self._by_intentions(source, target)
-        by_policies = await self._by_policies(caller, target) if by_intentions["Authorized"] else None
+        by_intentions = await self._check_intentions(source, target)
+        by_policies = await self._check_policies(caller, target) if by_intentions["Authorized"] else None
         return json_response(by_policies or by_intentions)
 
-    async def _by_intentions(self, source: str, target: str) -> Authorization:
+    async def _check_intentions(self, source: str, target: str) -> Authorization:
         intentions = (await self._agents_own.read(MatchIntentions("destination", target), ReadOptions())).value
         default_allow = await is_allowed_by_default(self._default_allow)
         decision = authorize(intentions, source=source, destination=target, default_allow=default_allow)
@@ -212,7 +212,7 @@ class AgentConnectApi(StateFamily):
                 return {"Authorized": True, "Reason": decision.reason + _NOT_ENFORCED}
         return {"Authorized": decision.allowed, "Reason": decision.reason}
 
-    async def _by_policies(self, source: str | ServiceRef, target: str) -> Authorization | None:
+    async def _check_policies(self, source: str | ServiceRef, target: str) -> Authorization | None:
         """Check a connection from the service `source` to the service `target` against the AuthorizationPolicies.
 
         Return None if the policies allow it. Otherwise return a decision that names the denying rule. If that denial is

@@ -34,14 +34,14 @@ def debug_config(
     shown = {
         "NodeID": node_id,
         "TaggedAddresses": dict(sorted(tagged_addresses.items())),
-        **_agent(config),
-        **_api(config),
-        **_dns(config),
-        **_joining(config),
-        **_gossip("LAN", config.gossip_lan),
-        **_gossip("WAN", config.gossip_wan),
-        **_serf(config),
-        **_servers(config),
+        **_agent_settings(config),
+        **_api_settings(config),
+        **_dns_settings(config),
+        **_join_settings(config),
+        **_gossip_settings("LAN", config.gossip_lan),
+        **_gossip_settings("WAN", config.gossip_wan),
+        **_serf_settings(config),
+        **_server_settings(config),
         "ACLResolverSettings": {
             "ACLDefaultPolicy": policies.get("acl") or config.acl.default_policy,
             "ACLDownPolicy": config.acl.down_policy,
@@ -51,7 +51,7 @@ def debug_config(
     return dict(sorted(shown.items()))
 
 
-def _agent(config: AgentConfig) -> JsonObject:
+def _agent_settings(config: AgentConfig) -> JsonObject:
     """Return the general agent settings."""
     return {
         "ACLEnableKeyListPolicy": config.acl.enable_key_list_policy,
@@ -81,7 +81,7 @@ def _agent(config: AgentConfig) -> JsonObject:
     }
 
 
-def _servers(config: AgentConfig) -> JsonObject:
+def _server_settings(config: AgentConfig) -> JsonObject:
     """Return the server, Raft and autopilot settings."""
     autopilot, limits, raft = config.autopilot, config.limits, config.raft
     return {
@@ -115,7 +115,7 @@ def _servers(config: AgentConfig) -> JsonObject:
     }
 
 
-def _api(config: AgentConfig) -> JsonObject:
+def _api_settings(config: AgentConfig) -> JsonObject:
     """Return the HTTP, gRPC and web UI settings."""
     limits, unix = config.limits, config.unix_sockets
     return {
@@ -144,7 +144,7 @@ def _api(config: AgentConfig) -> JsonObject:
     }
 
 
-def _joining(config: AgentConfig) -> JsonObject:
+def _join_settings(config: AgentConfig) -> JsonObject:
     """Return the address and cluster join settings."""
     return {
         "AdvertiseAddrLAN": config.advertise_address,
@@ -166,7 +166,7 @@ def _joining(config: AgentConfig) -> JsonObject:
     }
 
 
-def _dns(config: AgentConfig) -> JsonObject:
+def _dns_settings(config: AgentConfig) -> JsonObject:
     dns = config.dns
     return {
         "DNSARecordLimit": dns.a_record_limit,
@@ -206,7 +206,7 @@ def _addresses(config: AgentConfig, listener: Listener) -> list[str]:
     ]
 
 
-def _gossip(pool: Literal["LAN", "WAN"], gossip: GossipConfig) -> JsonObject:
+def _gossip_settings(pool: Literal["LAN", "WAN"], gossip: GossipConfig) -> JsonObject:
     return {
         f"Gossip{pool}GossipInterval": format_duration(gossip.gossip_interval_s),
         f"Gossip{pool}GossipNodes": gossip.gossip_nodes,
@@ -217,7 +217,7 @@ def _gossip(pool: Literal["LAN", "WAN"], gossip: GossipConfig) -> JsonObject:
     }
 
 
-def _serf(config: AgentConfig) -> JsonObject:
+def _serf_settings(config: AgentConfig) -> JsonObject:
     """Return the bind addresses, advertise addresses and allowed networks of the gossip pools."""
     shown: JsonObject = {}
     for pool, port, advertised, gossip in (

@@ -23,25 +23,25 @@ async def take_out(host: Host) -> None:
     if host.state.check(_CHECK.check_id) is None:
         await host.state.add_check(_CHECK, source="config")  # this source is not persisted
     await host.written()
-    await callers_gone(host)
+    await wait_until_idle(host)
 
 
-async def callers_gone(host: Host, service: str = "") -> None:
+async def wait_until_idle(host: Host, service: str = "") -> None:
     """Wait until the service's local sidecars have received no new call for one second, or for at most 10 seconds.
 
     If `service` is empty, wait for all services on this host.
     """
     with trio.move_on_after(WAIT_S_MAX):
-        before = await _calls(host, service)
+        before = await _count_calls(host, service)
         while True:
             await trio.sleep(QUIET_S)
-            now = await _calls(host, service)
+            now = await _count_calls(host, service)
             if now <= before:
                 return
             before = now
 
 
-async def _calls(host: Host, service: str) -> int:
+async def _count_calls(host: Host, service: str) -> int:
     try:
         seen = await host.traffic.observed(_HISTORY_S)
     except Unreachable:

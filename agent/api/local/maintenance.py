@@ -43,7 +43,7 @@ class AgentMaintenanceApi(Endpoints):
         by_agent("node", "write", AGENT),
         query=("enable", "reason", "drain"),
     )
-    async def _of_node(self, request: ApiRequest) -> ApiResponse:
+    async def _set_for_node(self, request: ApiRequest) -> ApiResponse:
         result = await self._switch(request, NODE_MAINTENANCE_ID, "node")
         await self._drain(request, "")
         return result
@@ -55,7 +55,7 @@ class AgentMaintenanceApi(Endpoints):
         query=("enable", "reason", "drain"),
         others=(NOT_FOUND,),
     )
-    async def _of_service(self, request: ApiRequest) -> ApiResponse:
+    async def _set_for_service(self, request: ApiRequest) -> ApiResponse:
         requested = request.capture("id", "Missing service ID")
         _enable(request)  # validate `enable` before the service ID, as Consul does
         service = self._state.service(requested)

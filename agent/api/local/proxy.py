@@ -6,7 +6,7 @@ from typing import Annotated, Literal, Never, Protocol, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.local import endpoint_shapes
-from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
+from agent.api.observability.tap import NDJSON_TYPE, QUERY, PollResult, stream_requests, tap_filter
 from agent.http.permission import AGENT, by_agent
 from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, ResponseSpec, json_response, text_response
 from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
@@ -168,8 +168,8 @@ class AgentProxyApi(Endpoints):
             return _not_served(wanted.service)  # otherwise a misspelled name would wait forever
         await self._views.tap(key, wanted)  # start now, so that errors come before the response headers
 
-        async def take() -> Taken:
-            return Taken(*await self._views.tap(key, wanted))
+        async def take() -> PollResult:
+            return PollResult(*await self._views.tap(key, wanted))
 
         return ApiResponse(
             content_type=NDJSON_TYPE,

@@ -40,7 +40,7 @@ from agent.http.request import (
     json_response,
     text_response,
 )
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from agent.parsing.strict_json import Fields
 from agent.services.local_state import LocalState, unknown_check, unknown_service
 from agent.system.backoff import with_jitter
@@ -179,7 +179,7 @@ class AgentServicesApi(Endpoints):
         checks = {
             check.check_id: check_json(replace(check, exposed_port=self._checks.exposed_port(check.check_id)))
             for check in self._state.checks()
-            if _sees_check(request.rights, check)
+            if _may_read_check(request.rights, check)
         }
         headers = filtered_header(request, is_filtered=len(checks) < len(self._state.checks()))
         return json_response(filtered_map(request, checks, "check"), headers=headers)
@@ -237,7 +237,7 @@ class AgentServicesApi(Endpoints):
         headers=(WARNING,),
     )
     async def _register_service(self, request: ApiRequest) -> ApiResponse:
-        with collected(lenient=False) as notices:
+        with collect_warnings(lenient=False) as notices:
             definition, params = service_definition(request.json()), request.params
         replace_checks = params.has(_REPLACE_CHECKS) and params.get(_REPLACE_CHECKS) in ("", "true")
         for part in (definition, definition.sidecar):
@@ -338,9 +338,9 @@ class AgentServicesApi(Endpoints):
         return await self._heartbeat(request, "critical")
 
     async def _heartbeat(self, request: ApiRequest, status: CheckStatus) -> ApiResponse:
-        return await self._take(request, status, request.params.get("note"))
+        return await self._update_ttl_check(request, status, request.params.get("note"))
 
-    async def _take(self, request: ApiRequest, status: CheckStatus, output: str) -> ApiResponse:
+    async def _update_ttl_check(self, request: ApiRequest, status: CheckStatus, output: str) -> ApiResponse:
         self._require_check(request.rights, request.captures["id"])
         await self._checks.heartbeat(request.captures["id"], status=status, output=output)
         await self._written()
@@ -359,7 +359,7 @@ class AgentServicesApi(Endpoints):
         status = fields.text("Status")
         if status not in get_args(CheckStatus):
             raise InvalidRequest(f"Invalid check status: '{status}'")
-        return await self._take(request, cast(CheckStatus, status), fields.text("Output"))
+        return await self._update_ttl_check(request, cast(CheckStatus, status), fields.text("Output"))
 
     # -- health as a status code, for load balancers
 
@@ -378,10 +378,10 @@ class AgentServicesApi(Endpoints):
         service = self._state.service(service_id)
         if service is None:
             nothing: answers.AgentServiceHealth = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-            return _verdict(request, 404, f"ServiceId {service_id} not found", nothing)
+            return _health_response(request, 404, f"ServiceId {service_id} not found", nothing)
         request.rights.require("service", "read", service.service)
         status, json_form = self._health(service, request.rights)
-        return _verdict(request, _HEALTH_CODES[status], status, json_form)
+        return _health_response(request, _HEALTH_CODES[status], status, json_form)
 
     @route(
         "GET /v1/agent/health/service/name/:name",
@@ -397,9 +397,9 @@ class AgentServicesApi(Endpoints):
         name = request.capture("name", "Missing service Name")
         found = [self._health(service, request.rights) for service in self._state.services() if service.service == name]
         if not found:
-            return _verdict(request, 404, f"ServiceName {name} Not Found", [])
+            return _health_response(request, 404, f"ServiceName {name} Not Found", [])
         worst = max((status for status, _ in found), key=lambda status: _WORSE[status])
-        return _verdict(request, _HEALTH_CODES[worst], worst, [json_form for _, json_form in found])
+        return _health_response(request, _HEALTH_CODES[worst], worst, [json_form for _, json_form in found])
 
     def _health(
         self, service: Service, authorizer: AclAuthorizer
@@ -413,19 +413,19 @@ class AgentServicesApi(Endpoints):
         json_form: answers.AgentServiceHealth = {
             "AggregatedStatus": status,
             "Service": self._service_json(service),
-            "Checks": [check_json(check) for check in checks if _sees_check(authorizer, check)],
+            "Checks": [check_json(check) for check in checks if _may_read_check(authorizer, check)],
         }
         return status, json_form
 
 
-def _sees_check(authorizer: AclAuthorizer, check: Check) -> bool:
+def _may_read_check(authorizer: AclAuthorizer, check: Check) -> bool:
     """Return whether the caller may read a check: `service:read` for a service check, otherwise `node:read`."""
     if check.service_id:
         return authorizer.allows("service", "read", check.service_name)
     return authorizer.allows("node", "read", check.node)
 
 
-def _verdict(request: ApiRequest, status: int, reason: str, value: object) -> ApiResponse:
+def _health_response(request: ApiRequest, status: int, reason: str, value: object) -> ApiResponse:
     """Build the response of a service health endpoint, with the HTTP status code `status`.
 
     The body is `value` as JSON, or the string `reason` if the client asks for plain text. `reason` is also sent in the

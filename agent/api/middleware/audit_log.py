@@ -6,7 +6,7 @@ import msgspec
 
 from agent.api.common.shapes import rfc3339
 from agent.http.messages import ApiResponse
-from agent.http.shown import shown
+from agent.http.shown import loggable_target
 from agent.logs.lines import LineWriter
 from agent.logs.targets import LogFile, RotatedFile
 from agent.rpc.calls import Principal
@@ -62,7 +62,7 @@ class AuditLog:
             "auth": {"accessor_id": "" if authorizer is None else authorizer.accessor},
             "request": {
                 "operation": head.method.decode("latin-1"),
-                "endpoint": shown(path, succeeded=response.status == _DONE),
+                "endpoint": loggable_target(path, succeeded=response.status == _DONE),
                 "remote_addr": client,
                 "user_agent": headers.get(b"user-agent", b"").decode("latin-1"),
                 "host": head.authority.decode("latin-1"),

@@ -25,10 +25,12 @@ def denying_early(routes: Iterable[Route], judge: AuthorizerLookup, datacenter: 
 
     `judge` is the ACL resolver. `datacenter` is this agent's datacenter; requests for other datacenters skip the check.
     """
-    return tuple(_prechecked(route, route.precheck, judge, datacenter) if route.precheck else route for route in routes)
+    return tuple(
+        _with_precheck(route, route.precheck, judge, datacenter) if route.precheck else route for route in routes
+    )
 
 
-def _prechecked(route: Route, precheck: Precheck, lookup: AuthorizerLookup, datacenter: str) -> Route:
+def _with_precheck(route: Route, precheck: Precheck, lookup: AuthorizerLookup, datacenter: str) -> Route:
     inner = route.handler
 
     def handler(request: ApiRequest) -> Reply:

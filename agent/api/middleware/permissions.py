@@ -18,12 +18,12 @@ def permission_of(route: Route) -> Permission:
     return route.permission
 
 
-def guarded(routes: Iterable[Route], judge: AuthorizerLookup, node: str) -> tuple[Route, ...]:
+def with_permission_checks(routes: Iterable[Route], judge: AuthorizerLookup, node: str) -> tuple[Route, ...]:
     """Return the routes, each wrapped with the ACL check that it declares.
 
     `judge` is the ACL resolver, and `node` is this agent's node name.
     """
-    return tuple(_guarded(route, permission_of(route), judge, node) for route in routes)
+    return tuple(_with_permission_check(route, permission_of(route), judge, node) for route in routes)
 
 
 def require_needs(needs: Iterable[Need], rights: AclAuthorizer, request: ApiRequest, node: str) -> None:
@@ -41,7 +41,7 @@ def require_needs(needs: Iterable[Need], rights: AclAuthorizer, request: ApiRequ
             rights.require(resource, access, meant)
 
 
-def _guarded(route: Route, permission: Permission, lookup: AuthorizerLookup, node: str) -> Route:
+def _with_permission_check(route: Route, permission: Permission, lookup: AuthorizerLookup, node: str) -> Route:
     if permission.where == "servers":
         return route
     inner: Handler = route.handler

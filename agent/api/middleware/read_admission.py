@@ -16,7 +16,9 @@ EXEMPT: Final = ("/v1/status/", "/v1/operator/", "/v1/snapshot")
 _LISTING_PARAMETERS: Final = ("keys", "recurse")  # they turn the read of one key into a different kind of read
 
 
-def admitted(route: Route, overload: OverloadProtection, node: str, default_token: Callable[[], str]) -> Route:
+def with_overload_protection(
+    route: Route, overload: OverloadProtection, node: str, default_token: Callable[[], str]
+) -> Route:
     """Return the route wrapped with overload protection, or unchanged if it is exempt or not a read.
 
     `node` is this agent's name, and `default_token` returns the ACL token of callers that send none.
@@ -50,7 +52,7 @@ def admitted(route: Route, overload: OverloadProtection, node: str, default_toke
         attempt = attempt_of(request)
         slot = overload.slot_for(attempt)
         if slot is not None and not request.params.has("index"):  # a blocking query would hold its slot while idle
-            reply = _within(slot, reply)
+            reply = _run_admitted(slot, reply)
         former = ORIGIN.set(attempt.origin)
         try:
             return await overload.measure(attempt, verdict, reply, _size)
@@ -60,7 +62,7 @@ def admitted(route: Route, overload: OverloadProtection, node: str, default_toke
     return replace(route, handler=handler)
 
 
-async def _within(slot: AbstractAsyncContextManager[None], reply: Awaitable[ApiResponse]) -> ApiResponse:
+async def _run_admitted(slot: AbstractAsyncContextManager[None], reply: Awaitable[ApiResponse]) -> ApiResponse:
     try:
         async with slot:
             return await reply

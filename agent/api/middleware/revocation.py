@@ -25,11 +25,13 @@ BLOCKING_PARAMETERS: Final = ("index", "hash")
 LAST_LINE_S: Final = 0.5  # time for a client to read the last line, which explains why its stream ends
 
 
-def revocable(routes: Iterable[Route], requests: OpenRequests, *, node: str, datacenter: str) -> tuple[Route, ...]:
+def with_revocation(
+    routes: Iterable[Route], requests: OpenRequests, *, node: str, datacenter: str
+) -> tuple[Route, ...]:
     """Wrap the routes so that their blocking queries and streams are authorized again when ACLs change.
 
-    The routes must already have been wrapped with their ACL checks by `permissions.guarded`. `node` and `datacenter`
-    are the names of this agent's node and datacenter.
+    The routes must already have been wrapped with their ACL checks by `permissions.with_permission_checks`. `node` and
+    `datacenter` are the names of this agent's node and datacenter.
     """
     return tuple(replace(route, handler=_Revocable(route, requests, node, datacenter).handle) for route in routes)
 
@@ -56,11 +58,11 @@ class _Revocable:
                 return self._block(request)
         reply = self._inner(request)
         if isinstance(reply, ApiResponse):
-            return reply if reply.stream is None else self._watched(request, reply)
+            return reply if reply.stream is None else self._with_revocation_watch(request, reply)
         return reply if isinstance(reply, Promise) else self._finish(request, reply)
 
     async def _finish(self, request: ApiRequest, reply: Reply) -> ApiResponse:
-        return self._watched(request, reply if isinstance(reply, ApiResponse) else await reply)
+        return self._with_revocation_watch(request, reply if isinstance(reply, ApiResponse) else await reply)
 
     async def _block(self, request: ApiRequest) -> ApiResponse:
         wait_s = request.params.wait_s()
@@ -71,7 +73,7 @@ class _Revocable:
 
         return await self._requests.block(request.token or None, wait_s, read)
 
-    def _watched(self, request: ApiRequest, response: ApiResponse) -> ApiResponse:
+    def _with_revocation_watch(self, request: ApiRequest, response: ApiResponse) -> ApiResponse:
         if response.stream is None:
             return response
         if self._permission.where == "servers" and request.params.datacenter() not in ("", self._datacenter):

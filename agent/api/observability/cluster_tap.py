@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.observability.tap import NDJSON_TYPE, QUERY, Taken, stream_requests, tap_filter
+from agent.api.observability.tap import NDJSON_TYPE, QUERY, PollResult, stream_requests, tap_filter
 from agent.http.permission import ALL, by_servers
 from agent.http.request import ApiRequest, ApiResponse, ResponseSpec
 from agent.rpc.calls import EdgesGatherCall, EdgesGathered
@@ -39,7 +39,7 @@ class ClusterTapApi(Endpoints):
     )
     async def _tap(self, request: ApiRequest) -> ApiResponse:
         count_max = request.params.unsigned("max") or 0
-        look = _Look(self._gather_for(request.token), self._runtime.new_uuid(), tap_filter(request))
+        look = _RunningTap(self._gather_for(request.token), self._runtime.new_uuid(), tap_filter(request))
         await look.take()  # start now, so that errors come before the response headers
         return ApiResponse(
             content_type=NDJSON_TYPE,
@@ -47,7 +47,7 @@ class ClusterTapApi(Endpoints):
         )
 
 
-class _Look:
+class _RunningTap:
     """One running tap (a live view of requests) across all sidecars in the cluster.
 
     It needs no cleanup, because the proxy worker processes end a tap that is no longer polled.
@@ -59,7 +59,7 @@ class _Look:
         self._dropped: dict[str, int] = {}
         self._left_out = 0
 
-    async def take(self) -> Taken:
+    async def take(self) -> PollResult:
         """Poll all agents and return the requests that their sidecars completed since the previous poll.
 
         Raise Refused if every agent that responded reports an error.
@@ -74,4 +74,4 @@ class _Look:
             self._dropped[one.node] = max(one.dropped, self._dropped.get(one.node, 0))
             self._left_out += one.left_out
         records.sort(key=lambda record: record.at_s + record.duration_s)
-        return Taken(tuple(records), sum(self._dropped.values()) + self._left_out, gathered.missing)
+        return PollResult(tuple(records), sum(self._dropped.values()) + self._left_out, gathered.missing)

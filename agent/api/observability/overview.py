@@ -14,7 +14,7 @@ from agent.http.permission import readable
 from agent.http.request import READ, ApiRequest, ApiResponse
 from agent.rpc.calls import AgentTlsCall, ShowAgentTls, StatusResponse
 from agent.rpc.failures import is_unknown_to_server
-from agent.sidecars.chain_check import computed
+from agent.sidecars.chain_check import offload
 from agent.sidecars.registered import MESH_SERVICES
 from agent.state.backend import Backend
 from agent.state.backends.asking import Datacenter
@@ -122,7 +122,7 @@ class OverviewApi(StateFamily):
             "ACLs": mode,
             "Encrypted": is_closed,
             "Services": [
-                _encoded(one, _protocol(one.name, config), _since(one, journal, now_s))
+                _encode_service(one, _protocol(one.name, config), _state_since(one, journal, now_s))
                 for one in result.value.services
                 if one.kind != SIDECAR_KIND
             ],
@@ -133,17 +133,17 @@ class OverviewApi(StateFamily):
         """Return the configuration that decides protocols. It is compiled again only after a change."""
         found: list[ConfigEntry] = []
         for query in _PROTOCOLS:
-            found += await self._cached(request, query)
+            found += await self._read_cached(request, query)
         has_resources = any(entry.kind == RESOURCE for entry in found)
-        namespaces = namespaces_in(await self._cached(request, MESH_SERVICES)) if has_resources else {}
+        namespaces = namespaces_in(await self._read_cached(request, MESH_SERVICES)) if has_resources else {}
         known, config = self._compiled
         if (found, namespaces) != known:
             stored = by_name(found)
-            config = await computed(stored, partial(self._compiler.compile, stored, namespaces))
+            config = await offload(stored, partial(self._compiler.compile, stored, namespaces))
             self._compiled = (found, namespaces), config
         return config
 
-    async def _cached(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> QueryResultT:
+    async def _read_cached(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> QueryResultT:
         if self._cache is None:
             return (await self._backend(request).read(query, ReadOptions())).value
         result, _ = await self._cache.read(query, ReadOptions(), datacenter=self._datacenter, token=request.token)
@@ -168,7 +168,7 @@ def _protocol(name: str, config: EffectiveConfig) -> str:
 
 
 @lru_cache(ROWS_KEPT)
-def _encoded(service: ServiceSummary, protocol: str, since_s: float) -> msgspec.Raw:
+def _encode_service(service: ServiceSummary, protocol: str, since_s: float) -> msgspec.Raw:
     """Encode one service of the overview as JSON.
 
     The result is cached, because few services change between requests.
@@ -176,7 +176,7 @@ def _encoded(service: ServiceSummary, protocol: str, since_s: float) -> msgspec.
     return msgspec.Raw(msgspec.json.encode(_state(service, protocol, since_s)))
 
 
-def _since(service: ServiceSummary, journal: Journal, now_s: float) -> float:
+def _state_since(service: ServiceSummary, journal: Journal, now_s: float) -> float:
     """Return the Unix time when the service entered its current health status.
 
     `journal` is a server's record of recent changes. If it does not have the current status yet, the change has just
@@ -200,13 +200,13 @@ def _state(service: ServiceSummary, protocol: str, since_s: float) -> ServiceSta
         "Tags": service.tags,
         "InMesh": service.is_meshed,
         "Since": rfc3339(since_s) if since_s else None,
-        "Why": reason(service),
+        "Why": unhealthy_reason(service),
         "FailingCheck": service.failing.name if service.failing else "",
         "FailingNode": service.failing.node if service.failing else "",
     }
 
 
-def reason(service: ServiceSummary) -> str:
+def unhealthy_reason(service: ServiceSummary) -> str:
     """Describe why a service is unhealthy, or return "" if it is healthy."""
     counts, failing = service.instances, service.failing
     if not counts.total:

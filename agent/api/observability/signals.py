@@ -168,7 +168,7 @@ class TrafficMetricsApi(Endpoints):
             raise InvalidRequest(f"the query parameter window must be {WINDOW_S_MIN} to {WINDOW_S_MAX:.0f} seconds")
         gathered = await self._gather(MetricsRequest(window_s))
         metrics, authorizer = _metrics_of(gathered), request.rights
-        edges = _seen(map(without_denied_failures, metrics.edges), authorizer)
+        edges = _visible_metrics(map(without_denied_failures, metrics.edges), authorizer)
         service = fold(request.params.get("service"))
         expiry = {
             name: _moment(end)
@@ -185,14 +185,14 @@ class TrafficMetricsApi(Endpoints):
         json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
             "WindowS": window_s,
-            "Missing": _missing(gathered, request.rights),
+            "Missing": _missing_nodes(gathered, request.rights),
             "Edges": [
-                {"Source": edge.source, "Destination": edge.destination, **_golden(edge)}
+                {"Source": edge.source, "Destination": edge.destination, **_golden_metrics(edge)}
                 for edge in edges
                 if not service or is_label_of(edge.source, service) or is_label_of(edge.destination, service)
             ],
             "Services": [
-                {"Name": edge.destination, **_golden(edge)}
+                {"Name": edge.destination, **_golden_metrics(edge)}
                 for edge in by_destination(edges)
                 if not service or is_label_of(edge.destination, service)
             ],
@@ -217,7 +217,7 @@ class TrafficMetricsApi(Endpoints):
         gathered = await self._gather(MetricsRequest(0.0, service)) if may_count else EdgesGathered((), (), ())
         changes = (await self._journal()).changes
         json_form: History = {
-            "Missing": _missing(gathered, request.rights),
+            "Missing": _missing_nodes(gathered, request.rights),
             "Minutes": [
                 {
                     "At": rfc3339(minute * 60.0),
@@ -247,7 +247,7 @@ def _metrics_of(gathered: EdgesGathered) -> TrafficMetrics:
     return gathered.signals or TrafficMetrics()
 
 
-def _missing(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
+def _missing_nodes(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
     """Return the names of the nodes that reported no traffic metrics, limited to those that the caller may read.
 
     A leader of an older release does not collect traffic metrics. In that case, every node counts as missing.
@@ -256,7 +256,7 @@ def _missing(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
     return [node for node in sorted(missing) if authorizer.allows("node", "read", node)]
 
 
-def _seen(edges: Iterable[EdgeMetrics], authorizer: AclAuthorizer) -> tuple[EdgeMetrics, ...]:
+def _visible_metrics(edges: Iterable[EdgeMetrics], authorizer: AclAuthorizer) -> tuple[EdgeMetrics, ...]:
     """Filter traffic metrics to the pairs of source and destination on which the caller has `service:read`.
 
     An empty or wildcard source needs no permission.
@@ -286,7 +286,7 @@ def _percentiles(latencies: Sequence[int]) -> tuple[float | None, float | None, 
 _moment = lru_cache(1024)(rfc3339)  # many edges share a timestamp, because an agent samples them together
 
 
-def _golden(edge: EdgeMetrics) -> Golden:
+def _golden_metrics(edge: EdgeMetrics) -> Golden:
     counts = edge.counts
     median, p99, is_bound = _percentiles(counts.latencies)
     return {

@@ -17,7 +17,7 @@ NDJSON_TYPE = "application/x-ndjson"
 QUERY = ("service", "direction", "method", "path-prefix", "status", "source", "target", "headers", "max")
 
 
-class Taken(NamedTuple):
+class PollResult(NamedTuple):
     """The result of one poll: the completed requests, the total number dropped, and the agents that did not respond."""
 
     records: tuple[TapRecord, ...]
@@ -49,7 +49,7 @@ def tap_filter(request: ApiRequest) -> TapFilter:
 
 
 async def stream_requests(
-    take: Callable[[], Awaitable[Taken]],
+    take: Callable[[], Awaitable[PollResult]],
     end: Callable[[], Awaitable[None]],
     count_max: int,
     send: Send,
@@ -73,7 +73,7 @@ async def stream_requests(
             try:
                 taken = await take()
             except Unreachable:
-                taken = Taken((), 0)  # the only worker died; continue with its replacement
+                taken = PollResult((), 0)  # the only worker died; continue with its replacement
             except MeshError as error:
                 await send(error_line(str(error)))
                 return

@@ -20,7 +20,7 @@ from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import EdgesGathered
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
-from mesh.authz.dry_run import Change, EvaluatedEdge, Outcome, evaluate, replaced
+from mesh.authz.dry_run import Change, EvaluatedEdge, Outcome, evaluate, replace_intentions
 from mesh.authz.observed import MINUTES, ObservedListener
 from mesh.errors import InvalidRequest
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
@@ -138,7 +138,7 @@ class TrafficApi(StateFamily):
         query=("since",),
         answer=list[ObservedService],
     )
-    async def _local(self, request: ApiRequest) -> ApiResponse:
+    async def _local_traffic(self, request: ApiRequest) -> ApiResponse:
         listeners = visible_listeners(
             request.rights, await self._observed_here(_since_s(request)), node=self._node_name
         )
@@ -180,14 +180,14 @@ class TrafficApi(StateFamily):
         since_s = _since_s(request)
         enforce = request.params.flag("enforce")
         with limited_patterns():
-            proposed, destinations = _proposal(request.json(), least=0 if enforce else 1)
+            proposed, destinations = _parse_proposal(request.json(), least=0 if enforce else 1)
         current = (await self._backend(request).read(ListIntentions(), ReadOptions())).value
         audited = await audited_services(self._agents_own)
         gathered = await self._gather(request.token, since_s)
         evaluated = evaluate(
             gathered.listeners,
             current,
-            replaced(current, proposed, destinations),
+            replace_intentions(current, proposed, destinations),
             default_allow=await is_allowed_by_default(self._default_allow),
             audited=audited,
             enforced=lambda service: (
@@ -215,7 +215,7 @@ def _since_s(request: ApiRequest) -> float:
     return since_s
 
 
-def _proposal(body: object, *, least: int) -> tuple[list[Intention], list[str]]:
+def _parse_proposal(body: object, *, least: int) -> tuple[list[Intention], list[str]]:
     """Parse the body of an intentions dry run. Return the proposed intentions and their destination service names.
 
     `least` is the minimum number of service-intentions entries in the body. An entry without sources proposes removing

@@ -190,15 +190,15 @@ def _token(info: JoinTokenInfo, token: str = "") -> JoinTokenRow:
     }
 
 
-def why_open(report: AgentTlsReport) -> str:
+def unprotected_warning(report: AgentTlsReport) -> str:
     """Return a warning that the cluster is unprotected if agents need no TLS certificate.
 
     Return "" if they need one.
     """
     if report.required:
         return ""
-    who = "Anyone who reaches port 8300 of a server can read and change everything"
-    return f"{who}, because agents need no certificate. Run `mesh secure` or `mesh tls require`"
+    subject = "Anyone who reaches port 8300 of a server can read and change everything"
+    return f"{subject}, because agents need no certificate. Run `mesh secure` or `mesh tls require`"
 
 
 def _status(report: AgentTlsReport) -> TlsStatus:
@@ -208,7 +208,7 @@ def _status(report: AgentTlsReport) -> TlsStatus:
         "Required": report.required,
         "ServersByToken": report.servers_by_token,
         "GossipEncrypted": report.gossip_encrypted,
-        "Open": why_open(report),
+        "Open": unprotected_warning(report),
         "Members": [
             {
                 "Node": one.node,

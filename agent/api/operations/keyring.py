@@ -15,7 +15,7 @@ from agent.http.request import ApiRequest, ApiResponse, empty_response, json_res
 from agent.parsing.error_texts import code_of_text
 from agent.parsing.strict_json import Fields
 from agent.rpc.calls import KeyringCall, KeyringReport
-from mesh.errors import InvalidRequest, Refused, listed
+from mesh.errors import InvalidRequest, Refused, format_problems
 from mesh.gossip.internal_queries import KeyAction
 from mesh.gossip.queries import RELAY_FACTOR_MAX
 
@@ -103,7 +103,7 @@ class KeyringApi(Endpoints):
         reports = await self._change_keys(request.token, replace(call, skips_failed=request.params.flag("skip-failed")))
         problems = [text for report in reports for text in _problems(report)]
         if problems:
-            raise Refused(listed(problems), code=code_of_text(listed(problems)))
+            raise Refused(format_problems(problems), code=code_of_text(format_problems(problems)))
         return reports
 
 

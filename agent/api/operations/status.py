@@ -2,17 +2,17 @@
 
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.http.permission import ANYBODY
+from agent.http.permission import PUBLIC
 from agent.http.request import ApiRequest, ApiResponse, json_response
 
 
 class StatusApi(StateFamily):
     """The status endpoints. They work without a leader, so that they can be used to diagnose an outage."""
 
-    @route("GET /v1/status/leader", "Get the Raft leader's address; empty if there is no leader", ANYBODY, answer=str)
+    @route("GET /v1/status/leader", "Get the Raft leader's address; empty if there is no leader", PUBLIC, answer=str)
     async def _leader(self, request: ApiRequest) -> ApiResponse:
         return json_response(await self._backend(request).leader_address())
 
-    @route("GET /v1/status/peers", "List the addresses of the voting servers", ANYBODY, answer=list[str])
+    @route("GET /v1/status/peers", "List the addresses of the voting servers", PUBLIC, answer=list[str])
     async def _peers(self, request: ApiRequest) -> ApiResponse:
         return json_response(list(await self._backend(request).peer_addresses()))

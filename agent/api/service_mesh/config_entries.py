@@ -9,15 +9,15 @@ from agent.analysis.workloads import MemberTags
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.filtering import filtered
+from agent.api.common.filtering import filter_rows
 from agent.api.common.shapes import JsonObject, config_entry_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.service_mesh.entry_status import KINDS_WITH_STATUS, EntryStatuses, json_with_status
 from agent.definitions.certificate_check import require_stored_key
 from agent.definitions.config_entry import checked_config_entry, entry_schema
-from agent.http.permission import ANYBODY, Precheck, by_handler, by_servers, peek, readable
+from agent.http.permission import PUBLIC, Precheck, by_handler, by_servers, peek, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, ResponseSpec, json_response, require_applied
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from agent.parsing.strict_json import MalformedJson
 from agent.sidecars.chain_check import check_chains, check_rules
 from agent.state.backend import Backend
@@ -78,7 +78,7 @@ class ConfigApi(StateFamily):
     async def _put(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
         try:
-            with collected(lenient=False) as notices:
+            with collect_warnings(lenient=False) as notices:
                 entry = checked_config_entry(request.json())
         except MalformedJson as error:
             raise InvalidRequest(f"Request decoding failed: {error}", code=error.code) from error
@@ -133,7 +133,7 @@ class ConfigApi(StateFamily):
         if kind not in KINDS_WITH_STATUS:
             return await self._list_of(request, ListConfigEntries(kind), config_entry_json, "config-entry")
         entries, result = await self._read(request, ListConfigEntries(kind))
-        return result.response(filtered(request, await self._with_status(entries, result), "config-entry"))
+        return result.response(filter_rows(request, await self._with_status(entries, result), "config-entry"))
 
     @route(
         "GET /v1/config/:kind/:name",
@@ -164,7 +164,7 @@ class ConfigApi(StateFamily):
     @route(
         "DELETE /v1/config/:kind",
         "Deleting config entries without a name is not supported",
-        ANYBODY,  # always fails because the name is missing
+        PUBLIC,  # always fails because the name is missing
         answer=Never,
         others=(NOT_FOUND,),
     )

@@ -8,7 +8,7 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import StateFamily
 from agent.api.common.shapes import ca_roots_json
 from agent.api.query_descriptions import FLAG
-from agent.http.permission import ANYBODY, Precheck, by_servers
+from agent.http.permission import PUBLIC, Precheck, by_servers
 from agent.http.request import READ, ApiRequest, ApiResponse, ResponseSpec, empty_response, json_response
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.rpc.calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
@@ -97,7 +97,7 @@ class ConnectCaApi(StateFamily):
     @route(
         "GET /v1/connect/ca/roots",
         "List the trusted CA root certificates",
-        ANYBODY,
+        PUBLIC,
         query=(*READ, "pem"),
         parameters={"pem": (FLAG, "Return the certificates in PEM format")},
         answer=answers.CaRoots,

@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.analysis.located import LOOKED_AT_MAX, Located, namespaces_of
-from agent.analysis.routing import Routing, destination_services, routing
+from agent.analysis.routing import Routing, describe_routing, destination_services
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.service_mesh.chain_shape import DiscoveryChainAnswer, chain_json
@@ -92,7 +92,7 @@ class DiscoveryChainApi(StateFamily):
         located = Located(self._agents_own)
         await located.read((service,))
         ports = ServicePorts(row.service for row in located.instances[service])
-        describe = partial(routing, service, ports, caller_namespace=namespace, datacenter=self._datacenter)
+        describe = partial(describe_routing, service, ports, caller_namespace=namespace, datacenter=self._datacenter)
         while True:  # the namespaces of the destinations decide which resources refer to them
             namespaces = located.homes
             try:

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from agent.api.common.shapes import JsonObject, config_entry_json
-from agent.sidecars.chain_check import computed
-from agent.sidecars.scopes import ENTRIES_BY_KIND, merged
+from agent.sidecars.chain_check import offload
+from agent.sidecars.scopes import ENTRIES_BY_KIND, merge_entries
 from agent.state.backend import Backend
 from mesh.effective.compiler import ConfigCompiler
 from mesh.gateways.consul.compiler import ConsulCompiler
@@ -31,8 +31,8 @@ class EntryStatuses:
 
     async def read(self, backend: Backend, options: ReadOptions) -> Mapping[Source, Status]:
         """Return the status of every entry. A route's status depends on entries that its reader need not see."""
-        stored = by_name(merged([(await backend.read(query, options)).value for query in ENTRIES_BY_KIND]))
-        return await computed(stored, lambda: self._statuses(stored))
+        stored = by_name(merge_entries([(await backend.read(query, options)).value for query in ENTRIES_BY_KIND]))
+        return await offload(stored, lambda: self._statuses(stored))
 
     def _statuses(self, stored: Entries) -> Mapping[Source, Status]:
         with self._lock:

@@ -6,7 +6,7 @@ from typing import Annotated, NotRequired, TypedDict
 from agent.api.common import answers
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.filtering import filtered
+from agent.api.common.filtering import filter_rows
 from agent.api.common.shapes import JsonObject, intention_json, service_health_json
 from agent.api.discovery.summaries import ServiceOverview, overview_json
 from agent.http.permission import by_agent, readable
@@ -186,7 +186,7 @@ class GatewaysApi(StateFamily):
             )
             read_result = await self._backend(request).read(query, ReadOptions(consistency=result.options.consistency))
             rows += [row for row in read_result.value if row.service.kind == INGRESS]
-        return result.response(filtered(request, [service_health_json(row) for row in rows], "service-health"))
+        return result.response(filter_rows(request, [service_health_json(row) for row in rows], "service-health"))
 
     @route(
         "GET /v1/exported-services",
@@ -195,7 +195,7 @@ class GatewaysApi(StateFamily):
         query=READ,
         answer=list[ExportedService],
     )
-    async def _exported(self, request: ApiRequest) -> ApiResponse:
+    async def _list_exported(self, request: ApiRequest) -> ApiResponse:
         """List the services in the exported-services entry, each with its consumer peers."""
         query = ListConfigEntries("exported-services")
         options = await self._when_any_changed(request, (query, ListNodeHealth()))
@@ -218,7 +218,7 @@ class GatewaysApi(StateFamily):
         query=(*READ, "peer"),
         answer=list[ImportedService],
     )
-    async def _imported(self, request: ApiRequest) -> ApiResponse:
+    async def _list_imported(self, request: ApiRequest) -> ApiResponse:
         query = ListImportedServices(request.params.get("peer"))
         return await self._list_of(request, query, lambda row: {"Service": row.name, "SourcePeer": row.origin.peer})
 
@@ -258,4 +258,4 @@ class GatewaysApi(StateFamily):
         linked = {link.service for link in links if link.gateway == gateway}
         rules = await self._backend(request).read(ListIntentions(), ReadOptions(consistency=result.options.consistency))
         rows = [intention_json(rule) for rule in rules.value if rule.destination in (linked | {WILDCARD}) and linked]
-        return json_response(filtered(request, rows, "intention"), headers=result.headers)
+        return json_response(filter_rows(request, rows, "intention"), headers=result.headers)

@@ -205,7 +205,7 @@ class IntentionsApi(StateFamily):
         intention = self._intention(fields, source, destination, intention_id)
         existing = await self._backend(request).read(GetIntention(source, destination), ReadOptions())
         if existing.value is not None and not existing.value.is_replicated:
-            raise _duplicate(source, destination)
+            raise _duplicate_error(source, destination)
         _, warnings = await self._upsert(request, intention)
         return json_response({"ID": intention_id}, headers=warnings)
 
@@ -244,7 +244,7 @@ class IntentionsApi(StateFamily):
         pair = fold(source), fold(old.destination)
         taken = next((row for row in rows.value if (fold(row.source), fold(row.destination)) == pair), old)
         if taken.intention_id != intention_id:
-            raise _duplicate(source, old.destination)
+            raise _duplicate_error(source, old.destination)
         changed = self._intention(fields, source, old.destination, intention_id)
         _, warnings = await self._upsert(request, replace(changed, created_at_s=old.created_at_s))
         # Older servers do not rename in one step, so delete the intention of the previous source if it remains.
@@ -346,7 +346,7 @@ def _require_default(namespace: str, what: str) -> None:
         raise Refused(f'Invalid {what} "{namespace}": Namespaces is a Consul Enterprise feature')
 
 
-def _duplicate(source: str, destination: str) -> Refused:
+def _duplicate_error(source: str, destination: str) -> Refused:
     return Refused(
         f"duplicate intention found: an intention from {source!r} to {destination!r} already exists",
         code=Code.ALREADY_EXISTS,

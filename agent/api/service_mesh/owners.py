@@ -106,7 +106,7 @@ class OwnersApi(StateFamily):
     async def _put(self, request: ApiRequest) -> ApiResponse:
         owner = _owner(request)
         parsed = await trio.to_thread.run_sync(
-            _parsed, request.body, owner, abandon_on_cancel=True, limiter=LARGE_READS
+            _parse_changes, request.body, owner, abandon_on_cancel=True, limiter=LARGE_READS
         )
         results = [_result("invalid", one) if isinstance(one, str) else _result("postponed") for one in parsed]
         valid = [one for one in parsed if isinstance(one, _Change)]
@@ -162,7 +162,7 @@ def _owner(request: ApiRequest) -> str:
     return owner
 
 
-def _parsed(body: bytes, owner: str) -> list[_Change | str]:
+def _parse_changes(body: bytes, owner: str) -> list[_Change | str]:
     """Return each change in a request's body, or the reason why it is invalid."""
     try:
         changes = msgspec.json.decode(body, type=list[OwnedChange])

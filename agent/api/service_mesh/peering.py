@@ -154,7 +154,7 @@ class PeeringApi(StateFamily):
         query=(*READ, "peer"),
         answer=list[ExportedName],
     )
-    async def _exported(self, request: ApiRequest) -> ApiResponse:
+    async def _list_exported(self, request: ApiRequest) -> ApiResponse:
         if not (name := request.params.get("peer")):
             raise Refused("must provide PeerName")
         options = request.read_options()

@@ -10,7 +10,7 @@ from agent.state.backend import Backend
 from mesh.errors import InvalidRequest
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.packed_entries import packed
+from mesh.model.packed_entries import pack_entries
 from mesh.model.query import ListConfigEntries, ReadOptions
 from mesh.traffic.graph import by_name
 
@@ -25,7 +25,7 @@ async def stored_by_name(backend: Backend, kinds: Iterable[str]) -> dict[tuple[s
 
 async def packed_within_limit(command: EntriesApply) -> EntriesApply:
     """Compress a large command. Raise InvalidRequest if it still does not fit in a log entry."""
-    command = await trio.to_thread.run_sync(packed, command)
+    command = await trio.to_thread.run_sync(pack_entries, command)
     if len(command.packed) > WRITE_BYTES_MAX:
         raise InvalidRequest(
             f"the resources take {len(command.packed)} bytes compressed, "

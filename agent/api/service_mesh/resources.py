@@ -43,7 +43,7 @@ from agent.http.request import (
     json_response,
     require_applied,
 )
-from agent.sidecars.chain_check import check_apply, computed
+from agent.sidecars.chain_check import check_apply, offload
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.runtime import Runtime
@@ -205,13 +205,13 @@ class ResourcesApi(StateFamily):
             raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
         if any(fault.controls_access for fault in reading.faults):
             raise InvalidRequest(f"{_format_errors([str(fault) for fault in reading.faults])}\n{NOT_DROPPED}")
-        current = await self._current(request, reading.accepted)
+        current = await self._stored_entries(request, reading.accepted)
         changes = [(accepted, _change(accepted.entry, current)) for accepted in reading.accepted]
         try:
-            changes, notes = await self._checked(changes, is_lenient=is_lenient)
+            changes, notes = await self._validate_changes(changes, is_lenient=is_lenient)
         except Refused as error:
-            raise _located(error, changes) from error
-        written = _written(changes)
+            raise _conflict_error(error, changes) from error
+        written = _written_entries(changes)
         subsets = await undefined_subsets(self._backend(request), written)
         route_notes = await self._route_notes(request, written)
         effects = await self._effects(request, [accepted.entry for accepted, change in changes if change != "skipped"])
@@ -231,10 +231,14 @@ class ResourcesApi(StateFamily):
         }
         return json_response(result)
 
-    async def _checked(self, changes: _Changes, *, is_lenient: bool) -> tuple[_Changes, dict[str, tuple[str, ...]]]:
+    async def _validate_changes(
+        self, changes: _Changes, *, is_lenient: bool
+    ) -> tuple[_Changes, dict[str, tuple[str, ...]]]:
         """Validate the changes against the stored configuration, and return them with notes. Raises Refused."""
         try:
-            return changes, await check_apply(self._agents_own, _written(changes), (), datacenter=self._datacenter)
+            return changes, await check_apply(
+                self._agents_own, _written_entries(changes), (), datacenter=self._datacenter
+            )
         except Refused as error:
             # Skipping a resource that only relaxes mTLS cannot widen access. If the rest passes, it was the cause.
             if not is_lenient or not any(_only_relaxes_mtls(*one) for one in changes):
@@ -245,7 +249,7 @@ class ResourcesApi(StateFamily):
                 else (accepted, change)
                 for accepted, change in changes
             ]
-        return await self._checked(rest, is_lenient=False)
+        return await self._validate_changes(rest, is_lenient=False)
 
     async def _effects(self, request: ApiRequest, proposed: Sequence[ConfigEntry]) -> dict[str, tuple[str, ...]]:
         """Return warnings about policies that would have no effect if the config entries in `proposed` were applied.
@@ -269,7 +273,7 @@ class ResourcesApi(StateFamily):
         notes = _by_subject(await self._checks.of_resources(self._backend(request), entries, (), options))
         notes |= validity_notes(entries, self._runtime.unix_time_s())
         notes |= await self._route_notes(request, entries)  # these are about other kinds
-        return [_stored(one, document_of(one), notes.get(name_of(one.kind, one.name), ())) for one in entries]
+        return [_stored_json(one, document_of(one), notes.get(name_of(one.kind, one.name), ())) for one in entries]
 
     @route(
         "DELETE /v1/resources",
@@ -287,7 +291,7 @@ class ResourcesApi(StateFamily):
         reading = await _read(_admitted_body(request), names_only=True)
         if reading.faults:
             raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
-        current = await self._current(request, reading.accepted, is_deletion=True)
+        current = await self._stored_entries(request, reading.accepted, is_deletion=True)
         there = [accepted.entry for accepted in reading.accepted if _key(accepted.entry) in current]
         if not await self._remove(
             request, [current[one.key] for one in there], cas_index, dry_run=request.params.flag("dry-run")
@@ -416,7 +420,7 @@ class ResourcesApi(StateFamily):
         findings += await egress_findings(backend, gateways, self._datacenter, self._default_allow)
         if _reads_own(request):
             own = partial(own_findings, findings, request.rights, gateways.stored)
-            findings = await computed({}, own, rows=len(findings))
+            findings = await offload({}, own, rows=len(findings))
         result: list[AnalysisFinding] = [
             {"Code": one.code, "Subject": one.subject, "Text": one.text, "Advice": one.advice} for one in findings
         ]
@@ -426,8 +430,8 @@ class ResourcesApi(StateFamily):
         """Return the state to analyze and the entries in the body. Without mesh:read, they must be the caller's own."""
         if not _reads_own(request) or request.params.datacenter():  # a token can have other permissions there
             request.rights.require("mesh", "read")
-            return self._backend(request), await _proposed(request.body)
-        proposed = await _proposed(_admitted_body(request))
+            return self._backend(request), await _parse_proposed(request.body)
+        proposed = await _parse_proposed(_admitted_body(request))
         await self._stored_for_team(request, proposed, is_deletion=False)
         return with_all_resources(self._backend(request), self._agents_own), proposed
 
@@ -441,7 +445,7 @@ class ResourcesApi(StateFamily):
     )
     async def _delete_one(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
-        entry = await self._found(request, request.captures["name"])
+        entry = await self._read_entry(request, request.captures["name"])
         if _is_team(request, "write"):
             await self._stored_for_team(request, [entry], is_deletion=True)
         _require_unowned(entry)
@@ -478,12 +482,12 @@ class ResourcesApi(StateFamily):
         stored = await stored_by_name(self._agents_own, (entry.kind for entry in entries))
         resources = [entry for entry in entries if entry.kind == RESOURCE]
         deleted = [entry.name for entry in resources if is_deletion and entry.key in stored]
-        await computed(
+        await offload(
             stored, partial(require_resources, stored, request.rights, () if is_deletion else resources, deleted)
         )
         return stored
 
-    async def _current(
+    async def _stored_entries(
         self, request: ApiRequest, wanted: Sequence[Accepted], *, is_deletion: bool = False
     ) -> dict[tuple[str, str], ConfigEntry]:
         """Return the stored entries of the kinds in `wanted`. Raise InvalidRequest if a wanted one has an owner."""
@@ -524,11 +528,11 @@ class ResourcesApi(StateFamily):
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:
         name = request.captures["name"]
-        if own := await self._own(request, name):
+        if own := await self._read_writable(request, name):
             return own[1].response((await self._shown(request, (own[0],)))[0])
         entry, result = await self._read(request, GetConfigEntry(RESOURCE, name))
         if entry is None:
-            return result.not_found(_missing(name), Code.RESOURCE_NOT_FOUND)
+            return result.not_found(_not_found_text(name), Code.RESOURCE_NOT_FOUND)
         return result.response((await self._shown(request, (entry,)))[0])
 
     async def _read_own(self, request: ApiRequest) -> tuple[tuple[ConfigEntry, ...], ReadResult]:
@@ -536,29 +540,29 @@ class ResourcesApi(StateFamily):
         options = request.read_options()
         result = await self._agents_own.read(ListConfigEntries(RESOURCE), options)
         authorizer, rows = request.rights, result.value
-        own = await computed(
+        own = await offload(
             {}, lambda: tuple(one for one in rows if may_manage(authorizer, document_of(one))), rows=len(rows)
         )
         return own, ReadResult(replace(result.meta, is_less=len(own) < len(rows) and bool(request.token)), options)
 
-    async def _own(self, request: ApiRequest, name: str) -> tuple[ConfigEntry, ReadResult] | None:
+    async def _read_writable(self, request: ApiRequest, name: str) -> tuple[ConfigEntry, ReadResult] | None:
         """Return a resource if the caller lacks mesh:read, but may write it. Raise NotFound if its name is free."""
         if not _reads_own(request):
             return None
         options = request.read_options()
         result = await self._agents_own.read(GetConfigEntry(RESOURCE, name), options)
         if result.value is None:
-            raise NotFound(_missing(name), code=Code.RESOURCE_NOT_FOUND)
+            raise NotFound(_not_found_text(name), code=Code.RESOURCE_NOT_FOUND)
         if not may_manage(request.rights, document_of(result.value)):
             return None
         return result.value, ReadResult(result.meta, options)
 
-    async def _found(self, request: ApiRequest, name: str) -> ConfigEntry:
-        if own := await self._own(request, name):
+    async def _read_entry(self, request: ApiRequest, name: str) -> ConfigEntry:
+        if own := await self._read_writable(request, name):
             return own[0]
         entry = (await self._backend(request).read(GetConfigEntry(RESOURCE, name), ReadOptions())).value
         if entry is None:
-            raise NotFound(_missing(name), code=Code.RESOURCE_NOT_FOUND)
+            raise NotFound(_not_found_text(name), code=Code.RESOURCE_NOT_FOUND)
         return entry
 
 
@@ -606,7 +610,7 @@ async def _read(body: bytes, *, names_only: bool = False) -> Reading:
         raise InvalidRequest(str(error)) from None
 
 
-async def _proposed(body: bytes) -> list[ConfigEntry]:
+async def _parse_proposed(body: bytes) -> list[ConfigEntry]:
     """Parse the manifests in a request body into config entries. Raise InvalidRequest if any manifest is invalid."""
     reading = await _read(body)
     if reading.faults:
@@ -634,11 +638,11 @@ def _change(entry: ConfigEntry, current: Mapping[tuple[str, str], ConfigEntry]) 
     return "unchanged" if same_contents(entry, former) and not former.is_replicated else "changed"
 
 
-def _written(changes: Iterable[tuple[Accepted, Change]]) -> tuple[ConfigEntry, ...]:
+def _written_entries(changes: Iterable[tuple[Accepted, Change]]) -> tuple[ConfigEntry, ...]:
     return tuple(accepted.entry for accepted, change in changes if change in ("created", "changed"))
 
 
-def _located(error: Refused, changes: Iterable[tuple[Accepted, Change]]) -> InvalidRequest:
+def _conflict_error(error: Refused, changes: Iterable[tuple[Accepted, Change]]) -> InvalidRequest:
     """Return a conflict as a client error, with the line of the first changed document that concerns its subject."""
     changed = [accepted for accepted, change in changes if change in ("created", "changed")]
     if not changed:
@@ -659,7 +663,7 @@ def _only_relaxes_mtls(accepted: Accepted, change: Change) -> bool:
     return {one.text("mode") for one in modes} - {"", "UNSET"} == {"PERMISSIVE"}
 
 
-def _missing(name: str) -> str:
+def _not_found_text(name: str) -> str:
     return f"there is no resource {name}; names have the form kind/namespace/name"
 
 
@@ -688,7 +692,7 @@ def _by_subject(findings: Iterable[Finding]) -> dict[str, tuple[str, ...]]:
     return notes
 
 
-def _stored(entry: ConfigEntry, document: Document, effects: Iterable[str]) -> StoredResource:
+def _stored_json(entry: ConfigEntry, document: Document, effects: Iterable[str]) -> StoredResource:
     json_form: StoredResource = {
         "Kind": document.kind,
         "Namespace": document.namespace,

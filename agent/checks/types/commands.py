@@ -69,7 +69,7 @@ async def run_command(
     `given` is the data for the command's stdin, and `environment` holds additional environment variables. On timeout,
     kills the command's process group and returns None. Raises OSError if the command cannot be started.
     """
-    async with running(command, with_input=given is not None, environment=environment) as process:
+    async with start_command(command, with_input=given is not None, environment=environment) as process:
         assert process.stdout is not None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_read, process.stdout, output)
@@ -84,7 +84,7 @@ async def run_command(
 
 
 @asynccontextmanager
-async def running(
+async def start_command(
     command: Sequence[str], *, with_input: bool = False, environment: Mapping[str, str] | None = None
 ) -> AsyncIterator[trio.Process]:
     """Start a command and yield its process, with stderr merged into stdout.

@@ -80,7 +80,7 @@ class Connector:
     async def reach(self, address: Address) -> None:
         """Test that `address` accepts TCP connections, by connecting and closing. Raises OSError if it does not."""
         address = await self.allowed(address)
-        sock = await _connected(address, self._new_socket)
+        sock = await _open_socket(address, self._new_socket)
         if sock is None:
             await trio.aclose_forcefully(await trio.open_tcp_stream(*address))
         else:
@@ -103,7 +103,7 @@ class Connector:
         if not self._forbidden:
             return address  # keep the name, so that all of its addresses are tried
         target = str(found[0][4][0])
-        if any(_means(target) in network for network in self._forbidden):
+        if any(_effective_address(target) in network for network in self._forbidden):
             raise OSError(f"{target} is in forbidden_check_networks of this agent")
         return target, port
 
@@ -123,7 +123,7 @@ class Connector:
         return context
 
 
-def _means(address: str) -> IPv4Address | IPv6Address:
+def _effective_address(address: str) -> IPv4Address | IPv6Address:
     """Return the IP address that a connection to `address` really reaches.
 
     An IPv4-mapped IPv6 address becomes the IPv4 address, and 0.0.0.0 or :: becomes the loopback address.
@@ -137,13 +137,13 @@ def _means(address: str) -> IPv4Address | IPv6Address:
 
 
 async def _connect(address: Address, new_socket: NewSocket | None) -> trio.SocketStream:
-    sock = await _connected(address, new_socket)
+    sock = await _open_socket(address, new_socket)
     if sock is None:
         return await trio.open_tcp_stream(*address)
     return trio.SocketStream(trio.socket.from_stdlib_socket(sock))
 
 
-async def _connected(address: Address, new_socket: NewSocket | None) -> socket.socket | None:
+async def _open_socket(address: Address, new_socket: NewSocket | None) -> socket.socket | None:
     """Return a socket connected to `address`, or None for a host name in the agent's own network namespace."""
     if new_socket is not None:
         *others, last = await trio.socket.getaddrinfo(*address, type=trio.socket.SOCK_STREAM)

@@ -12,7 +12,7 @@ from agent.checks.types.connections import Connector
 from agent.checks.types.http_exchange import exchange
 from agent.checks.types.result import CheckResult, Tail
 from agent.net.addresses import split_address
-from agent.net.reasons import why
+from agent.net.reasons import short_reason
 from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead
 from mesh.model.check import CheckDefinition
@@ -68,7 +68,7 @@ async def run_docker(definition: CheckDefinition, connector: Connector, *, outpu
         inspected = await _call(connector, "inspect exec", container, "GET", f"{exec_path}/json")
         code = msgspec.json.decode(inspected, type=_Inspected).ExitCode
     except (ProtocolError, OSError, trio.BrokenResourceError, msgspec.DecodeError) as error:
-        return CheckResult("critical", f"docker container {container}: {why(error)}")
+        return CheckResult("critical", f"docker container {container}: {short_reason(error)}")
     if code is None:
         return CheckResult("critical", f"docker container {container}: the command has not ended")
     return CheckResult(exit_status(code), output.report)
@@ -123,4 +123,4 @@ async def _connect(connector: Connector) -> trio.abc.Stream:
             return await trio.open_unix_socket(place)
         return await connector.connect(address)
     except OSError as error:
-        raise ProtocolError(f"cannot reach Docker at {where}: {why(error)}") from error
+        raise ProtocolError(f"cannot reach Docker at {where}: {short_reason(error)}") from error

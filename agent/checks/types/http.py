@@ -13,7 +13,7 @@ from agent.checks.types.connections import Connector
 from agent.checks.types.http_exchange import exchange
 from agent.checks.types.result import CheckResult, Tail
 from agent.net.addresses import Address
-from agent.net.reasons import why
+from agent.net.reasons import short_reason
 from mesh.errors import ProtocolError
 from mesh.http.fields import HOP_BY_HOP, Headers
 from mesh.http.head import RequestHead
@@ -76,7 +76,7 @@ async def run_http(definition: CheckDefinition, connector: Connector, *, output_
     try:
         status, body = await _follow(definition, connector, output_bytes_max)
     except (ProtocolError, ValueError, OSError, ssl.SSLError, trio.BrokenResourceError) as error:
-        return CheckResult("critical", f'{method} "{url}": {why(error)}')
+        return CheckResult("critical", f'{method} "{url}": {short_reason(error)}')
     phrase = f" {http.HTTPStatus(status).phrase}" if status in _STATUSES else ""
     output = f"HTTP {method} {url}: {status}{phrase} Output: {body}"
     if 200 <= status <= 299:

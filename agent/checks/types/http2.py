@@ -8,7 +8,7 @@ from agent.checks.types.connections import Connector
 from agent.checks.types.result import CheckResult
 from agent.checks.types.sockets import address_of
 from agent.net.addresses import join_address
-from agent.net.reasons import why
+from agent.net.reasons import short_reason
 from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.http2.frames import ACK, GOAWAY, PING, frame_head
@@ -31,14 +31,14 @@ async def run_h2ping(definition: CheckDefinition, connector: Connector) -> Check
     try:
         stream = await connector.connect(address_of(definition.h2ping), tls=tls, protocol="h2")
     except _ERRORS as error:
-        return CheckResult("critical", f"Failed to dial to {definition.h2ping}: {why(error)}")
+        return CheckResult("critical", f"Failed to dial to {definition.h2ping}: {short_reason(error)}")
     try:
         session = _Session(stream)
         session.connection.send_control(frame_head(len(_PING), PING, 0, 0) + _PING)
         while not session.is_ping_acknowledged:
             await session.receive()
     except _ERRORS as error:
-        return CheckResult("critical", f"HTTP2 ping failed: {why(error)}")
+        return CheckResult("critical", f"HTTP2 ping failed: {short_reason(error)}")
     finally:
         await trio.aclose_forcefully(stream)
     return CheckResult("passing", "HTTP2 ping was successful")
@@ -57,7 +57,7 @@ async def run_grpc(definition: CheckDefinition, connector: Connector) -> CheckRe
         finally:
             await trio.aclose_forcefully(stream)
     except _ERRORS as error:
-        return CheckResult("critical", f"gRPC {definition.grpc}: {why(error)}")
+        return CheckResult("critical", f"gRPC {definition.grpc}: {short_reason(error)}")
     if status != "SERVING":
         return CheckResult("critical", f"gRPC {definition.grpc} serving status: {status}")
     return CheckResult("passing", f"gRPC check {definition.grpc}: success")
@@ -93,12 +93,12 @@ class _Session:
             self.is_ping_acknowledged |= kind == PING and bool(flags & ACK)
             # After a GOAWAY without an error, a server still completes earlier requests (RFC 9113, section 6.8).
             if kind == GOAWAY and (code := int.from_bytes(payload[4:8], "big")):
-                raise _aborted(code)
+                raise _aborted_error(code)
             at = end
         self._rest = data[at:]
 
 
-def _aborted(code: int) -> ProtocolError:
+def _aborted_error(code: int) -> ProtocolError:
     return ProtocolError(f"the server aborted the health check with HTTP/2 error code {code}")
 
 
@@ -129,7 +129,7 @@ async def _call_health_check(stream: trio.abc.Stream, service: str, *, authority
                     {name.decode(): text.decode(errors="replace") for name, text in fields.items()}, response
                 )
             if delivery.reset != NOT_RESET or delivery.fault:
-                raise ProtocolError(delivery.fault) if delivery.fault else _aborted(delivery.reset)
+                raise ProtocolError(delivery.fault) if delivery.fault else _aborted_error(delivery.reset)
 
 
 def _status(fields: dict[str, str], response: bytes) -> str:

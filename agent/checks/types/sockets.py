@@ -7,7 +7,7 @@ import trio
 from agent.checks.types.connections import Connector
 from agent.checks.types.result import CheckResult
 from agent.net.addresses import Address, split_address
-from agent.net.reasons import reason_of, why
+from agent.net.reasons import reason_of, short_reason
 from mesh.model.check import CheckDefinition
 
 UDP_SILENCE_S = 2.0  # default wait; an ICMP "port unreachable" arrives within a round trip
@@ -30,7 +30,7 @@ async def run_tcp(definition: CheckDefinition, connector: Connector) -> CheckRes
         else:
             await connector.reach(address)
     except (OSError, ssl.SSLError, trio.BrokenResourceError) as error:
-        return CheckResult("critical", f"{what}: {why(error)}")
+        return CheckResult("critical", f"{what}: {short_reason(error)}")
     return CheckResult("passing", f"{what}: Success")
 
 

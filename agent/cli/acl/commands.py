@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, cast, get_args
 
 import click
 
-from agent.cli.acl.grants import whole_id
+from agent.cli.acl.grants import resolve_id_prefix
 from agent.cli.acl.methods import auth_method, binding_rule
 from agent.cli.acl.output import Row, print_token, row_of, rows_of, show
 from agent.cli.acl.policies import policy, role, templated_policy
@@ -110,7 +110,7 @@ def grant(*, accessor: str, permission: str, name: str, prefix: bool, **_: objec
     if not name and not prefix and resource not in WITHOUT_NAMES:
         raise click.UsageError(f"specify the NAME of the {resource}, or use -prefix to match all names")
     api = connect()
-    accessor = ANONYMOUS if accessor == "anonymous" else whole_id(api, "token", accessor, field="AccessorID")
+    accessor = ANONYMOUS if accessor == "anonymous" else resolve_id_prefix(api, "token", accessor, field="AccessorID")
     holder = row_of(api.get(f"/v1/acl/token/{segment(accessor)}"))
     policy_name = f"granted-{accessor}"
     old = api.get_or_none(f"/v1/acl/policy/name/{policy_name}")

@@ -49,7 +49,7 @@ def grant_flags(*, roles: bool, append: bool = False) -> Callable[[F], F]:
     return add
 
 
-def granted(api: Api, flags: dict[str, object], *, append: bool = False) -> Row:
+def grant_fields(api: Api, flags: dict[str, object], *, append: bool = False) -> Row:
     """Convert the policy, role and identity flags to JSON fields for creating or updating a token or role.
 
     If `append` is true, read the -append-* flags instead. The result has no field for a flag that was not given.
@@ -62,7 +62,7 @@ def granted(api: Api, flags: dict[str, object], *, append: bool = False) -> Row:
 
     fields: Row = {}
     for kind, field in _LINKS.items():
-        links: list[Json] = [{"ID": whole_id(api, kind, one)} for one in given(f"{kind}_id") if one]
+        links: list[Json] = [{"ID": resolve_id_prefix(api, kind, one)} for one in given(f"{kind}_id") if one]
         links += [{"Name": one} for one in given(f"{kind}_name") if one]
         if given(f"{kind}_id") or given(f"{kind}_name"):
             fields[field] = links
@@ -70,7 +70,7 @@ def granted(api: Api, flags: dict[str, object], *, append: bool = False) -> Row:
         fields["ServiceIdentities"] = [_service(one) for one in given("service_identity") if one]
     if given("node_identity"):
         fields["NodeIdentities"] = [_node(one) for one in given("node_identity") if one]
-    templated: list[Json] = [_templated(one, flags["variables"]) for one in given("templated_policy") if one]
+    templated: list[Json] = [_templated_policy(one, flags["variables"]) for one in given("templated_policy") if one]
     if flags["templated_policy_file"] and not append:
         templated += _templated_in(read_value(api, str(flags["templated_policy_file"])))
     if given("templated_policy") or templated:
@@ -78,20 +78,20 @@ def granted(api: Api, flags: dict[str, object], *, append: bool = False) -> Row:
     return fields
 
 
-def added(old: Row, new: Row) -> Row:
+def merge_grants(old: Row, new: Row) -> Row:
     """Return each list of policies, roles or identities in `new`, appended to the list of the same name in `old`.
 
     `old` is the stored token or role, and `new` holds the fields from the flags. Items already in `old` are skipped.
     """
     found: Row = {}
     for field, items in new.items():
-        before = [_as_given(field, one) for one in rows_of(old.get(field) or [])]
+        before = [_link_by_id(field, one) for one in rows_of(old.get(field) or [])]
         assert isinstance(items, list)
         found[field] = [*before, *(one for one in items if one not in before)]
     return found
 
 
-def _as_given(field: str, row: Row) -> Json:
+def _link_by_id(field: str, row: Row) -> Json:
     """Reduce a stored link to a policy or role to its ID, so that it compares equal to a link built from a flag.
 
     `row` is an item of the token's or role's list named `field`. Items of other lists are returned unchanged.
@@ -99,7 +99,7 @@ def _as_given(field: str, row: Row) -> Json:
     return {"ID": row["ID"]} if field in _LINKS.values() else row
 
 
-def whole_id(api: Api, kind: str, beginning: str, *, field: str = "ID") -> str:
+def resolve_id_prefix(api: Api, kind: str, beginning: str, *, field: str = "ID") -> str:
     """Return the full ID of the ACL object of type `kind` (such as "policy") whose ID starts with `beginning`.
 
     `field` is the JSON field that holds the ID. Exit with an error unless exactly one object matches. An ID of full
@@ -131,7 +131,7 @@ def _node(text: str) -> Row:
     return {"NodeName": name, "Datacenter": datacenter}
 
 
-def _templated(name: str, variables: object) -> Row:
+def _templated_policy(name: str, variables: object) -> Row:
     assert isinstance(variables, Iterable)
     given = dict(str(one).partition(":")[::2] for one in variables)
     policy: Row = {"TemplateName": name}
@@ -146,12 +146,12 @@ def _templated_in(value: Json) -> list[Json]:
     tree = value if isinstance(value, dict) else {}
     inner = next((one for key, one in tree.items() if key.lower().startswith("templatedpolic")), tree)
     found: list[Json] = []
-    for name, items in ((key, one) for part in _listed(inner) for key, one in row_of(part).items()):
-        for item in _listed(items):
+    for name, items in ((key, one) for part in _as_list(inner) for key, one in row_of(part).items()):
+        for item in _as_list(items):
             text = next((one for key, one in row_of(item or {}).items() if key.lower() == "name"), None)
             found.append({"TemplateName": name} | ({"TemplateVariables": {"Name": text}} if text else {}))
     return found
 
 
-def _listed(value: Json) -> list[Json]:
+def _as_list(value: Json) -> list[Json]:
     return value if isinstance(value, list) else [value]

@@ -4,7 +4,7 @@ from typing import cast
 
 import click
 
-from agent.cli.acl.grants import whole_id
+from agent.cli.acl.grants import resolve_id_prefix
 from agent.cli.acl.output import Row, print_entry, print_method, print_rule, row_of, show, show_all
 from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
@@ -190,7 +190,7 @@ def list_rules(*, method: str, output_format: str, **_: object) -> None:
 def read_rule(*, rule_id: str, output_format: str, **_: object) -> None:
     """Show a binding rule."""
     api = connect()
-    show(api.get(f"{_RULE}/{whole_id(api, 'binding-rule', rule_id)}"), output_format, print_rule)
+    show(api.get(f"{_RULE}/{resolve_id_prefix(api, 'binding-rule', rule_id)}"), output_format, print_rule)
 
 
 @binding_rule.command("update")
@@ -202,7 +202,7 @@ def read_rule(*, rule_id: str, output_format: str, **_: object) -> None:
 def update_rule(*, rule_id: str, output_format: str, **given: object) -> None:
     """Update a binding rule. Fields without a flag are unchanged."""
     api = connect()
-    path = f"{_RULE}/{whole_id(api, 'binding-rule', rule_id)}"
+    path = f"{_RULE}/{resolve_id_prefix(api, 'binding-rule', rule_id)}"
     show(api.put(path, body=_rule_body(given, row_of(api.get(path)))), output_format, print_rule)
 
 
@@ -212,6 +212,6 @@ def update_rule(*, rule_id: str, output_format: str, **given: object) -> None:
 def delete_rule(*, rule_id: str, **_: object) -> None:
     """Delete a binding rule."""
     api = connect()
-    rule_id = whole_id(api, "binding-rule", rule_id)
+    rule_id = resolve_id_prefix(api, "binding-rule", rule_id)
     api.delete(f"{_RULE}/{rule_id}")
     click.echo(f'Binding rule "{rule_id}" deleted successfully')

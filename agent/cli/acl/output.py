@@ -139,7 +139,7 @@ def _print_granted(row: Row, *, indent: int = 0) -> None:
         "Node Identities": (
             f"{one['NodeName']} (Datacenter: {one['Datacenter']})" for one in rows_of(row.get("NodeIdentities") or [])
         ),
-        "Templated Policies": (_templated(one) for one in rows_of(row.get("TemplatedPolicies") or [])),
+        "Templated Policies": (_format_templated_policy(one) for one in rows_of(row.get("TemplatedPolicies") or [])),
     }
     for title, lines in sections.items():
         shown = [" " * (indent + 3) + printable(line) for line in lines]
@@ -147,7 +147,7 @@ def _print_granted(row: Row, *, indent: int = 0) -> None:
             click.echo("\n".join([" " * indent + f"{title}:", *shown]))
 
 
-def _templated(policy: Row) -> str:
+def _format_templated_policy(policy: Row) -> str:
     variables, datacenters = policy.get("TemplateVariables"), ", ".join(_texts(policy.get("Datacenters")))
     name = f"Name: {variables['name']}, " if isinstance(variables, dict) and variables.get("name") else ""
     return f"{policy['TemplateName']} ({name}Datacenters: {datacenters or 'all'})"

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import click
 
-from agent.cli.acl.grants import added, grant_flags, granted, whole_id
+from agent.cli.acl.grants import grant_fields, grant_flags, merge_grants, resolve_id_prefix
 from agent.cli.acl.output import Row, print_entry, print_policy, print_role, row_of, show, show_all
 from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
@@ -38,17 +38,17 @@ def templated_policy() -> None:
     """Show the built-in policy templates."""
 
 
-def _found(api: Api, kind: str, row_id: str, name: str) -> Row:
+def _fetch_or_exit(api: Api, kind: str, row_id: str, name: str) -> Row:
     """Fetch a policy or role by ID or name. Exit if it does not exist."""
     if bool(row_id) == bool(name):
         raise click.UsageError(f"specify the {kind} with either -id or -name")
-    path = f"name/{segment(name)}" if name else segment(whole_id(api, kind, row_id))
+    path = f"name/{segment(name)}" if name else segment(resolve_id_prefix(api, kind, row_id))
     return row_of(api.get(f"/v1/acl/{kind}/{path}"))
 
 
 def _delete(kind: str, row_id: str, name: str) -> None:
     api = connect()
-    found = _found(api, kind, row_id, name)
+    found = _fetch_or_exit(api, kind, row_id, name)
     api.delete(f"/v1/acl/{kind}/{found['ID']}")
     click.echo(f'{kind.title()} "{found["ID"]}" deleted successfully')
 
@@ -60,12 +60,12 @@ def _text(api: Api, rules: str) -> Json:
     """
     from agent.definitions.acl_rules import policy_rules
     from agent.parsing.saved_text import saved_text
-    from mesh.acl.rules import odd_rules
+    from mesh.acl.rules import rule_warnings
     from mesh.errors import Refused
 
     try:
         text = saved_text(read_argument(api, rules))
-        for oddity in odd_rules(policy_rules(text)):
+        for oddity in rule_warnings(policy_rules(text)):
             click.echo(f"Note: {oddity}", err=True)
     except (Refused, ValueError) as error:
         api.fail(str(error))
@@ -116,7 +116,7 @@ def list_policies(*, output_format: str, **_: object) -> None:
 @format_flag
 def read_policy(*, row_id: str, name: str, output_format: str, **_: object) -> None:
     """Show a policy."""
-    show(_found(connect(), "policy", row_id, name), output_format, print_policy)
+    show(_fetch_or_exit(connect(), "policy", row_id, name), output_format, print_policy)
 
 
 @policy.command("update")
@@ -142,7 +142,7 @@ def update_policy(
 ) -> None:
     """Update a policy. Fields without a flag are unchanged."""
     api = connect()
-    old = _found(api, "policy", row_id, "" if row_id else name)
+    old = _fetch_or_exit(api, "policy", row_id, "" if row_id else name)
     body: Row = {"Name": old["Name"]} if no_merge else dict(old)
     body |= {"Name": name} if name else {}
     body |= {} if description is None else {"Description": description}
@@ -174,7 +174,7 @@ def create_role(*, name: str, description: str, output_format: str, **given: obj
     """Create a role."""
     api = connect()
     body: Row = {"Name": name, "Description": description}
-    show(api.put("/v1/acl/role", body=body | granted(api, given)), output_format, print_role)
+    show(api.put("/v1/acl/role", body=body | grant_fields(api, given)), output_format, print_role)
 
 
 @role.command("list")
@@ -194,7 +194,7 @@ def list_roles(*, output_format: str, **_: object) -> None:
 @format_flag
 def read_role(*, row_id: str, name: str, output_format: str, **_: object) -> None:
     """Show a role."""
-    show(_found(connect(), "role", row_id, name), output_format, print_role)
+    show(_fetch_or_exit(connect(), "role", row_id, name), output_format, print_role)
 
 
 @role.command("update")
@@ -211,9 +211,9 @@ def update_role(
 ) -> None:
     """Update a role. Policies and identities are added to the existing ones, unless -no-merge is set."""
     api = connect()
-    old = _found(api, "role", row_id, "" if row_id else name)
-    gives = granted(api, given)
-    body = {"Name": old["Name"]} | gives if no_merge else old | added(old, gives)
+    old = _fetch_or_exit(api, "role", row_id, "" if row_id else name)
+    gives = grant_fields(api, given)
+    body = {"Name": old["Name"]} | gives if no_merge else old | merge_grants(old, gives)
     body |= {"Name": name} if name else {}
     body |= {} if description is None else {"Description": description}
     show(api.put(f"/v1/acl/role/{old['ID']}", body=body), output_format, print_role)
@@ -272,7 +272,7 @@ def preview_template(*, name: str, output_format: str, **given: object) -> None:
     api = connect()
     if bool(name) == bool(given["templated_policy_file"]):
         raise click.UsageError("specify the template with either -name or -file")
-    meant = granted(api, {"templated_policy": (name,) if name else (), **given})["TemplatedPolicies"]
+    meant = grant_fields(api, {"templated_policy": (name,) if name else (), **given})["TemplatedPolicies"]
     for item in meant if isinstance(meant, list) else []:
         template = row_of(item)
         variables = template.get("TemplateVariables") or {}

@@ -8,7 +8,7 @@ from agent.cli.common.client import Json, connect
 from agent.cli.common.flags import FreeCommand, api_flags
 from mesh.acl.suggestion import least_rules
 from mesh.acl.text import rules_text
-from mesh.acl.usage import UNKNOWN, Note
+from mesh.acl.usage import UNKNOWN, UsageRecord
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 
 ANONYMOUS = "anonymous"
@@ -44,10 +44,10 @@ def _objects(value: Json) -> list[dict[str, Json]]:
     return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []
 
 
-def _note(use: dict[str, Json]) -> Note:
+def _note(use: dict[str, Json]) -> UsageRecord:
     fields = ("AccessorID", "Resource", "Access", "Name", "IsPrefix", "Refused", "Count")
     values: list[Any] = [use[field] for field in fields]
-    return Note(*values)
+    return UsageRecord(*values)
 
 
 def _overview(uses: list[dict[str, Json]], calls: list[dict[str, Json]]) -> None:

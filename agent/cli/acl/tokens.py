@@ -2,7 +2,7 @@
 
 import click
 
-from agent.cli.acl.grants import added, grant_flags, granted, whole_id
+from agent.cli.acl.grants import grant_fields, grant_flags, merge_grants, resolve_id_prefix
 from agent.cli.acl.output import Row, print_token, row_of, show, show_all
 from agent.cli.common.client import Api, connect, segment
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
@@ -21,10 +21,10 @@ def token() -> None:
     """Manage ACL tokens."""
 
 
-def _whole(api: Api, accessor: str) -> str:
+def _full_accessor(api: Api, accessor: str) -> str:
     if not accessor:
         raise click.UsageError("specify the token with -accessor-id")
-    return ANONYMOUS if accessor == "anonymous" else whole_id(api, "token", accessor, field="AccessorID")
+    return ANONYMOUS if accessor == "anonymous" else resolve_id_prefix(api, "token", accessor, field="AccessorID")
 
 
 @token.command()
@@ -42,7 +42,7 @@ def create(
 ) -> None:
     """Create a token with the given policies, roles and identities."""
     api = connect()
-    gives = granted(api, given)
+    gives = grant_fields(api, given)
     if not any(gives.values()):
         raise click.UsageError("a token needs at least one policy, role or identity; see -policy-name")
     body: Row = {"AccessorID": accessor, "SecretID": secret, "Description": description, "Local": local}
@@ -69,7 +69,7 @@ def list_(*, output_format: str, **_: object) -> None:
 def read(*, accessor: str, own: bool, expanded: bool, output_format: str, **_: object) -> None:
     """Show a token."""
     api = connect()
-    path = f"{_PATH}/self" if own else f"{_PATH}/{segment(_whole(api, accessor))}"
+    path = f"{_PATH}/self" if own else f"{_PATH}/{segment(_full_accessor(api, accessor))}"
     params = {"expanded": "true"} if expanded else None
     show(api.get(path, params), "json" if expanded else output_format, print_token)
 
@@ -88,9 +88,9 @@ def read(*, accessor: str, own: bool, expanded: bool, output_format: str, **_: o
 def update(*, accessor: str, description: str | None, output_format: str, **given: object) -> None:
     """Update a token. Policy, role and identity flags replace the current values; -append-* flags add to them."""
     api = connect()
-    path = f"{_PATH}/{segment(_whole(api, accessor))}"
+    path = f"{_PATH}/{segment(_full_accessor(api, accessor))}"
     old = row_of(api.get(path))
-    replaced, more = granted(api, given), granted(api, given, append=True)
+    replaced, more = grant_fields(api, given), grant_fields(api, given, append=True)
     merged = {
         "Policies": "merge_policies",
         "Roles": "merge_roles",
@@ -98,7 +98,7 @@ def update(*, accessor: str, description: str | None, output_format: str, **give
         "NodeIdentities": "merge_node_identities",
     }
     more |= {field: replaced.pop(field) for field, flag in merged.items() if given[flag] and field in replaced}
-    body = old | replaced | added(old, more)
+    body = old | replaced | merge_grants(old, more)
     body |= {} if description is None else {"Description": description}
     show(api.put(path, body=body), output_format, print_token)
 
@@ -112,7 +112,7 @@ def update(*, accessor: str, description: str | None, output_format: str, **give
 def clone(*, accessor: str, description: str, output_format: str, **_: object) -> None:
     """Create a new token with the same permissions."""
     api = connect()
-    found = api.put(f"{_PATH}/{segment(_whole(api, accessor))}/clone", body={"Description": description})
+    found = api.put(f"{_PATH}/{segment(_full_accessor(api, accessor))}/clone", body={"Description": description})
     show(found, output_format, print_token)
 
 
@@ -122,6 +122,6 @@ def clone(*, accessor: str, description: str, output_format: str, **_: object) -
 def delete(*, accessor: str, **_: object) -> None:
     """Delete a token, which revokes it."""
     api = connect()
-    accessor = _whole(api, accessor)
+    accessor = _full_accessor(api, accessor)
     api.delete(f"{_PATH}/{segment(accessor)}")
     click.echo(f'Token "{accessor}" deleted successfully')

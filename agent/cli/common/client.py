@@ -118,7 +118,7 @@ class Api:
         """Send a GET request and return the decoded JSON response."""
         response = self.call("GET", path, params)
         self._warn_if_filtered(response)
-        return self._decoded(response)
+        return self._decode_response(response)
 
     def aside(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request for information that the command can do without, and return the decoded JSON.
@@ -129,23 +129,23 @@ class Api:
             response = self.attempt("GET", path, params)
         except CallFailed:
             return None
-        return None if is_filtered(response) else self._decoded(response)
+        return None if is_filtered(response) else self._decode_response(response)
 
     def get_or_none(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request and return the decoded JSON response, or None for a 404."""
         response = self.call("GET", path, params, accept=(404,))
         self._warn_if_filtered(response)
-        return None if response.status_code == 404 else self._decoded(response)
+        return None if response.status_code == 404 else self._decode_response(response)
 
     def put(self, path: str, params: Params | None = None, *, body: bytes | Json = b"") -> Json:
         """Send a PUT request and return the decoded JSON response, or None if it is empty."""
         response = self.call("PUT", path, params, body=body)
-        return self._decoded(response) if response.content.strip() else None
+        return self._decode_response(response) if response.content.strip() else None
 
     def delete(self, path: str, params: Params | None = None) -> Json:
         """Send a DELETE request and return the decoded JSON response, or None if it is empty."""
         response = self.call("DELETE", path, params)
-        return self._decoded(response) if response.content.strip() else None
+        return self._decode_response(response) if response.content.strip() else None
 
     def call(
         self,
@@ -180,7 +180,7 @@ class Api:
             text = f"{method} {path} at {self._shown} failed: {_reason(error)}. Is that the port of its HTTP API?"
             if isinstance(error.__cause__, httpx.TimeoutException):
                 text = f"{method} {path} timed out; check whether the agent at {self._shown} is overloaded or stopped"
-            raise self._unreachable(error, text) from error
+            raise self._unreachable_error(error, text) from error
 
     def _warn_if_filtered(self, response: httpx.Response) -> None:
         """Print a note to stderr if the response is empty and ACL filtering may be the reason."""
@@ -196,7 +196,7 @@ class Api:
         if is_cut:
             click.echo(f"Note: results may be filtered by ACLs{_TOKEN_HINT}", err=True)
 
-    def _unreachable(self, error: Unreachable, text: str) -> CallFailed:
+    def _unreachable_error(self, error: Unreachable, text: str) -> CallFailed:
         """Return the error for a failed connection attempt, or one with `text` for a later failure."""
         if not isinstance(error.__cause__, httpx.ConnectError):
             return CallFailed(text)
@@ -251,14 +251,14 @@ class Api:
             raise self._error_for(error, path) from None
         except Unreachable as error:
             text = f"the connection to the agent at {self._shown} ended: {_reason(error)}"
-            raise self._unreachable(error, text) from error
+            raise self._unreachable_error(error, text) from error
 
     def fail(self, message: str) -> NoReturn:
         """Print the message to stderr and exit with `failure_status`."""
         click.echo(f"Error: {message}", err=True)
         raise SystemExit(self._failure_status)
 
-    def _decoded(self, response: httpx.Response) -> Json:
+    def _decode_response(self, response: httpx.Response) -> Json:
         try:
             result: Json = response.json()
         except ValueError:
@@ -327,7 +327,7 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> h
     base_url = f"{'https' if is_secure else 'http'}://"
     base_url += "localhost" if scheme == "unix" else f"127.0.0.1{rest}" if rest.startswith(":") else rest
     # Loading the system's CA certificates takes longer than most commands, so do it only for HTTPS.
-    verify = _verification(prefix) if is_secure else False
+    verify = _tls_context(prefix) if is_secure else False
     name, _, password = ("" if prefix else os.environ.get("CONSUL_HTTP_AUTH", "")).partition(":")
     token = acl_token(prefix)
     server_name = setting(f"{prefix}tls-server-name").partition(":")[0]  # it may be an address
@@ -402,7 +402,7 @@ def acl_token(prefix: str = "") -> str:
     return ""
 
 
-def _verification(prefix: str) -> ssl.SSLContext:
+def _tls_context(prefix: str) -> ssl.SSLContext:
     """Build the TLS context for HTTPS: the trusted CAs and the client certificate."""
     ca_file, ca_path, certificate = (setting(prefix + name) for name in ("ca-file", "ca-path", "client-cert"))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -28,7 +28,7 @@ class GoCommand(click.Command):
         super().__init__(*args, **{"context_settings": settings, **kwargs})  # type: ignore[arg-type]  # only passed on
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        flags, arguments, switched_off = self._divided(ctx, args)
+        flags, arguments, switched_off = self._split_arguments(ctx, args)
         ctx.meta[_ARGUMENTS] = arguments
         with _late_flag_named(ctx):
             rest = super().parse_args(ctx, flags + arguments)
@@ -36,7 +36,7 @@ class GoCommand(click.Command):
         ctx.params.update(dict.fromkeys(switched_off, False))
         return rest
 
-    def _divided(self, ctx: click.Context, args: list[str]) -> tuple[list[str], list[str], set[str]]:
+    def _split_arguments(self, ctx: click.Context, args: list[str]) -> tuple[list[str], list[str], set[str]]:
         return _normalise(ctx, args, self.get_params(ctx))
 
     def invoke(self, ctx: click.Context) -> object:
@@ -59,12 +59,12 @@ class GoCommand(click.Command):
 class FreeCommand(GoCommand):
     """A command without a Consul counterpart. As in kubectl, its flags may also follow the arguments."""
 
-    def _divided(self, ctx: click.Context, args: list[str]) -> tuple[list[str], list[str], set[str]]:
-        flags, rest, switched_off = super()._divided(ctx, args)
+    def _split_arguments(self, ctx: click.Context, args: list[str]) -> tuple[list[str], list[str], set[str]]:
+        flags, rest, switched_off = super()._split_arguments(ctx, args)
         arguments: list[str] = []
         while rest and rest[0] != "--":
             arguments.append(rest[0])
-            more, rest, off = super()._divided(ctx, rest[1:])
+            more, rest, off = super()._split_arguments(ctx, rest[1:])
             flags, switched_off = flags + more, switched_off | off
         return flags, arguments + rest, switched_off
 
@@ -86,7 +86,7 @@ class GoGroup(click.Group):
         if consuls in NOT_HERE:
             ctx.fail(f"`consul {consuls}` is not supported: {NOT_HERE[consuls]}")
         if args[0] not in names and not args[0].startswith("-"):
-            close = _nearest(args[0], names)
+            close = _closest_match(args[0], names)
             hint = (
                 f"Did you mean `{ctx.command_path} {close}`?"
                 if close
@@ -96,7 +96,7 @@ class GoGroup(click.Group):
         return super().resolve_command(ctx, args)
 
 
-def _nearest(wrong: str, names: Iterable[str]) -> str | None:
+def _closest_match(wrong: str, names: Iterable[str]) -> str | None:
     import difflib  # takes 7 ms, so it is imported only after a typo
 
     return next(iter(difflib.get_close_matches(wrong, names, n=1)), None)
@@ -138,7 +138,7 @@ def _normalise(
         if option is None:
             if ctx.resilient_parsing:  # shell completion ignores unknown flags
                 continue
-            close = _nearest(name, options)
+            close = _closest_match(name, options)
             hint = f"Did you mean {close}?" if close else f"`{ctx.command_path} -h` lists the flags."
             ctx.fail(f"there is no flag {name}. {hint}")
         if option.is_flag and equals:

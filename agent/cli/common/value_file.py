@@ -41,7 +41,7 @@ def read_value(api: Api, file: str) -> Json:
     """
     from agent.config import documents
 
-    return cast(Json, _parsed(api, file, documents.read_value))
+    return cast(Json, _parse_file(api, file, documents.read_value))
 
 
 def read_document(api: Api, file: str) -> "Document":
@@ -49,7 +49,7 @@ def read_document(api: Api, file: str) -> "Document":
 
     Exit with an error if the input is unreadable or invalid, or if its top level is not a single object.
     """
-    return _parsed(api, file, _consul_document)
+    return _parse_file(api, file, _consul_document)
 
 
 def _consul_document(data: bytes, name: str, suffix: str) -> "Document":
@@ -76,7 +76,7 @@ def _reject_resources(name: str, api_versions: list[str]) -> None:
         raise ConfigError(f"{name}: {problem}; use `mesh apply -f {file}`")
 
 
-def _parsed(api: Api, file: str, parse: Callable[[bytes, str, str], T]) -> T:
+def _parse_file(api: Api, file: str, parse: Callable[[bytes, str, str], T]) -> T:
     from agent.config import documents
 
     data = _read(api, file)

@@ -94,11 +94,11 @@ def get(
                 click.echo()
             _print_detailed(entry)
             if not keys:
-                click.echo(b"Value            " + _shown(entry, as_base64=as_base64))
+                click.echo(b"Value            " + _display_value(entry, as_base64=as_base64))
         elif recurse:
-            click.echo(str(entry["Key"]).encode() + b":" + _shown(entry, as_base64=as_base64))
+            click.echo(str(entry["Key"]).encode() + b":" + _display_value(entry, as_base64=as_base64))
         else:
-            click.echo(_shown(entry, as_base64=as_base64))
+            click.echo(_display_value(entry, as_base64=as_base64))
 
 
 def _print_keys(names: Json, output_format: str) -> None:
@@ -110,7 +110,7 @@ def _print_keys(names: Json, output_format: str) -> None:
         click.echo(name)
 
 
-def _shown(entry: dict[str, Json], *, as_base64: bool) -> bytes:
+def _display_value(entry: dict[str, Json], *, as_base64: bool) -> bytes:
     value = _value(entry)
     return base64.b64encode(value) if as_base64 else value
 
@@ -248,7 +248,7 @@ def import_(*, data: str, prefix: str, **_: object) -> None:
         rows = decode(read_argument(api, data))
         if not isinstance(rows, list):
             raise MalformedJson("expected a JSON list of key-value entries")
-        entries = [_imported(row, number, below) for number, row in enumerate(rows, 1)]
+        entries = [_parse_exported_entry(row, number, below) for number, row in enumerate(rows, 1)]
     except MalformedJson as error:
         api.fail(f"DATA is not what `mesh kv export` prints: {error}; nothing was written")
     for batch in _batches(entries):
@@ -257,7 +257,7 @@ def import_(*, data: str, prefix: str, **_: object) -> None:
         click.echo("\n".join(f"Imported: {key}" for key, _, _ in batch))
 
 
-def _imported(row: object, number: int, below: str) -> _Entry:
+def _parse_exported_entry(row: object, number: int, below: str) -> _Entry:
     """Convert one entry of the output of `mesh kv export` to a (key, flags, value) tuple.
 
     `below` is a prefix to prepend to the key. `number` is the entry's position, for error messages. Raise MalformedJson

@@ -28,7 +28,7 @@ from rich.table import Table
 
 from agent.cli.common.flags import GoCommand
 from agent.cli.demo.logs import error_lines
-from agent.cli.security.agent_tls import TLS, uncertified
+from agent.cli.security.agent_tls import TLS, uncertified_agents
 from agent.http.api_client import AgentClient, AgentError, open_agent_client
 from agent.net.unix_peers import peer_of
 from agent.system import program
@@ -174,12 +174,12 @@ class Demo:
         leader = await self._wait_for_leader(set(_SERVERS))
         await self._wait("five members alive", self._all_alive)
         await self._show_members(leader)
-        await self._let_look()
+        await self._allow_anonymous_reads()
         await self._wait("every agent to have a certificate", self._is_certified)
         await self._write("server-1", TLS, body={"Required": True})
-        self._note("agents need a certificate, and their callers need an ACL token")
+        self._print_note("agents need a certificate, and their callers need an ACL token")
         denied = await self._visitor.put(self._agents["client-2"].address + "/v1/kv/demo/closed")
-        self._note(f"write without a token: client-2 returned {denied.status_code}")
+        self._print_note(f"write without a token: client-2 returned {denied.status_code}")
         if denied.status_code != 403:
             raise DemoFailed("a write without an ACL token was not denied")
 
@@ -190,12 +190,12 @@ class Demo:
         await self._start_gateway()
         await self._wait("requests to reach api through the gateway and both sidecars", self._web_works)
         responses = await self._send_requests(200)
-        self._note(f"200 requests gateway → mTLS → web → mTLS → api: {_counted(responses)}")
+        self._print_note(f"200 requests gateway → mTLS → web → mTLS → api: {_format_counts(responses)}")
 
         await self._show_intention()
         await self._show_failover(leader)
 
-    async def _let_look(self) -> None:
+    async def _allow_anonymous_reads(self) -> None:
         await self._write("server-1", "/v1/acl/policy", body={"Name": "look", "Rules": _LOOKING})
         await self._write("server-1", f"/v1/acl/token/{ANONYMOUS_ACCESSOR}", body={"Policies": [{"Name": "look"}]})
 
@@ -235,12 +235,12 @@ class Demo:
         start = trio.current_time()
         await self._wait("the intention to deny requests", self._is_web_denied)
         status, text = await self._call_web()
-        self._note(f"denied after {_milliseconds(start)}: api's sidecar returned {status} {text!r}")
+        self._print_note(f"denied after {_milliseconds(start)}: api's sidecar returned {status} {text!r}")
         self._print_step("Removing the intention")
         await self._write("server-1", path, params, method="DELETE")
         start = trio.current_time()
         await self._wait("web to reach api again", self._web_works)
-        self._note(f"allowed again after {_milliseconds(start)}")
+        self._print_note(f"allowed again after {_milliseconds(start)}")
 
     async def _show_failover(self, leader: str) -> None:
         self._print_step(f"Killing the leader, {leader}, under {_REQUESTS_PER_S} requests a second")
@@ -256,13 +256,13 @@ class Demo:
             self._agents[leader].process = None
             start = trio.current_time()
             new_leader = await self._wait_for_leader(set(_SERVERS) - {leader})
-            self._note(f"new leader after {_milliseconds(start)}: {new_leader}")
+            self._print_note(f"new leader after {_milliseconds(start)}: {new_leader}")
             await self._wait("writes to work again", lambda: self._can_write(new_leader))
-            self._note(f"writes work again after {_milliseconds(start)}")
+            self._print_note(f"writes work again after {_milliseconds(start)}")
             await trio.sleep(_LOAD_AFTER_FAILOVER_S)
             nursery.cancel_scope.cancel()
         total = load.answers.total() + len(load.failures)
-        self._note(f"requests during the failover: {total}, failed: {len(load.failures)}")
+        self._print_note(f"requests during the failover: {total}, failed: {len(load.failures)}")
         if load.failures:
             raise DemoFailed(f"{len(load.failures)} requests failed in the election; the first: {load.failures[0]}")
 
@@ -395,7 +395,7 @@ class Demo:
         return len([member for member in found if member["Status"] == 1]) == len(self._agents)
 
     async def _is_certified(self) -> bool:
-        return not uncertified(await self._clients["server-1"].get(TLS, dict[str, Any]))
+        return not uncertified_agents(await self._clients["server-1"].get(TLS, dict[str, Any]))
 
     async def _both_healthy(self) -> bool:
         healthy = await self._clients["client-1"].get("/v1/health/connect/api", list[Any], {"passing": ""})
@@ -440,7 +440,7 @@ class Demo:
     def _print_step(self, text: str) -> None:
         _print(self._console, f"[bold cyan]▸[/] {escape(text)}")
 
-    def _note(self, text: str) -> None:
+    def _print_note(self, text: str) -> None:
         _print(self._console, f"  {escape(text)}")
 
     def show_where(self) -> None:
@@ -451,7 +451,7 @@ class Demo:
         client_flags = f"-http-addr={client} -token-file={token}"
         mesh = "mesh" if shutil.which("mesh") else os.path.relpath(Path(sys.executable).with_name("mesh"))
         self._print_step("The demo is running; Ctrl-C stops it. Try:")
-        self._note(f"web UI: {client}/ui/ (to make changes, sign in with the token in {token})")
+        self._print_note(f"web UI: {client}/ui/ (to make changes, sign in with the token in {token})")
         for line in (
             f"curl {self._url}",
             f"{mesh} members {client_flags}",
@@ -460,7 +460,7 @@ class Demo:
             f"{mesh} intention create -deny {client_flags} web api",
             f"logs: {self._folder}",
         ):
-            self._note(line)
+            self._print_note(line)
 
     async def go_on(self) -> None:
         """Send requests to web until cancelled, so that the UI has traffic to show."""
@@ -518,7 +518,7 @@ def _instance(response: str) -> str:
     return str(json.loads(response)["service"])
 
 
-def _counted(responses: Counter[str]) -> str:
+def _format_counts(responses: Counter[str]) -> str:
     return ", ".join(f"{name} {count}" for name, count in sorted(responses.items()))
 
 
@@ -526,7 +526,7 @@ def _milliseconds(start: float) -> str:
     return f"{(trio.current_time() - start) * 1000:.0f} ms"
 
 
-async def _play(folder: Path, console: Console, *, once: bool) -> int:
+async def _run_demo(folder: Path, console: Console, *, once: bool) -> int:
     """Run the demo and return the exit status: 0 on success, 1 on failure, 128 + n if signal n interrupted it."""
     status: int | None = None
     # SIGHUP is included, so that closing the terminal leaves no processes behind.
@@ -555,7 +555,7 @@ async def _play(folder: Path, console: Console, *, once: bool) -> int:
                                 await play.go_on()
                     except DemoFailed as error:
                         status = 1
-                        _complain(error, folder)
+                        _print_failure(error, folder)
                 show.cancel()
             nursery.cancel_scope.cancel()
     words = {0: "All steps passed; everything is stopped.", 1: "Everything is stopped."}
@@ -563,7 +563,7 @@ async def _play(folder: Path, console: Console, *, once: bool) -> int:
     return status or 0
 
 
-def _complain(error: DemoFailed, folder: Path) -> None:
+def _print_failure(error: DemoFailed, folder: Path) -> None:
     console = Console(stderr=True)
     _print(console, f"[bold red]The demo failed:[/] {escape(str(error))}")
     for line in error_lines(folder):
@@ -576,9 +576,9 @@ async def _run(*, once: bool) -> int:
     folder = Path(tempfile.mkdtemp(prefix="mesh-demo-"))
     status = 1
     try:
-        status = await _play(folder, Console(), once=once)
+        status = await _run_demo(folder, Console(), once=once)
     except DemoFailed as error:
-        _complain(error, folder)
+        _print_failure(error, folder)
     finally:
         _clear(folder, failed=status == 1)
     return status

@@ -77,13 +77,13 @@ def check(*, host_only: bool, data_dir: str, strict: bool, output_format: str, *
     found: list[Finding] = []
     status = 0
     if host_only:
-        found += [host_findings.of_clock(), *host_findings.before_an_agent(data_dir)]
+        found += [host_findings.check_clock(), *host_findings.before_an_agent(data_dir)]
     else:
         api = connect(failure_status=_UNREACHABLE)
         if api.is_here:
-            found.append(host_findings.of_clock())
+            found.append(host_findings.check_clock())
         try:
-            found += _of_cluster(api)
+            found += _check_cluster(api)
         except CallFailed as error:
             text, *fix = str(error).split("\n", 1)
             found.append(Finding("agent", "api", "failure", text, *fix))
@@ -92,7 +92,7 @@ def check(*, host_only: bool, data_dir: str, strict: bool, output_format: str, *
     bad = {"failure", "warning"} if strict else {"failure"}
     status = status or int(any(one.level in bad for one in found))
     if output_format == "json":
-        ranks = {one: rank for rank, one in enumerate(ranked(found), start=1)}
+        ranks = {one: rank for rank, one in enumerate(sort_findings(found), start=1)}
         rows: list[Json] = [_row(one, ranks[one]) for one in found]
         print_json({"Status": status, "Findings": rows})
     else:
@@ -100,7 +100,7 @@ def check(*, host_only: bool, data_dir: str, strict: bool, output_format: str, *
     sys.exit(status)
 
 
-def ranked(found: Iterable[Finding]) -> list[Finding]:
+def sort_findings(found: Iterable[Finding]) -> list[Finding]:
     """Sort findings by severity, then from the host up to the services, because a lower layer breaks those above it."""
     levels = list(_SUMS)
 
@@ -111,136 +111,138 @@ def ranked(found: Iterable[Finding]) -> list[Finding]:
     return sorted(found, key=key)
 
 
-def _of_cluster(api: Api) -> Iterator[Finding]:
+def _check_cluster(api: Api) -> Iterator[Finding]:
     """Run all checks that need an agent. Raise CallFailed if the agent is unreachable."""
     queries = Queries(api)
     if obstacle := queries.obstacle():
         yield obstacle
         return
-    yield from _of_agent(queries)
-    own = queries.cached("/v1/agent/self", cluster.Own)
-    of_members = list(queries.evaluate("cluster", "/v1/agent/members", tuple[cluster.Member, ...], cluster.of_members))
+    yield from _check_agent(queries)
+    own = queries.cached("/v1/agent/self", cluster.AgentSelf)
+    of_members = list(
+        queries.evaluate("cluster", "/v1/agent/members", tuple[cluster.Member, ...], cluster.check_members)
+    )
     members = queries.cached("/v1/agent/members", tuple) or ()
     leader = queries.leader()
-    yield from connection.of_connection(own, members, leader)
+    yield from connection.check_connection(own, members, leader)
     yield from of_members
     wan_members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...], wan="1")
-    yield from connection.of_datacenter_name(members, wan_members or ())
+    yield from connection.check_datacenter_name(members, wan_members or ())
     if not leader:
         # Every further query would block until a leader is elected.
         text = "access control, certificates and services cannot be checked without a leader"
         yield Finding("cluster", "state", "unknown", text)
         return
     if own and connection.has_subscriptions(own, members):
-        yield from _of_subscriptions(queries)
-    yield from _of_servers(queries)
-    yield from _of_remote_clusters(queries)
-    yield from _of_replication(queries, members)
-    yield from _of_access(queries, own)
-    yield from _of_updates(queries, own)  # after the servers' health, which may be the cause
+        yield from _check_subscriptions(queries)
+    yield from _check_servers(queries)
+    yield from _check_remote_clusters(queries)
+    yield from _check_replication(queries, members)
+    yield from _check_access(queries, own)
+    yield from _check_updates(queries, own)  # after the servers' health, which may be the cause
     yield from queries.evaluate(
-        "access", "/v1/resources/analysis", tuple[cluster.Analyzed, ...], cluster.of_policies, "POST"
+        "access", "/v1/resources/analysis", tuple[cluster.Analyzed, ...], cluster.check_policies, "POST"
     )
-    look = partial(cluster.of_roots, now=datetime.now(UTC))
+    look = partial(cluster.check_roots, now=datetime.now(UTC))
     yield from queries.evaluate("certificates", "/v1/connect/ca/roots", cluster.Roots, look)
-    yield from _of_services(queries, own)
+    yield from _check_services(queries, own)
     if own:
-        yield from _of_catalog(queries, own)
+        yield from _check_catalog(queries, own)
     yield from queries.coverage()
 
 
-def _of_subscriptions(queries: Queries) -> Iterator[Finding]:
-    response_type, look = connection.Metrics, connection.of_subscriptions
+def _check_subscriptions(queries: Queries) -> Iterator[Finding]:
+    response_type, look = connection.Metrics, connection.check_subscriptions
     return queries.evaluate("agent", "/v1/agent/metrics", response_type, look)
 
 
-def _of_agent(queries: Queries) -> Iterator[Finding]:
-    yield from queries.evaluate("agent", "/v1/agent/self", cluster.Own, cluster.of_agent)
-    yield from queries.evaluate("agent", "/v1/agent/host", cluster.HostResponse, cluster.of_host)
-    look = partial(_of_redirections, queries) if queries.is_here else lambda _: ()
+def _check_agent(queries: Queries) -> Iterator[Finding]:
+    yield from queries.evaluate("agent", "/v1/agent/self", cluster.AgentSelf, cluster.check_agent)
+    yield from queries.evaluate("agent", "/v1/agent/host", cluster.HostResponse, cluster.check_host)
+    look = partial(_check_redirections, queries) if queries.is_here else lambda _: ()
     yield from queries.evaluate("agent", "/v1/agent/services", dict[str, Any], look)
     services = queries.cached("/v1/agent/services", dict) or {}
     if queries.is_partial("/v1/agent/services") or any(service.get("Kind") for service in services.values()):
-        yield from queries.evaluate("services", "/v1/agent/proxy/config", cluster.Proxies, cluster.of_proxies)
-    own, now = queries.cached("/v1/agent/self", cluster.Own), datetime.now(UTC)
+        yield from queries.evaluate("services", "/v1/agent/proxy/config", cluster.Proxies, cluster.check_proxies)
+    own, now = queries.cached("/v1/agent/self", cluster.AgentSelf), datetime.now(UTC)
     if own:
-        yield from cluster.of_own_certificate(own, now)
+        yield from cluster.check_own_certificate(own, now)
         if queries.is_here:
-            yield from _of_https(own, now)
+            yield from _check_https(own, now)
 
 
-def _of_servers(queries: Queries) -> Iterator[Finding]:
-    look = partial(servers.of_backups, now=datetime.now(UTC))
+def _check_servers(queries: Queries) -> Iterator[Finding]:
+    look = partial(servers.check_backups, now=datetime.now(UTC))
     yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[servers.ServerBackups, ...], look)
     response_type = tuple[servers.AgentOverload, ...]
-    yield from queries.evaluate("cluster", "/v1/operator/overload", response_type, servers.of_overload)
+    yield from queries.evaluate("cluster", "/v1/operator/overload", response_type, servers.check_overload)
 
 
-def _of_updates(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
+def _check_updates(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[Finding]:
     tls = queries.cached("/v1/operator/tls", cluster.AgentsTls)
     node = own.debug_config.get("NodeName", "") if own else ""
-    look = partial(proxies.of_updates, own_node=node, revoked=tls.revoked if tls else ())
+    look = partial(proxies.check_updates, own_node=node, revoked=tls.revoked if tls else ())
     return queries.evaluate("cluster", "/v1/mesh/proxies", proxies.ProxyList, look, params={"unsynced": "true"})
 
 
-def _of_remote_clusters(queries: Queries) -> Iterator[Finding]:
+def _check_remote_clusters(queries: Queries) -> Iterator[Finding]:
     """Check other datacenters and peers. A query that fails is not reported: older agents and servers have neither."""
     clusters = queries.optional("/v1/mesh/remote-clusters", tuple[remote_clusters.RemoteCluster, ...])
     peerings = queries.optional("/v1/peerings", tuple[remote_clusters.Peering, ...])
-    return remote_clusters.of_remote_clusters(clusters or (), peerings or ())
+    return remote_clusters.check_remote_clusters(clusters or (), peerings or ())
 
 
-def _of_replication(queries: Queries, members: Sequence[cluster.Member]) -> Iterator[Finding]:
+def _check_replication(queries: Queries, members: Sequence[cluster.Member]) -> Iterator[Finding]:
     """Check replication. Only a known secondary reports a failed query, because older servers reject it."""
-    response_type, look = replication.EntryReplication, replication.of_entry_replication
+    response_type, look = replication.EntryReplication, replication.check_entry_replication
     is_secondary = any(PRIMARY_TAG in one.tags for one in members)
     found = queries.evaluate("cluster", "/v1/operator/replication", response_type, look)
     return (one for one in found if is_secondary or one.level != "unknown")
 
 
-def _of_access(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
+def _check_access(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[Finding]:
     """Yield findings about server health, agent certificates, ACLs and the default intention policy.
 
     `own` is the response of /v1/agent/self, if available. For an agent in -dev mode, only server health is checked.
     """
     config = own.debug_config if own else {}
-    look = partial(cluster.of_servers, is_for_trying=bool(config.get("DevMode")))
+    look = partial(cluster.check_servers, is_for_trying=bool(config.get("DevMode")))
     yield from queries.evaluate("cluster", "/v1/operator/autopilot/health", cluster.Health, look)
     members = queries.cached("/v1/agent/members", tuple) or ()
     if health := queries.cached("/v1/operator/autopilot/health", cluster.Health):
-        yield from servers.of_raft_membership(health, members)
+        yield from servers.check_raft_membership(health, members)
     if config.get("DevMode"):
         yield Finding("access", "everybody", "well", "access is unrestricted, as expected with -dev")
         return
-    yield from queries.evaluate("access", "/v1/operator/tls", cluster.AgentsTls, cluster.of_agents_tls)
+    yield from queries.evaluate("access", "/v1/operator/tls", cluster.AgentsTls, cluster.check_agents_tls)
     if tls := queries.cached("/v1/operator/tls", cluster.AgentsTls):
-        yield from cluster.of_revoked(tls)
-    yield from queries.evaluate("access", "/v1/acl/mode", cluster.Mode, cluster.of_mode)
+        yield from cluster.check_revoked(tls)
+    yield from queries.evaluate("access", "/v1/acl/mode", cluster.Mode, cluster.check_acl_mode)
     if config.get("ACLsEnabled"):
-        yield from queries.evaluate("access", "/v1/acl/replication", cluster.Replication, cluster.of_replication)
-        yield from _of_auth_methods(queries)
-    yield from settings.of_server_settings(members)
+        yield from queries.evaluate("access", "/v1/acl/replication", cluster.Replication, cluster.check_replication)
+        yield from _check_auth_methods(queries)
+    yield from settings.check_server_settings(members)
     if own:
-        yield cluster.of_calls(own)
-        yield from settings.of_intention_policies(own, members)
+        yield cluster.check_calls(own)
+        yield from settings.check_intention_policies(own, members)
 
 
-def _of_auth_methods(queries: Queries) -> Iterator[Finding]:
+def _check_auth_methods(queries: Queries) -> Iterator[Finding]:
     response_type = settings.AuthMethod
 
     def look(methods: tuple[settings.AuthMethod, ...]) -> Iterator[Finding]:
         for method in methods:
             yield from queries.evaluate(
-                "access", f"/v1/acl/auth-method/{method.name}", response_type, settings.of_auth_method
+                "access", f"/v1/acl/auth-method/{method.name}", response_type, settings.check_auth_method
             )
 
     return queries.evaluate("access", "/v1/acl/auth-methods", tuple[settings.AuthMethod, ...], look)
 
 
-def _of_services(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]:
+def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[Finding]:
     local = queries.cached("/v1/agent/proxy/config", cluster.Proxies)
     node = own.debug_config.get("NodeName", "") if own else ""
-    of_health = partial(cluster.of_services, local=local.problems if local else (), node=node)
+    of_health = partial(cluster.check_services, local=local.problems if local else (), node=node)
     yield from queries.evaluate("services", "/v1/mesh/overview", cluster.Overview, of_health)
     overview = queries.cached("/v1/mesh/overview", cluster.Overview)
     if overview is None:
@@ -248,33 +250,33 @@ def _of_services(queries: Queries, own: cluster.Own | None) -> Iterator[Finding]
     analysis = queries.cached("/v1/resources/analysis", tuple) or ()
 
     def look(metrics: Traffic) -> Iterator[Finding]:
-        yield from cluster.of_silent(metrics, overview)
-        yield from traffic.of_traffic(
+        yield from cluster.check_not_listening(metrics, overview)
+        yield from traffic.check_traffic(
             metrics, overview, analysis, queries.sample, queries.failing_hop, queries.terminating_gateways
         )
 
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
     if egress := queries.optional("/v1/mesh/egress", traffic.ObservedEgress):  # older agents lack it
-        yield from traffic.of_egress(egress, datetime.now(UTC))
+        yield from traffic.check_egress(egress, datetime.now(UTC))
 
 
-def _of_catalog(queries: Queries, own: cluster.Own) -> Iterator[Finding]:
+def _check_catalog(queries: Queries, own: cluster.AgentSelf) -> Iterator[Finding]:
     if local := queries.cached("/v1/agent/services", dict):
         path = f"/v1/catalog/node/{segment(own.debug_config.get('NodeName', ''))}"
         response_type: Any = cluster.CatalogNode | None
-        yield from queries.evaluate("services", path, response_type, partial(cluster.of_catalog, local=local))
+        yield from queries.evaluate("services", path, response_type, partial(cluster.check_catalog, local=local))
 
 
-def _of_https(own: cluster.Own, now: datetime) -> Iterator[Finding]:
+def _check_https(own: cluster.AgentSelf, now: datetime) -> Iterator[Finding]:
     """Check the expiry of the certificate that the HTTPS listener serves, which may differ from the file on disk."""
     for address in (own.debug_config.get("HTTPSAddrs") or [])[:1]:
         try:
-            yield cluster.of_https(host_findings.certificate_end(address.removeprefix("tcp://")), now)
+            yield cluster.check_https(host_findings.certificate_end(address.removeprefix("tcp://")), now)
         except (OSError, ValueError) as error:
             yield Finding("certificates", "https", "unknown", f"not checked: {error}")
 
 
-def _of_redirections(queries: Queries, services: dict[str, Any]) -> Iterable[Finding]:
+def _check_redirections(queries: Queries, services: dict[str, Any]) -> Iterable[Finding]:
     """Check that the host's nftables redirection rules match the transparent proxies registered with the agent.
 
     `services` maps the ID of each of the agent's services to its definition. Pods have other rules, which node mode or
@@ -286,9 +288,9 @@ def _of_redirections(queries: Queries, services: dict[str, Any]) -> Iterable[Fin
         if (service.get("Proxy") or {}).get("Mode") == "transparent"
         and (service.get("Meta") or {}).get(EXTERNAL_SOURCE) != "kubernetes"
     )
-    own, members = queries.cached("/v1/agent/self", cluster.Own), queries.optional("/v1/agent/members", list)
+    own, members = queries.cached("/v1/agent/self", cluster.AgentSelf), queries.optional("/v1/agent/members", list)
     gossip_port = own.debug_config.get("SerfPortLAN", 0) if own else 0
-    return host_findings.of_redirections(frozenset(transparent), gossip_port, members)
+    return host_findings.check_redirections(frozenset(transparent), gossip_port, members)
 
 
 def _row(one: Finding, rank: int) -> Json:
@@ -302,7 +304,7 @@ def _print(found: Sequence[Finding]) -> None:
 
     On a terminal, print all findings under group headings. In a pipe, print only those that are not OK, one per line.
     """
-    found = ranked(found)
+    found = sort_findings(found)
     if sys.stdout.isatty():
         for group in dict.fromkeys(one.group for one in found):
             click.echo(click.style(group.capitalize(), bold=True))

@@ -61,7 +61,7 @@ class Queries:
         try:
             self._api.attempt("GET", _SELF).json()["DebugConfig"]
         except ErrorResponse as error:
-            if (found := of_rejection(error)) or error.code == Code.PERMISSION_DENIED:
+            if (found := explain_rejection(error)) or error.code == Code.PERMISSION_DENIED:
                 return found
             problem = f"status {error.status}"
         except (ValueError, LookupError, TypeError):
@@ -178,7 +178,7 @@ class Queries:
         return calls
 
 
-def of_rejection(error: ErrorResponse) -> Finding | None:
+def explain_rejection(error: ErrorResponse) -> Finding | None:
     """Explain an error response of /v1/agent/self that every other query would get too. Return None for any other."""
     if error.code in _UNKNOWN_TOKEN:
         text = "the ACL token is unknown: it is mistyped, has expired or was deleted, so nothing could be checked"

@@ -15,7 +15,7 @@ from typing import Final
 import click
 from cryptography.x509 import load_der_x509_certificate
 
-from agent.analysis.checks.cluster import Usage, files_finding, of_disk
+from agent.analysis.checks.cluster import Usage, check_disk, files_finding
 from agent.analysis.checks.finding import Finding
 from agent.cli.local import nftables
 from agent.config.values import Ports
@@ -29,7 +29,7 @@ _TCP: Final = (socket.SOCK_STREAM,)
 _UDP: Final = (socket.SOCK_DGRAM,)
 
 
-def of_clock() -> Finding:
+def check_clock() -> Finding:
     """Check that the system clock is synchronized, for example by NTP."""
     if ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES)) != _UNSYNCHRONISED:
         return Finding("host", "clock", "well", "synchronized")
@@ -57,7 +57,7 @@ def before_an_agent(data_dir: str) -> Iterator[Finding]:
         folder = folder.parent
     room = os.statvfs(folder)
     total, free = room.f_blocks * room.f_frsize, room.f_bavail * room.f_frsize
-    yield of_disk("host", Usage(total, free, str(folder), room.f_files, room.f_ffree))
+    yield check_disk("host", Usage(total, free, str(folder), room.f_files, room.f_ffree))
     yield from _ports()
 
 
@@ -104,7 +104,7 @@ def _name(user_id: int) -> str:
         return f"user {user_id}"
 
 
-def of_redirections(
+def check_redirections(
     transparent: frozenset[str] | None, gossip_port: int = 8301, members: object = None
 ) -> Iterator[Finding]:
     """Check that the rules of `mesh redirect-traffic` match the transparent proxies.
@@ -113,7 +113,7 @@ def of_redirections(
     and `members` is its response to /v1/agent/members.
     """
     try:
-        installed = nftables.installed()
+        installed = nftables.installed_redirections()
     except click.ClickException as error:
         if transparent:
             yield Finding("host", "redirection", "unknown", error.message)

@@ -78,7 +78,7 @@ def _run(
 
         from agent.cli.local.run_agent import read_configuration
         from agent.kubernetes.proxy.program import Settings, run_program
-        from agent.system.garbage import THOROUGH_EVERY, Idle, survivors_spared
+        from agent.system.garbage import THOROUGH_EVERY, Idle, shorten_gc_pauses
         from agent.system.runtime import Runtime
         from mesh.errors import ConfigError
         from mesh.kubernetes.injection.probes import PROBES_VARIABLE
@@ -92,7 +92,7 @@ def _run(
     settings = Settings(url, ca_pem, token_file, address, data_dir, workers, read_config, app_probes)
     status = 1
     try:
-        with survivors_spared(offset=secrets.randbelow(THOROUGH_EVERY)):
+        with shorten_gc_pauses(offset=secrets.randbelow(THOROUGH_EVERY)):
             status = trio.run(run_program, settings, role, Runtime(), instruments=[Idle()])
     except* ConfigError as group:
         click.echo(f"Error: {group.exceptions[0]}", err=True)

@@ -51,7 +51,7 @@ def cluster_ports(members: object) -> set[int]:
     return {int(port) for port in ports if port.isdecimal()}
 
 
-def installed() -> dict[str, Redirection | None]:
+def installed_redirections() -> dict[str, Redirection | None]:
     """Return the traffic redirections that are installed in nftables, by the ID of their sidecar proxy.
 
     An ID maps to None if its nftables table cannot be parsed, as after a manual edit.

@@ -91,7 +91,7 @@ def redirect_traffic(
     if netns:
         nftables.enter_namespace(netns)
     if show:
-        _print(_installed(proxy_id), output_format)
+        _print(_find_installed(proxy_id), output_format)
         return
     if remove:
         _remove(proxy_id)
@@ -264,14 +264,14 @@ def _networks(texts: Iterable[str], *, ipv6: bool) -> frozenset[IPv4Network | IP
 # -- installed rules
 
 
-def _installed(proxy_id: str) -> dict[str, Redirection | None]:
+def _find_installed(proxy_id: str) -> dict[str, Redirection | None]:
     """Return the installed redirection of one sidecar, or of all sidecars if `proxy_id` is empty."""
-    return {one: redirection for one, redirection in nftables.installed().items() if proxy_id in ("", one)}
+    return {one: redirection for one, redirection in nftables.installed_redirections().items() if proxy_id in ("", one)}
 
 
 def _install(wanted: Redirection) -> None:
     """Install the redirection, replacing this sidecar's previous one. Fail if it overlaps another sidecar's."""
-    for other in _installed("").values():
+    for other in _find_installed("").values():
         if other is not None and wanted.competes_with(other):
             raise click.ClickException(
                 f"{printable(other.proxy_id)} already redirects the same connections. Give each service its "
@@ -281,7 +281,7 @@ def _install(wanted: Redirection) -> None:
 
 
 def _remove(proxy_id: str) -> None:
-    found = _installed(proxy_id)
+    found = _find_installed(proxy_id)
     for one in found:
         nftables.remove(one)
         click.echo(
@@ -311,8 +311,8 @@ def _rows(proxy_id: str, redirection: Redirection | None) -> Iterator[list[str]]
             *(f":{port}" for port in sorted(redirection.excluded_ports)),
             *(f"agent ports for {_name(user_id)}" for user_id in sorted(redirection.agent_users)),
         ]
-        whose = (users if only else f"everybody but {users}") + (", IPv6 too" if redirection.v6 else "")
-        yield [proxy_id, "outbound", whose, str(redirection.outbound_port), ", ".join(excluded)]
+        users_text = (users if only else f"everybody but {users}") + (", IPv6 too" if redirection.v6 else "")
+        yield [proxy_id, "outbound", users_text, str(redirection.outbound_port), ", ".join(excluded)]
     if redirection.service_port:
         callers = f"callers of port {', '.join(map(str, redirection.service_ports))}"
         yield [proxy_id, "inbound", callers, str(redirection.inbound_port), ""]

@@ -13,7 +13,7 @@ import msgspec
 from agent.cli.common.flags import GoCommand
 from agent.config import FLAGS, KEYS, AgentConfig, Flag, load
 from agent.config.documents import FORMATS
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from agent.system.capabilities import withhold_from_children
 from agent.system.first_process import leave_to_child
 from agent.system.imports import gc_paused
@@ -48,7 +48,7 @@ def read_configuration(
     from agent.watches.definition import configured_watches
     from mesh.errors import ConfigError
 
-    with collected(lenient=lenient) as notices:
+    with collect_warnings(lenient=lenient) as notices:
         config = load(flags, paths, format_name=config_format or "", fragments=fragments)
         check_definitions(config)
         configured_watches(config.watches)
@@ -65,13 +65,13 @@ def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[s
         import trio
 
         from agent.app import run_agent
-        from agent.system.garbage import THOROUGH_EVERY, Idle, survivors_spared
+        from agent.system.garbage import THOROUGH_EVERY, Idle, shorten_gc_pauses
         from agent.system.runtime import Runtime
         from mesh.errors import ConfigError
 
     try:
         read = partial(read_configuration, config_paths, config_format, hcl, flags)
-        with survivors_spared(offset=secrets.randbelow(THOROUGH_EVERY)):
+        with shorten_gc_pauses(offset=secrets.randbelow(THOROUGH_EVERY)):
             status = trio.run(partial(run_agent, read(), Runtime(), load_again=read), instruments=[Idle()])
     except ConfigError as error:
         click.echo(f"mesh agent: {error}", err=True)

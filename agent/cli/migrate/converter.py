@@ -7,7 +7,7 @@ import click
 
 from agent.cli.common.manifest_files import read_manifests
 from agent.cli.common.output import printable
-from mesh.errors import ConfigError, counted
+from mesh.errors import ConfigError, format_count
 
 if TYPE_CHECKING:
     from agent.migrate.converter import Converter
@@ -35,11 +35,11 @@ def run_converter(product: str, files: Iterable[str], converter: "Converter", *,
     for loss in output.losses:
         click.echo(printable(str(loss)), err=True)
     severities = [loss.severity for loss in output.losses]
-    counts = ", ".join(counted(severities.count(one), one) for one in ("error", "warning", "note"))
+    counts = ", ".join(format_count(severities.count(one), one) for one in ("error", "warning", "note"))
     if "error" in severities and not (partial and output.manifests):
         advice = ", or use -partial for the rest" if output.manifests else ""
         raise click.ClickException(f"nothing was converted ({counts}); fix the errors{advice}")
     if not output.manifests:
         raise click.ClickException(f"the input has no {product} resource that needs a manifest ({counts})")
     click.echo(output.text.encode(), nl=False)
-    click.echo(f"Wrote {counted(len(output.manifests), 'manifest')}: {counts}", err=True)
+    click.echo(f"Wrote {format_count(len(output.manifests), 'manifest')}: {counts}", err=True)

@@ -5,7 +5,7 @@ import click
 from agent.cli.common.flags import GoCommand, api_flags
 from agent.cli.migrate.clusters import connect_consul, connect_mesh, consul_flags, process_name
 from agent.cli.migrate.status import print_only_in_mesh
-from mesh.errors import counted
+from mesh.errors import format_count
 
 
 @click.command(cls=GoCommand)
@@ -30,7 +30,7 @@ def finish(*, force: bool, consul_http_addr: str | None, **_: object) -> None:
     try:
         if consul is not None and not force:
             require_unused(consul)
-        click.echo(f"Removed {counted(remove_copies(consul, mesh, process_name()), 'mirrored node')}.")
+        click.echo(f"Removed {format_count(remove_copies(consul, mesh, process_name()), 'mirrored node')}.")
         root_id = rotate_shared_root(consul, mesh)
         remove_records(mesh)
         may_be_shared = has_supplied_key(mesh)
@@ -66,7 +66,7 @@ def rollback(*, force: bool, **_: object) -> None:
     try:
         if not force:
             require_unused(mesh)
-        click.echo(f"Removed {counted(remove_copies(consul, mesh, process_name()), 'mirrored node')}.")
+        click.echo(f"Removed {format_count(remove_copies(consul, mesh, process_name()), 'mirrored node')}.")
         print_only_in_mesh(only_in_mesh(consul, mesh))
     except MeshError as error:
         raise click.ClickException(str(error)) from error

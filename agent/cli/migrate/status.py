@@ -8,7 +8,7 @@ import click
 from agent.cli.common.flags import Duration, GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.migrate.clusters import connect_consul, connect_mesh, consul_flags
-from mesh.errors import counted
+from mesh.errors import format_count
 
 if TYPE_CHECKING:
     from agent.migrate.mirror.status import Status
@@ -61,7 +61,7 @@ def _print(found: "Status") -> None:
         ]
         print_table(("Service", "Healthy in Consul", "Healthy in Mesh"), rows)
         click.echo()
-    click.echo(f"Still on Consul: {counted(len(found.consul_hosts), 'host')}. On Mesh: {len(found.mesh_hosts)}.")
+    click.echo(f"Still on Consul: {format_count(len(found.consul_hosts), 'host')}. On Mesh: {len(found.mesh_hosts)}.")
     for host in found.consul_hosts:
         down = " (the agent is down)" if host.agent == "critical" else ""
         _item(f"{host.node}{down}: {', '.join(host.services)}")

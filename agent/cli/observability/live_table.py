@@ -13,9 +13,9 @@ from agent.cli.observability.signals_view import (
     Shown,
     Table,
     edges_table,
-    fitted,
-    ordered,
+    fit_to_width,
     services_table,
+    sort_rows,
 )
 
 Style = Level | Literal["title", "selected"]
@@ -104,7 +104,7 @@ class LiveTable:
         position, room = self._position(rows), max(1, height - _AROUND)
         first = max(0, min(position - room // 2, len(rows) - room))
         seen = rows[first : first + room]
-        heading, *cells = fitted(table, seen, width)
+        heading, *cells = fit_to_width(table, seen, width)
         shown = [Line(self._title(len(rows))), Line(""), Line(heading, "title")]
         for text, row in zip(cells, seen, strict=True):
             shown.append(
@@ -114,7 +114,7 @@ class LiveTable:
             shown.append(Line("no rows match the filter" if self.wanted else "no calls yet", "faint"))
         shown += [Line("")] * (height - 2 - len(shown))
         shown += [Line(self.status, "faint"), Line(KEYS, "title")]
-        return [Line(_cut(printable(line.text), width), line.style) for line in shown[-height:]]
+        return [Line(_truncate(printable(line.text), width), line.style) for line in shown[-height:]]
 
     def _title(self, count: int) -> str:
         what = ("edge" if self.shown == "edges" else "service") + ("" if count == 1 else "s")
@@ -123,11 +123,11 @@ class LiveTable:
         return title + (f", filter: {self.wanted}" + "_" * self.typing if self.wanted or self.typing else "")
 
     def _rows(self) -> tuple[Row, ...]:
-        return ordered(self.table.rows, self.sort, self.wanted)
+        return sort_rows(self.table.rows, self.sort, self.wanted)
 
     def _position(self, rows: tuple[Row, ...]) -> int:
         return next((at for at, row in enumerate(rows) if row.key == self._chosen), 0)
 
 
-def _cut(text: str, width: int) -> str:
+def _truncate(text: str, width: int) -> str:
     return text if cell_len(text) <= width else set_cell_size(text, width)

@@ -116,7 +116,7 @@ def edges_table(traffic: Traffic, service: str = "") -> Table:
     return Table(("FROM", "TO", *_NUMBERS, "PROTOCOL", "LAST"), tuple(rows))
 
 
-def ordered(rows: Sequence[Row], sort: str, wanted: str = "") -> tuple[Row, ...]:
+def sort_rows(rows: Sequence[Row], sort: str, wanted: str = "") -> tuple[Row, ...]:
     """Return the rows in the order that `sort` names: "worst", "rate", "p99" or "name".
 
     If `wanted` is given, keep only the rows with a service name that contains it, ignoring case.
@@ -134,10 +134,10 @@ def _cells(metrics: TrafficMetrics) -> tuple[str, ...]:
         return ("-",) * len(_NUMBERS)
     bound = "≤" if metrics.atmost else ""
     latencies = [bound + duration(one) if one is not None else "-" for one in (metrics.p50_ms, metrics.p99_ms)]
-    return (rate(metrics.rate), _success(metrics), *latencies, str(metrics.denied) if metrics.denied else "-")
+    return (rate(metrics.rate), _success_rate(metrics), *latencies, str(metrics.denied) if metrics.denied else "-")
 
 
-def _success(metrics: TrafficMetrics) -> str:
+def _success_rate(metrics: TrafficMetrics) -> str:
     """Format the share of requests that were neither failed nor denied, followed by any denied share."""
     requests, failed, denied = metrics.requests, metrics.failed, metrics.denied
     if denied >= requests:
@@ -181,7 +181,7 @@ def _last(metrics: TrafficMetrics) -> str:
     return at.astimezone().strftime("%H:%M:%S")
 
 
-def fitted(table: Table, rows: Sequence[Row], width: int) -> list[str]:
+def fit_to_width(table: Table, rows: Sequence[Row], width: int) -> list[str]:
     """Format the heading and the rows as lines of at most `width` characters.
 
     Columns that do not fit are dropped, except the first. Only the last visible column is truncated.

@@ -17,9 +17,9 @@ from agent.cli.observability.signals_view import (
     Overview,
     Table,
     edges_table,
-    fitted,
-    ordered,
+    fit_to_width,
     services_table,
+    sort_rows,
     styled,
 )
 from mesh.model.destinations import is_local
@@ -106,11 +106,11 @@ def _failing_hops(api: Api, traffic: Traffic) -> dict[str, str]:
 
 def show(api: Api, traffic: Traffic, table: Table, sort: str) -> None:
     """Print the table, fitted to the terminal's width. In a pipe, print all columns."""
-    rows = ordered(table.rows, sort)
+    rows = sort_rows(table.rows, sort)
     if not rows:
         api.fail("no traffic found, or ACLs hide it; `mesh catalog services` lists the registered services")
     if sys.stdout.isatty():
-        lines = fitted(table, rows, shutil.get_terminal_size().columns)
+        lines = fit_to_width(table, rows, shutil.get_terminal_size().columns)
         click.echo(click.style(lines[0], bold=True))
         for line, row in zip(lines[1:], rows, strict=True):
             click.echo(styled(line, row.level))

@@ -141,10 +141,10 @@ class _Results:
             # Per node, this sorts the acknowledgement first, then the output, then the exit status.
             for name in sorted(set(names) - self._seen, key=lambda name: (name.endswith("/exit"), name)):
                 self._seen.add(name)
-                self._take(name)
+                self._handle_key(name)
                 received_at = time.monotonic()
 
-    def _take(self, name: str) -> None:
+    def _handle_key(self, name: str) -> None:
         node, _, what = name.partition("/")
         if what == "ack":
             self.begun.add(node)

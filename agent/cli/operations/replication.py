@@ -117,13 +117,13 @@ def _print_changes(plan: _Status) -> None:
     own, primary = plan["Datacenter"], plan["PrimaryDatacenter"]
     click.echo(f"Replication from {primary} changes {'these entries' if plan['Changes'] else 'no entry'} in {own}.")
     if plan["Changes"]:
-        print_table(("Change", "Kind", "Name"), [(one["Change"], *_named(one)) for one in plan["Changes"]])
+        print_table(("Change", "Kind", "Name"), [(one["Change"], *_display_name(one)) for one in plan["Changes"]])
 
 
 def _print_overrides(found: _Status) -> None:
     if found["Overrides"]:
         click.echo("Local overrides:")
-        rows = [(*_named(one), "identical" if one["Identical"] else "different") for one in found["Overrides"]]
+        rows = [(*_display_name(one), "identical" if one["Identical"] else "different") for one in found["Overrides"]]
         print_table(("Kind", "Name", "Contents"), rows)
     for one in found["HiddenRestrictions"]:
         click.echo(f"Warning: {printable(one['Text'])}")
@@ -131,7 +131,7 @@ def _print_overrides(found: _Status) -> None:
         click.echo("Warning: the default intention policy is not replicated; it is deny in the primary and allow here")
 
 
-def _named(row: _Status) -> tuple[str, str]:
+def _display_name(row: _Status) -> tuple[str, str]:
     """Return the kind and the name to display for an entry, a resource or a single intention."""
     if row["Source"]:
         action = f" ({row['Action']})" if row.get("Action") else ""

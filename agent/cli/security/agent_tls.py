@@ -21,7 +21,7 @@ def rows_of(value: Json) -> list[dict[str, Json]]:
     return [one for one in value if isinstance(one, dict)] if isinstance(value, list) else []
 
 
-def uncertified(found: dict[str, Json]) -> list[str]:
+def uncertified_agents(found: dict[str, Json]) -> list[str]:
     """Return the names of the alive agents that have no certificate, given the response of /v1/operator/tls."""
     members = rows_of(found["Members"])
     return [str(one["Node"]) for one in members if one["Speaks"] != "certified" and one["Status"] == "alive"]
@@ -67,7 +67,7 @@ def status(*, output_format: str, **_: object) -> None:
         ["Node", "Role", "Status", "TLS", "DC"],
         [[str(one[name]) for name in ("Node", "Role", "Status", "Speaks", "Datacenter")] for one in members],
     )
-    waiting = uncertified(found)
+    waiting = uncertified_agents(found)
     click.echo()
     if found["Required"]:
         click.echo("Certificates are required: agents without one are rejected.")
@@ -79,10 +79,10 @@ def status(*, output_format: str, **_: object) -> None:
     if isinstance(mode := api.aside(ACL_MODE), dict):
         click.echo(acl_summary(mode))
     if found["Revoked"]:
-        click.echo(f"Revoked: {_listed(found['Revoked'])}")
+        click.echo(f"Revoked: {_format_list(found['Revoked'])}")
 
 
-def _listed(value: Json) -> str:
+def _format_list(value: Json) -> str:
     return ", ".join(map(str, value)) if isinstance(value, Iterable) else ""
 
 

@@ -14,7 +14,7 @@ import click
 from agent.cli.acl.output import row_of
 from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import GoCommand, api_flags
-from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of, uncertified
+from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of, uncertified_agents
 from agent.http.api_client import Params
 
 KEYRING = "/v1/operator/keyring"
@@ -183,7 +183,7 @@ def _needs_token(subject: str) -> CallFailed:
 
 
 def _require_certified(tls: dict[str, Json]) -> None:
-    waiting = uncertified(tls)
+    waiting = uncertified_agents(tls)
     if waiting:
         raise CallFailed(
             f"{len(waiting)} agents have no certificate yet: {', '.join(waiting[:_NAMES_SHOWN])}. Upgrade them, or "

@@ -28,7 +28,7 @@ ResultT = TypeVar("ResultT")
 _LOOKS = 12  # metric samples per interval
 _LOOK_S_MIN, _LOOK_S_MAX = 0.5, 5.0
 _INTERVALS_MAX = 10  # intervals that a step waits for enough requests
-_AWAY_S_MAX = 60.0  # how long to retry while the agent is unreachable
+_UNREACHABLE_S_MAX = 60.0  # how long to retry while the agent is unreachable
 
 
 class Percent(click.ParamType[float]):
@@ -288,7 +288,7 @@ class _Rollout:
 
         Raise _Failed if the new version fails an evaluation, or CallFailed if the agent stays unreachable.
         """
-        self._look()
+        self._sample_metrics()
         for percent in steps:
             self._move(percent)
             click.echo(self._canary.said(percent))
@@ -318,12 +318,12 @@ class _Rollout:
         click.echo(f"{why}. The current split stays in effect: {text}", err=True)
 
     def _move(self, percent: float) -> None:
-        known = self._patiently(lambda: _Share.of(self._api, self._canary))
+        known = self._with_retries(lambda: _Share.of(self._api, self._canary))
         if known is not None and known.new == self._canary.new and known.percent not in (self._percent, self._written):
             self._api.fail(f"the canary was changed by someone else: {self._canary.said(known.percent)}")
         body = self._canary.manifest(percent).encode()
         self._written = percent
-        self._patiently(lambda: self._api.attempt("PUT", "/v1/resources", body=body))
+        self._with_retries(lambda: self._api.attempt("PUT", "/v1/resources", body=body))
         self._percent = percent
 
     def _evaluate_step(self) -> None:
@@ -335,7 +335,7 @@ class _Rollout:
         reported_s = self._interval_s
         while True:
             time.sleep(min(_LOOK_S_MAX, max(_LOOK_S_MIN, self._interval_s / _LOOKS)))
-            self._look()
+            self._sample_metrics()
             seen, passed_s = self._watch.seen.less(before), time.monotonic() - began
             problem = self._limits.problem(seen, LATENCY_BOUNDS_MS)
             if problem:
@@ -352,18 +352,18 @@ class _Rollout:
             click.echo(f"  {count}: waiting for {self._limits.requests_min}")
             reported_s = passed_s + self._interval_s
 
-    def _look(self) -> None:
+    def _sample_metrics(self) -> None:
         path = f"/v1/connect/targets/{segment(self._canary.registered)}"
-        found = self._patiently(lambda: self._api.attempt("GET", path)).json()
+        found = self._with_retries(lambda: self._api.attempt("GET", path)).json()
         missing = {*found["Missing"]}
         for host in sorted(missing - self._missing):
             click.echo(f"Note: agent {host} does not respond, so the canary analysis omits its requests", err=True)
         self._missing |= missing
         self._watch.look(msgspec.convert(found["Targets"], tuple[TargetReport, ...]), complete=not missing)
 
-    def _patiently(self, call: Callable[[], ResultT]) -> ResultT:
+    def _with_retries(self, call: Callable[[], ResultT]) -> ResultT:
         """Retry `call` for up to a minute, to survive an agent restart or a leader election."""
-        until = time.monotonic() + _AWAY_S_MAX
+        until = time.monotonic() + _UNREACHABLE_S_MAX
         while True:
             try:
                 return call()

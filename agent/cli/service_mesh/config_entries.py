@@ -13,7 +13,7 @@ from agent.cli.common.value_file import read_document
 from agent.config.documents import Origin
 from agent.config.values import RawDefinition
 from agent.definitions import configured_entries
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from mesh.errors import ConfigError
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.state.validation import intentions_of
@@ -75,7 +75,7 @@ def _entry(api: Api, file: str) -> tuple[dict[str, Json], ConfigEntry, list[str]
     """
     document = read_document(api, file)
     try:
-        with collected(lenient=False) as notices:
+        with collect_warnings(lenient=False) as notices:
             (entry,) = configured_entries([RawDefinition(source=Origin(document, ()), body=document.tree)])
     except ConfigError as error:
         api.fail(str(error))

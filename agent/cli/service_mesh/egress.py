@@ -41,7 +41,7 @@ def egress(*, service: str, suggest: bool, wildcards: tuple[str, ...], output_fo
     api = connect()
     found = cast(dict[str, Any], api.get("/v1/mesh/egress", {"service": service}))
     if found["Missing"]:
-        _note(f"these agents did not report: {', '.join(found['Missing'])}")
+        _print_note(f"these agents did not report: {', '.join(found['Missing'])}")
     if suggest:
         _suggest(api, found["Hosts"], domains)
     elif output_format == "json":
@@ -49,10 +49,10 @@ def egress(*, service: str, suggest: bool, wildcards: tuple[str, ...], output_fo
     elif found["Hosts"]:
         print_table((*_COLUMNS[:-1], "Last"), [tuple(str(row[name]) for name in _COLUMNS) for row in found["Hosts"]])
     else:
-        _note(_NOTHING_SEEN)
+        _print_note(_NOTHING_SEEN)
 
 
-def _note(text: str) -> None:
+def _print_note(text: str) -> None:
     click.echo(f"Note: {text}", err=True)
 
 
@@ -66,7 +66,7 @@ def _suggest(api: Api, rows: list[dict[str, Any]], wildcards: list[str]) -> None
         one["Namespace"] for one in sidecars if not is_replaceable(yaml.safe_load(one["Source"]).get("spec") or {})
     }
     for namespace in sorted(scoped):
-        _note(f"{namespace} has a Sidecar; set outboundTrafficPolicy to REGISTRY_ONLY there")
+        _print_note(f"{namespace} has a Sidecar; set outboundTrafficPolicy to REGISTRY_ONLY there")
     services, intentions = api.aside("/v1/catalog/services"), api.aside("/v1/config/service-intentions")
     if not isinstance(services, dict) or not isinstance(intentions, list):
         api.fail(
@@ -80,6 +80,6 @@ def _suggest(api: Api, rows: list[dict[str, Any]], wildcards: list[str]) -> None
         scoped=scoped,
         services=set(map(fold, services)),
         with_intentions={fold(one["Name"]) for one in cast(list[dict[str, Any]], intentions)},
-        note=_note,
+        note=_print_note,
     )
     click.echo(yaml.safe_dump_all(manifests, sort_keys=False, default_flow_style=None), nl=False)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from agent.cli.common import client
 from agent.cli.common.client import Api
 from agent.cli.common.flags import Duration, GoCommand, api_flags
-from agent.cli.service_mesh.envoy_addresses import agent_address, ca_bundle, flag_address, require_free, resolved
+from agent.cli.service_mesh.envoy_addresses import agent_address, ca_bundle, flag_address, require_free, resolve_host
 from agent.cli.service_mesh.envoy_checks import bootstrap_problem, connection_problem
 from agent.cli.service_mesh.envoy_proxies import (
     GATEWAY_PORT,
@@ -227,23 +227,25 @@ def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_query: bool) ->
     )
 
 
-def _bound(flag: str, text: str, *, default_port: int | None = None) -> Address:
+def _bind_address(flag: str, text: str, *, default_port: int | None = None) -> Address:
     host, port = flag_address(flag, text, default_port=default_port)
-    return resolved(flag, host), port
+    return resolve_host(flag, host), port
 
 
 def _admin_address(text: str) -> Address:
     """Parse -admin-bind. With port 0, Envoy chooses a free port."""
     if text.endswith(":0"):
-        return _bound("-admin-bind", text.removesuffix(":0") or "localhost", default_port=0)
-    return _bound("-admin-bind", text)
+        return _bind_address("-admin-bind", text.removesuffix(":0") or "localhost", default_port=0)
+    return _bind_address("-admin-bind", text)
 
 
 def _ready_address(flags: Flags, proxy: Registered) -> Address | None:
     if flags["envoy_ready_bind_port"]:
-        return resolved("-envoy-ready-bind-address", flags["envoy_ready_bind_address"]), flags["envoy_ready_bind_port"]
+        return resolve_host("-envoy-ready-bind-address", flags["envoy_ready_bind_address"]), flags[
+            "envoy_ready_bind_port"
+        ]
     if proxy.get("Kind") == "ingress-gateway" and flags["address"]:
-        address = _bound("-address", flags["address"], default_port=GATEWAY_PORT)
+        address = _bind_address("-address", flags["address"], default_port=GATEWAY_PORT)
         is_from_nomad = (proxy.get("Meta") or {}).get(EXTERNAL_SOURCE) == "nomad"
         if is_from_nomad or address[1] != proxy.get("Port"):  # otherwise the agent configures this listener
             return address

@@ -38,7 +38,7 @@ def flag_address(flag: str, text: str, *, default_port: int | None = None) -> Ad
     return address if has_host else ("", address[1])
 
 
-def resolved(flag: str, host: str) -> str:
+def resolve_host(flag: str, host: str) -> str:
     """Return the IP address of a host, preferring IPv4. Envoy takes no names in its bootstrap."""
     try:
         return str(ipaddress.ip_address(host or "127.0.0.1"))
@@ -69,14 +69,14 @@ def ca_bundle(flag: str, file: str, folder: str) -> str:
 
 def agent_address(api: Api, given: str, ca_pem: str, *, may_ask: bool) -> AgentAddress:
     """Return the address of the agent's xDS server: `given`, or else the one that the agent reports."""
-    scheme, _, rest = (given or _reported(api, may_query=may_ask)).rpartition("://")
+    scheme, _, rest = (given or _reported_address(api, may_query=may_ask)).rpartition("://")
     server_name = setting("tls-server-name").partition(":")[0]
     if scheme == "unix" and rest:  # a relative path stays so: Nomad runs Envoy in another directory
         return AgentAddress(path=rest, ca_pem=ca_pem, server_name=server_name)
     if scheme not in ("", "http", "https"):
         raise click.BadParameter(f"{given!r} is neither host:port, http(s):// nor unix://PATH", param_hint="-grpc-addr")
     host, port = flag_address("-grpc-addr", rest)
-    address = resolved("-grpc-addr", host)
+    address = resolve_host("-grpc-addr", host)
     if scheme != "https":
         if ca_pem and given:
             click.echo("Note: -grpc-ca-file has no effect, because -grpc-addr does not start with https://", err=True)
@@ -87,7 +87,7 @@ def agent_address(api: Api, given: str, ca_pem: str, *, may_ask: bool) -> AgentA
     return AgentAddress(address, port, ca_pem=ca_pem, server_name=server_name or host or address)
 
 
-def _reported(api: Api, *, may_query: bool) -> str:
+def _reported_address(api: Api, *, may_query: bool) -> str:
     name = "localhost" if api.address.startswith("unix://") else urlsplit(api.address).hostname or "localhost"
     host = f"[{name}]" if ":" in name else name
     about = cast(dict[str, Any] | None, api.aside("/v1/agent/self") if may_query else None)

@@ -38,7 +38,7 @@ def connection_problem(agent: AgentAddress) -> str:
         return f"cannot connect to {where}: {reason_of(error)}; check -grpc-addr, and `ports.grpc` of the agent"
     reason = "no HTTP/2 response"
     try:
-        with plain, _secured(plain, agent) as connection, connection.makefile("rb") as responses:
+        with plain, _wrap_tls(plain, agent) as connection, connection.makefile("rb") as responses:
             connection.sendall(_GREETING)
             if responses.read(4)[3:] == _SETTINGS:
                 return ""
@@ -56,7 +56,7 @@ def connection_problem(agent: AgentAddress) -> str:
     )
 
 
-def _secured(plain: socket.socket, agent: AgentAddress) -> socket.socket:
+def _wrap_tls(plain: socket.socket, agent: AgentAddress) -> socket.socket:
     if not agent.ca_pem:
         return plain
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -36,13 +36,13 @@ def find_sidecar(api: Api, service_id: str) -> str:
         if fold(one.get("Proxy", {}).get("DestinationServiceID", "")) == fold(service_id)
     ]
     advice = "-sidecar-for takes the ID of a service with `connect { sidecar_service {} }` that the token may read"
-    return _only(api, found, f"sidecar for {service_id}", advice)
+    return _single_id(api, found, f"sidecar for {service_id}", advice)
 
 
 def find_gateway(api: Api, kind: str, name: str) -> str:
     """Return the ID of the only gateway of this kind, and with this name unless that is empty."""
     found = [one["ID"] for one in _services(api, kind) if not name or fold(one["Service"]) == fold(name)]
-    return _only(api, found, f"{kind} {name}".strip(), "add -register to register one")
+    return _single_id(api, found, f"{kind} {name}".strip(), "add -register to register one")
 
 
 def _services(api: Api, kind: str) -> list[Registered]:
@@ -51,7 +51,7 @@ def _services(api: Api, kind: str) -> list[Registered]:
     ]
 
 
-def _only(api: Api, found: list[str], wanted: str, advice: str) -> str:
+def _single_id(api: Api, found: list[str], wanted: str, advice: str) -> str:
     if not found:
         api.fail(f"this agent has no {wanted}; {advice}")
     if len(found) > 1:

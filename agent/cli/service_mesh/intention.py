@@ -12,7 +12,7 @@ from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_columns, print_json, print_table
 from agent.cli.common.value_file import read_document, read_value
-from mesh.errors import Code, counted
+from mesh.errors import Code, format_count
 from mesh.model.intention import peer_source
 
 _CHECK_FAILED_STATUS = 2  # 1 means denied
@@ -48,7 +48,7 @@ def _action(rule: dict[str, Json]) -> str:
     more = " with a JWT" if rule.get("JWT") else ""
     more += " (audit)" if isinstance(meta, dict) and meta.get("mesh-intentions") == "audit" else ""
     if isinstance(permissions, list) and permissions:
-        return f"{counted(len(permissions), 'permission')}{more}"
+        return f"{format_count(len(permissions), 'permission')}{more}"
     return f"{rule.get('Action') or '-'}{more}"
 
 
@@ -135,7 +135,7 @@ def _exact(api: Api, source: str, destination: str) -> Json:
     return api.get_or_none(f"{_PATH}/exact", {"source": source, "destination": destination})
 
 
-def _one_or_two(names: tuple[str, ...]) -> str:
+def _identify_intention(names: tuple[str, ...]) -> str:
     """Return the intention that the arguments `names` identify as a string for messages: its ID, or `web => api`.
 
     Raise UsageError unless `names` is one intention ID, or a source and a destination.
@@ -152,7 +152,7 @@ def _one_or_two(names: tuple[str, ...]) -> str:
 @api_flags
 def delete(*, names: tuple[str, ...], **_: object) -> None:
     """Delete an intention, given its SOURCE and DESTINATION or its ID."""
-    shown, api = _one_or_two(names), connect()
+    shown, api = _identify_intention(names), connect()
     if len(names) == 1:
         api.delete(f"{_PATH}/{segment(names[0])}")
     else:
@@ -229,7 +229,7 @@ def list_(*, output_format: str, **_: object) -> None:
 @format_flag
 def get(*, names: tuple[str, ...], output_format: str, **_: object) -> None:
     """Show an intention, given its SOURCE and DESTINATION or its ID."""
-    shown = _one_or_two(names)
+    shown = _identify_intention(names)
     api = connect()
     rule = api.get_or_none(f"{_PATH}/{segment(names[0])}") if len(names) == 1 else _exact(api, names[0], names[1])
     if not isinstance(rule, dict):
@@ -347,7 +347,7 @@ def _print_report(report: dict[str, Json], edges: list[dict[str, Json]], since: 
     totals = {change: sum(_count(edge) for edge in edges if edge.get("Change") == change) for change in _CHANGES}
     kinds = {change: sum(edge.get("Change") == change for edge in edges) for change in _CHANGES}
     parts = [
-        f"{counted(kinds[change], 'edge')} {text} ({counted(totals[change], 'request')})"
+        f"{format_count(kinds[change], 'edge')} {text} ({format_count(totals[change], 'request')})"
         for change, text in (
             ("cut", "would be cut"),
             ("may-cut", "may be cut, depending on headers or paths"),
@@ -358,11 +358,11 @@ def _print_report(report: dict[str, Json], edges: list[dict[str, Json]], since: 
         if kinds[change]
     ]
     click.echo(f"In the last {since}: {'; '.join(parts) or 'no observed traffic would change'}.")
-    click.echo(f"Unchanged: {counted(kinds['none'], 'edge')} ({counted(totals['none'], 'request')}).")
+    click.echo(f"Unchanged: {format_count(kinds['none'], 'edge')} ({format_count(totals['none'], 'request')}).")
     by_audit = sum(edge.get("Change") == "none" and edge.get("Proposed") == "audit" for edge in edges)
     if by_audit:
         click.echo(
-            f"The unchanged traffic includes {counted(by_audit, 'edge')} that would be denied without audit mode. "
+            f"The unchanged traffic includes {format_count(by_audit, 'edge')} that would be denied without audit mode. "
             "Use -enforce to see the result with audit mode off."
         )
     _print_coverage(report)
@@ -390,7 +390,7 @@ def _print_coverage(report: dict[str, Json]) -> None:
     """Print how many agents contributed to an intention dry-run report, and warn about traffic that it omits."""
     responded, missing = report.get("Answered"), report.get("Missing")
     count = len(responded) if isinstance(responded, list) else 0
-    click.echo(f"Queried {counted(count, 'agent')}.")
+    click.echo(f"Queried {format_count(count, 'agent')}.")
     if isinstance(missing, list) and missing:
         names = ", ".join(map(str, missing))
         click.echo(f"Warning: no response from {names}: calls to their services are not in this report.", err=True)

@@ -79,11 +79,11 @@ def _show(view: View, *, service: str, output_format: str) -> None:
         print_json({view.section: rows, "Workers": state, "Problems": response.get("Problems")})
         return
     print_table(list(view.columns), [[_cell(row, column) for column in view.columns.values()] for row in rows])
-    for line in (*_remarks(workers, response.get("Problems")), *_envoy_remarks(response.get(_ENVOYS), view)):
+    for line in (*_table_notes(workers, response.get("Problems")), *_envoy_notes(response.get(_ENVOYS), view)):
         click.echo(printable(line), err=True)
 
 
-def _remarks(workers: Sequence[Row], problems: Json) -> list[str]:
+def _table_notes(workers: Sequence[Row], problems: Json) -> list[str]:
     """Return the notes to print with the table: configurations that a proxy worker rejected, and proxy problems.
 
     `workers` holds each worker process's report, and `problems` the agent's own list. Duplicates are removed.
@@ -109,7 +109,7 @@ def _remarks(workers: Sequence[Row], problems: Json) -> list[str]:
     return list(notes)
 
 
-def _envoy_remarks(envoys: Json, view: View) -> Iterator[str]:
+def _envoy_notes(envoys: Json, view: View) -> Iterator[str]:
     """Yield each external proxy's approximations, and a note if the table cannot include that proxy."""
     for envoy in envoys if isinstance(envoys, list) else ():
         if isinstance(envoy, dict):
@@ -124,7 +124,7 @@ def _local(unix_s: float) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s))
 
 
-def _joined(value: Json, separator: str = ", ", otherwise: str = "-") -> str:
+def _join_values(value: Json, separator: str = ", ", otherwise: str = "-") -> str:
     return separator.join(map(str, value)) if isinstance(value, list) and value else otherwise
 
 
@@ -134,7 +134,7 @@ def _cell(row: Row, column: str | Callable[[Row], object]) -> str:
 
 
 def _list_of(name: str) -> Callable[[Row], str]:
-    return lambda row: _joined(row[name])
+    return lambda row: _join_values(row[name])
 
 
 def _limited(name: str) -> Callable[[Row], str]:
@@ -163,7 +163,7 @@ def _listener_address(row: Row) -> str:
 
 def _listener_target(row: Row) -> str:
     if row.get("Direction") == "gateway":
-        names = _joined(row.get("ServerNames"), otherwise="*")
+        names = _join_values(row.get("ServerNames"), otherwise="*")
         return f"{names} (TLS: {row['Tls']})" if row.get("Tls") else names
     if row.get("ServicePort"):
         return f"{row['Target']} (port {row['ServicePort']})"
@@ -178,7 +178,7 @@ def _state(row: Row) -> str:
 
 
 def _identity(row: Row) -> str:
-    return str(row["SpiffeId"] or _joined(row.get("DnsNames"), otherwise="") or row["Subject"])
+    return str(row["SpiffeId"] or _join_values(row.get("DnsNames"), otherwise="") or row["Subject"])
 
 
 def _validity(row: Row) -> str:
@@ -212,7 +212,7 @@ _VIEWS = {
         key=("ProxyId", "Listener", "Host", "Domains", "Rule", "Matches", "Action"),
         columns={
             "Proxy": "ProxyId", "Listener": "Listener", "Domains": _list_of("Domains"), "Rule": "Rule",
-            "Match": lambda row: _joined(row["Matches"], " | ", "every request"), "Action": "Action",
+            "Match": lambda row: _join_values(row["Matches"], " | ", "every request"), "Action": "Action",
             "Also": _list_of("Extras"),
         },
     ),

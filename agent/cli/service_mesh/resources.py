@@ -107,11 +107,11 @@ def get(
     virtualservices.networking.istio.io), or several kinds separated by commas.
     """
     api = connect(answer_timeout_s=_VALIDATION_S_MAX)
-    namespace, selected = "" if everywhere else of_namespace, _selected(api, words)
+    namespace, selected = "" if everywhere else of_namespace, _parse_selection(api, words)
     found = [] if selected else _resources(api, "", "" if files else namespace)
     for kinds, name in selected:
         kind, is_entry = kinds[0], kinds[0] in CONFIG_KINDS
-        rows = [*map(_entry_row, _entries(api, kind))] if is_entry else _of_kinds(api, kinds, namespace)
+        rows = [*map(_entry_row, _entries(api, kind))] if is_entry else _rows_of_kinds(api, kinds, namespace)
         named = [row for row in rows if name in ("", row["Name"])]
         if name and not named:
             api.fail(_not_found(f"{' or '.join(kinds)} {name}", "" if is_entry else namespace))
@@ -176,10 +176,10 @@ def _changed_lines(api: Api, reading: Reading) -> Iterator[tuple[str, list[Json]
     """Yield the name and the unified diff of each resource that differs from the stored one."""
     stored = {_name(row).lower(): str(row["Source"]) for row in _resources(api, "", "")}
     for kind in dict.fromkeys(one.entry.kind for one in reading.accepted if one.entry.kind != RESOURCE):
-        stored |= {f"{kind} {entry['Name']}".lower(): _comparable(entry) for entry in _entries(api, kind)}
+        stored |= {f"{kind} {entry['Name']}".lower(): _comparable_yaml(entry) for entry in _entries(api, kind)}
     for accepted in reading.accepted:
         entry = accepted.entry
-        wanted = str(entry.body["source"]) if entry.kind == RESOURCE else _comparable(_entry_json(entry))
+        wanted = str(entry.body["source"]) if entry.kind == RESOURCE else _comparable_yaml(_entry_json(entry))
         lines = difflib.unified_diff(
             stored.get(accepted.name.lower(), "").splitlines(), wanted.splitlines(),
             f"{accepted.name} (current)", f"{accepted.name} (proposed)", lineterm="",
@@ -225,7 +225,7 @@ def delete(
     api = connect(answer_timeout_s=_VALIDATION_S_MAX)
     if owner:
         _delete_owned(api, owner, dry_run=dry_run)
-    for kinds, name in _selected(api, words):
+    for kinds, name in _parse_selection(api, words):
         _delete_one(api, _only_kind(api, kinds, name, of_namespace or "default"), name, of_namespace, dry_run=dry_run)
     if files:
         _delete_files(api, files, keep, of_namespace, dry_run=dry_run)
@@ -265,13 +265,13 @@ def _delete_owned(api: Api, owner: str, *, dry_run: bool) -> None:
         api.fail("\n".join(problems))
 
 
-def _of_kinds(api: Api, kinds: Sequence[str], namespace: str) -> list[dict[str, Json]]:
+def _rows_of_kinds(api: Api, kinds: Sequence[str], namespace: str) -> list[dict[str, Json]]:
     return [row for kind in kinds for row in _resources(api, kind, namespace)]
 
 
 def _only_kind(api: Api, kinds: Sequence[str], name: str, namespace: str) -> str:
     """Return the one of `kinds` that has a resource of this name. Exit if several have."""
-    rows = _of_kinds(api, kinds, namespace) if len(kinds) > 1 else []
+    rows = _rows_of_kinds(api, kinds, namespace) if len(kinds) > 1 else []
     found = [str(row["Kind"]) for row in rows if row["Name"] == name]
     if len(found) > 1:
         qualified = " or ".join(f"{one.manifest_name.lower()}s.{one.group}" for one in KINDS if one.name in found)
@@ -393,7 +393,7 @@ def explain(
     warn_unknown(api, [name for name in names if is_local(name)], has_namespaces=True)
 
 
-def _selected(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ...], str]]:
+def _parse_selection(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ...], str]]:
     """Return the kinds and names in arguments such as `vs,dr`, `vs api web` or `vs/api dr/api`. "" means any name."""
     if not words or tuple(words) == ("all",):
         return []
@@ -547,10 +547,10 @@ def _entry_json(entry: ConfigEntry) -> dict[str, Json]:
 
 def _yaml(entry: Mapping[str, Json]) -> str:
     """Format a config entry as YAML that can be applied again."""
-    return _dumped({key: value for key, value in entry.items() if key not in ("Hash", "CreateIndex", "ModifyIndex")})
+    return _to_yaml({key: value for key, value in entry.items() if key not in ("Hash", "CreateIndex", "ModifyIndex")})
 
 
-def _comparable(entry: Mapping[str, Json]) -> str:
+def _comparable_yaml(entry: Mapping[str, Json]) -> str:
     """Format a config entry as YAML, without the fields that the servers compute."""
     shown = {key: value for key, value in entry.items() if key != "Status"}
     if "Sources" in shown:
@@ -562,12 +562,12 @@ def _comparable(entry: Mapping[str, Json]) -> str:
 def _json_as_yaml(source: str) -> str:
     """Convert a manifest that was applied as JSON to YAML. Return any other manifest unchanged, with its comments."""
     try:
-        return _dumped(json.loads(source))
+        return _to_yaml(json.loads(source))
     except ValueError:
         return source
 
 
-def _dumped(value: object) -> str:
+def _to_yaml(value: object) -> str:
     import yaml
 
     return str(yaml.safe_dump(value, sort_keys=False, allow_unicode=True))

@@ -93,7 +93,7 @@ class ChainSelector:
         if ":" in client[0]:  # a socket on `::` reports its IPv4 clients as IPv6 addresses
             client = canonical_address(client[0]) or client[0], client[1]
         if self._policy.proxy_protocol and self._trusted.has(client[0]):
-            self._readers.add(ProxyHeaderReader(self._reactor, sock, client, self._header_read, self._reader_gone))
+            self._readers.add(ProxyHeaderReader(self._reactor, sock, client, self._header_read, self._reader_ended))
         else:
             self._admit(sock, client)
 
@@ -101,7 +101,7 @@ class ChainSelector:
         self._readers.discard(reader)
         self._admit(sock, client)
 
-    def _reader_gone(self, reader: ProxyHeaderReader, reason: str) -> None:
+    def _reader_ended(self, reader: ProxyHeaderReader, reason: str) -> None:
         self._readers.discard(reader)
         self._count_closed()
         if reason:
@@ -117,18 +117,18 @@ class ChainSelector:
             self._count_closed()
         elif self.index.needs_client_hello:
             sniffer = Sniffer(
-                self._reactor, sock, self._sniffed, self._sniffer_gone, server_first=self.index.server_first,
+                self._reactor, sock, self._on_sniffed, self._sniffer_ended, server_first=self.index.server_first,
                 terminates=any_client_hello, is_newcomer=True,
             )  # fmt: skip
             self._sniffers[sniffer] = client
         else:
             self._pass_on(sock, client, "", b"", is_tls=False)
 
-    def _sniffed(self, sniffer: Sniffer, sock: socket.socket, outcome: Outcome) -> None:
+    def _on_sniffed(self, sniffer: Sniffer, sock: socket.socket, outcome: Outcome) -> None:
         hello, client = sniffer.hello, self._sniffers.pop(sniffer)
         self._pass_on(sock, client, hello.server_name if hello else "", sniffer.random, is_tls=outcome == "tls")
 
-    def _sniffer_gone(self, sniffer: Sniffer) -> None:
+    def _sniffer_ended(self, sniffer: Sniffer) -> None:
         client = self._sniffers.pop(sniffer, None)
         if client is not None:
             self._release(client[0])

@@ -136,7 +136,7 @@ class MeshTls(DownstreamTls):
         relays = self._permissive and not self._http
         terminates = self._terminates if relays else None
         self._sniffers.add(
-            Sniffer(self._reactor, sock, decided, self._sniffer_gone, server_first=relays, terminates=terminates)
+            Sniffer(self._reactor, sock, decided, self._sniffer_ended, server_first=relays, terminates=terminates)
         )
 
     def context_for(self, server_name: str) -> ssl.SSLContext | None:
@@ -156,7 +156,7 @@ class MeshTls(DownstreamTls):
             is_redirected=original_destination(sock) is not None,
         )
 
-    def _sniffer_gone(self, sniffer: Sniffer) -> None:
+    def _sniffer_ended(self, sniffer: Sniffer) -> None:
         self._sniffers.discard(sniffer)
         self._metrics.active -= 1
 

@@ -208,7 +208,7 @@ class Http2Session(Session):
         link.hold()
         now = self._received_at = self.accepted.reactor.now
         for delivery in self.frames.receive(data, now):
-            self._take(delivery)
+            self._handle_delivery(delivery)
         if self.frames.rapid_reset_detected and not self.frames.broken:
             # Shut down gracefully. Open streams may belong to other callers behind the same sidecar, and Node.js
             # fails all of them if the GOAWAY has an error code.
@@ -217,7 +217,7 @@ class Http2Session(Session):
         if self.frames.broken:
             self._fail_connection()
 
-    def _take(self, delivery: Delivery) -> None:
+    def _handle_delivery(self, delivery: Delivery) -> None:
         stream = delivery.stream
         end = delivery.owner
         head = delivery.head

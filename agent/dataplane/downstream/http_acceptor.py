@@ -197,10 +197,10 @@ class HttpAcceptor(BaseAcceptor):
                 return Exchange(caller, self, self.router.local_plan(own), self._loggable(request), now)
         call = Call(accepted, request, now)
         if self._filters and not run_filters(self._filters, call):
-            return self._stopped(caller, accepted, call, None)
-        return self._routed(caller, accepted, call, None)
+            return self._stopped_exchange(caller, accepted, call, None)
+        return self._routed_exchange(caller, accepted, call, None)
 
-    def _stopped(self, caller: Caller, accepted: HttpAccepted, call: Call, routed: Plan | None) -> Exchange:
+    def _stopped_exchange(self, caller: Caller, accepted: HttpAccepted, call: Call, routed: Plan | None) -> Exchange:
         """Return the exchange of a request to which a filter has responded, or for which it waits.
 
         `routed` is the request's plan if that filter is one of the final ones.
@@ -237,9 +237,9 @@ class HttpAcceptor(BaseAcceptor):
             call.reply, call.decision = _PROVIDER_ADDED, "denied: an authorization provider was added meanwhile"
         call.now = self.reactor.now
         if call.reply is None and run_filters(call.remaining, call):
-            exchange.resume(self._routed(exchange.near, accepted, call, routed))
+            exchange.resume(self._routed_exchange(exchange.near, accepted, call, routed))
         else:
-            exchange.resume(self._stopped(exchange.near, accepted, call, routed))
+            exchange.resume(self._stopped_exchange(exchange.near, accepted, call, routed))
 
     def _passes_final_filters(self, plan: Plan, call: Call) -> bool:
         route = plan.route
@@ -251,14 +251,14 @@ class HttpAcceptor(BaseAcceptor):
             filters = self._final_filters[route] = final_filters(self.authorizer, rule, self._callouts)
         return run_filters(filters, call)
 
-    def _routed(self, caller: Caller, accepted: HttpAccepted, call: Call, plan: Plan | None) -> Exchange:
+    def _routed_exchange(self, caller: Caller, accepted: HttpAccepted, call: Call, plan: Plan | None) -> Exchange:
         """Return the exchange of a request that has passed the listener's filters, and with a `plan` the final ones."""
         router = self.router
         if plan is None:
             reply = call.reply
             plan = router.plan(call.request, accepted, call.now) if reply is None else Plan(self.target, answer=reply)
             if self._has_final_filters and not self._passes_final_filters(plan, call):
-                return self._stopped(caller, accepted, call, plan)
+                return self._stopped_exchange(caller, accepted, call, plan)
         request = call.request
         forwarded, plan, context = self._headers.apply(accepted, plan, call.forwarded)
         if router.routing is not None:

@@ -60,7 +60,12 @@ class PortSelector:
 
         self._sniffers.add(
             Sniffer(
-                self._reactor, sock, decided, self._gone, server_first=self._server_first, terminates=any_client_hello
+                self._reactor,
+                sock,
+                decided,
+                self._sniffer_ended,
+                server_first=self._server_first,
+                terminates=any_client_hello,
             )
         )
 
@@ -71,7 +76,7 @@ class PortSelector:
         else:
             sock.close()
 
-    def _gone(self, sniffer: Sniffer) -> None:
+    def _sniffer_ended(self, sniffer: Sniffer) -> None:
         self._sniffers.discard(sniffer)
         self.metrics.active -= 1
 

@@ -7,7 +7,7 @@ from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.stats import ListenerStats
 from mesh.http.head import Headers, RequestHead
-from mesh.proxy.client_cert import Edit, compile_edit, without
+from mesh.proxy.client_cert import Edit, compile_edit, remove_header
 from mesh.proxy.grpc_call import CONNECT_TIMEOUT, EXPECTED_TIMEOUT, TIMEOUT, deadline_s
 from mesh.proxy.grpc_status import is_grpc
 from mesh.proxy.http_exchange import Plan, plan_of_call
@@ -44,7 +44,7 @@ class RequestHeaders:
     def with_client_cert(self, accepted: HttpAccepted, headers: Headers) -> Headers:
         """Return the headers with the x-forwarded-client-cert that the target gets, if any."""
         if self._edit_client_cert is None:
-            return without(headers)
+            return remove_header(headers)
         if not accepted.client_cert:
             accepted.client_cert = self._tls.client_cert(accepted)
         return self._edit_client_cert(headers, accepted.client_cert)
@@ -61,7 +61,7 @@ class RequestHeaders:
         if self._edit_client_cert is not None:
             headers = self.with_client_cert(accepted, headers)
         elif b"x-forwarded-client-cert" in named:
-            headers = without(headers)
+            headers = remove_header(headers)
         stats = self._stats
         if b"x-request-id" not in named:
             headers += ((b"x-request-id", stats.tracer.request_id()),)

@@ -27,7 +27,7 @@ from mesh.proxy.replies import (
     NO_TARGET,
     Reply,
 )
-from mesh.proxy.route_matching import Route, Router, RouteTarget, rewritten
+from mesh.proxy.route_matching import Route, Router, RouteTarget, rewrite_head
 from mesh.traffic.route import Rule
 
 _HOSTNAME: Final = socket.gethostname()
@@ -55,7 +55,7 @@ def with_times(exchange: Exchange, head: ResponseHead) -> ResponseHead:
     return head.with_headers(headers)
 
 
-def for_outside(exchange: Exchange, head: ResponseHead) -> ResponseHead:
+def sanitize_edge_response(exchange: Exchange, head: ResponseHead) -> ResponseHead:
     """Remove the mesh's internal headers from a response, and add Date if it has none (RFC 9110 section 6.6.1)."""
     headers = without_internal(head.headers)
     if first_value(headers, b"date") is None:
@@ -230,7 +230,7 @@ class Routing:
         if route is None or route.plain or chosen is None or plan.answer is not None:
             return head
         context = self._context(plan, request, accepted) if route.reads_context else None
-        return rewritten(route, chosen, head, context)
+        return rewrite_head(route, chosen, head, context)
 
     def copy(self, exchange: Exchange) -> None:
         """Send a request to the mirrors of its route."""

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from agent.dataplane.downstream.http_accepted import HttpAccepted
-from agent.dataplane.downstream.request_planning import Routing, for_outside, with_times
+from agent.dataplane.downstream.request_planning import Routing, sanitize_edge_response, with_times
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.upstream.endpoint import Endpoint, key_of
@@ -182,7 +182,11 @@ class HttpRouter(ListenerRouter):
         if router.to_application:
             self.target.set_idle_timeout(LOCAL_IDLE_TIMEOUT_S)
         response_filter = (
-            for_outside if config.http.edge is not None else with_times if config.http.adds_timing_headers else None
+            sanitize_edge_response
+            if config.http.edge is not None
+            else with_times
+            if config.http.adds_timing_headers
+            else None
         )
         self._default_plan = Plan(
             self.target,

@@ -28,7 +28,7 @@ IDLE_TIMEOUT_S = 3600.0  # no byte either way: Envoy's TCP proxy default
 _REQUEST_LINE = re.compile(rb"[A-Z]{3,32} \S+ HTTP/(\d)")
 
 
-def spoken(first: bytes) -> str:
+def detect_protocol(first: bytes) -> str:
     """Return the protocol of a client's first bytes: `http`, `http2`, `tls` or `opaque`."""
     if first[0] == TLS_RECORD:
         return "tls"
@@ -60,24 +60,9 @@ class TcpAccepted(Accepted):
     """
 
     __slots__ = (
-        "_awaits_first_bytes",
-        "_ends_at",
-        "_failure",
-        "_idle_s",
-        "_is_counted",
-        "_relay",
-        "_started_at",
-        "_tried",
-        "_upstream",
-        "acceptor",
-        "decision",
-        "flags",
-        "hello_random",
-        "imported",
-        "named_endpoint",
-        "server_name",
-        "target",
-        "termination",
+        "_awaits_first_bytes", "_ends_at", "_failure", "_idle_s", "_is_counted", "_relay", "_started_at", "_tried",
+        "_upstream", "acceptor", "decision", "flags", "hello_random", "imported", "named_endpoint", "server_name",
+        "target", "termination",
     )  # fmt: skip
 
     def __init__(
@@ -123,7 +108,7 @@ class TcpAccepted(Accepted):
             endpoint = self.choose()
         except Unresolved:
             assert target.dynamic is not None
-            target.dynamic.await_address(self.server_name, self._resolved)
+            target.dynamic.await_address(self.server_name, self._on_resolved)
             return
         except Rejected as rejected:
             endpoint, self.termination = None, "rbac_access_denied" if rejected.is_denied else ""
@@ -161,7 +146,7 @@ class TcpAccepted(Accepted):
             self.imported = self._tried[-1].imported
             self.target.metrics.of_imported(self.imported).relays += 1
 
-    def _resolved(self) -> None:
+    def _on_resolved(self) -> None:
         if not self.closed:
             self._dial()
 
@@ -220,7 +205,7 @@ class TcpAccepted(Accepted):
         metrics.bytes_received += len(data)
         if self._awaits_first_bytes:
             self._awaits_first_bytes = False
-            protocol = spoken(data)
+            protocol = detect_protocol(data)
             metrics.protocols[protocol] = metrics.protocols.get(protocol, 0) + 1
         assert self._relay is not None
         self._relay.received(self, data)

@@ -102,10 +102,10 @@ class TcpAcceptor(BaseAcceptor):
             self._relay(sock, client, None, "" if sniffer.hello is None else sniffer.hello.server_name)
 
         self._sniffers.add(
-            Sniffer(self.reactor, sock, decided, self._sniffer_gone, server_first=False, terminates=any_client_hello)
+            Sniffer(self.reactor, sock, decided, self._sniffer_ended, server_first=False, terminates=any_client_hello)
         )
 
-    def _sniffer_gone(self, sniffer: Sniffer) -> None:
+    def _sniffer_ended(self, sniffer: Sniffer) -> None:
         self._sniffers.discard(sniffer)
         self.metrics.active -= 1
 

@@ -68,13 +68,13 @@ def _is_external(item: ServedListener) -> bool:
     return isinstance(listener, OutboundListener) and listener.external is not None
 
 
-def _claimed(item: ServedListener) -> tuple[str, ...]:
+def _claimed_addresses(item: ServedListener) -> tuple[str, ...]:
     """Return the addresses and names of a virtual listener at which ServiceEntries take precedence."""
     listener = item.listener
     return listener.claimed if isinstance(listener, OutboundListener) else ()
 
 
-class _Outside(Endpoint):
+class _ExternalDestination(Endpoint):
     """The original destination of one connection that leaves the mesh."""
 
     __slots__ = ()
@@ -94,7 +94,7 @@ class PassedThrough(TcpAccepted):
     def __init__(self, transparent: "TransparentAcceptor", sock: socket.socket, client: Client, to: Address) -> None:
         super().__init__(transparent.reactor, sock, transparent, transparent.target, client)
         self._transparent = transparent
-        self._outside: Endpoint | None = _Outside(transparent.target, EndpointConfig("outside", *to))
+        self._outside: Endpoint | None = _ExternalDestination(transparent.target, EndpointConfig("outside", *to))
         self._addresses: tuple[Address, Address] = ("", 0), to
 
     def choose(self) -> Endpoint | None:
@@ -186,7 +186,7 @@ class TransparentAcceptor(TcpAcceptor):
         missing = self._missing_service(original, virtual)
         if missing:
             self._hold(sock, client, original, missing)
-        elif virtual is not None and not (original[1] in self._external and original[0] in _claimed(virtual)):
+        elif virtual is not None and not (original[1] in self._external and original[0] in _claimed_addresses(virtual)):
             self._pass_to(virtual, sock, client, original)
         elif ip_address(original[0]) in _VIRTUAL_NETWORK:
             text = (
@@ -224,7 +224,7 @@ class TransparentAcceptor(TcpAcceptor):
         # A slow client must not pass for one that names no host, which its address would authorize.
         needs_name = (is_web_host and self._rules.mesh_only) or (hosts is not None and decides and hosts.must_know_name)
         server_first = not needs_name
-        self._sniffers.add(HostSniffer(self.reactor, sock, decided, self._sniffer_gone, server_first=server_first))
+        self._sniffers.add(HostSniffer(self.reactor, sock, decided, self._sniffer_ended, server_first=server_first))
         return True
 
     def _leave_mesh(self, sock: socket.socket, client: Client, original: Address, name: str, *, is_tls: bool) -> None:
@@ -234,16 +234,16 @@ class TransparentAcceptor(TcpAcceptor):
         # Hosts share addresses, as at a CDN. A granted host's target does not follow the application to a denied one.
         is_granted = hosts is not None and hosts.is_granted(name)
         claimant = self._virtual_for(original)
-        if claimant is not None and (external is None or _claimed(external)):
+        if claimant is not None and (external is None or _claimed_addresses(external)):
             self._pass_to(claimant, sock, client, original)
-        elif self._rules.denied and not is_granted and self._is_among(self._rules.denied, *original):
+        elif self._rules.denied and not is_granted and self._matches_any_host(self._rules.denied, *original):
             text = "a connection to %s port %d was closed: an intention denies calls to this ServiceEntry host"
             self._reject(sock, "denied", text, *original)
             self.record(original, name, "denied", is_tls=is_tls)
         elif external is not None:
             self.record(original, name, "listed", is_tls=is_tls)
             self._pass_to(external, sock, client, original)
-        elif self._rules.mesh_only and not self._is_among(self._listed_as(name), *original):
+        elif self._rules.mesh_only and not self._matches_any_host(self._listed_as(name), *original):
             text = "a connection to %s port %d was closed: MeshDestinationsOnly is set, and the destination "
             text += "is not a mesh service that intentions allow this service to call"
             self._reject(sock, "refused", text, *original)
@@ -318,7 +318,9 @@ class TransparentAcceptor(TcpAcceptor):
         """Replace the virtual listeners. Connections that wait are looked up again in the reactor's next turn."""
         self.virtual = virtual
         by_port: dict[int, list[tuple[ExternalMatch, ServedListener]]] = {}
-        for item in sorted(virtual.values(), key=lambda one: bool(_claimed(one))):  # ServiceEntries come first
+        for item in sorted(
+            virtual.values(), key=lambda one: bool(_claimed_addresses(one))
+        ):  # ServiceEntries come first
             listener = item.listener
             if isinstance(listener, OutboundListener) and listener.external is not None:
                 by_port.setdefault(listener.bind_port, []).append((listener.external, item))
@@ -352,7 +354,7 @@ class TransparentAcceptor(TcpAcceptor):
         """Return the allowed hosts that a connection with this name may be for. Hosts can share an address."""
         return tuple([one for one in self._rules.outside if is_ip_address(one[0]) or may_name(name, one[0])])
 
-    def _is_among(self, hosts: tuple[tuple[str, int], ...], address: str, port: int) -> bool:
+    def _matches_any_host(self, hosts: tuple[tuple[str, int], ...], address: str, port: int) -> bool:
         """Return True if one of `hosts` has this port, and is or resolves to this address."""
         names = self.target.names
         return any(known == port and (name == address or names.has(name, address)) for name, known in hosts)

@@ -15,7 +15,7 @@ from agent.dataplane.io.pipe import PASSED_BYTES_MAX, Pipe
 from agent.dataplane.io.reactor import HANG_UP, READABLE, WRITABLE, Reactor, Timer
 from agent.dataplane.io.sockets import is_loopback
 from agent.dataplane.tls import records as tls_records
-from agent.dataplane.tls.records import sealed
+from agent.dataplane.tls.records import encrypted_size
 from mesh.proxy.liveness import Keepalive
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]  # IPv4 and IPv6, as in the socket module
@@ -276,7 +276,7 @@ class Connection:
     def _set_interest(self, interest: int) -> None:
         if interest != self._interest:
             self._interest = interest
-            self._report_anew()
+            self._rearm()
 
     def _suspend(self) -> None:
         """Stop all events, including hang-ups."""
@@ -284,7 +284,7 @@ class Connection:
             self._suspended = True
             self.reactor.suspend(self.descriptor)
 
-    def _report_anew(self) -> None:
+    def _rearm(self) -> None:
         """Register the event mask again, which makes the reactor recheck the socket's readiness."""
         if not (self._suspended or self.closed):
             self.reactor.modify(self.descriptor, self._interest)
@@ -301,16 +301,16 @@ class Connection:
         now = self.reactor.now
         self._paid_at = max(self._paid_at, now) + seconds / SHARE
         if self._paid_at - now > SHARE_EVENTS * self.reactor.usual_s / SHARE:
-            self._let_others_go_first()
+            self._lower_priority()
 
     def _read_was_full(self, began: float) -> None:
         """Double the read size after a full read, if that read was processed quickly."""
         if self._read_bytes > READ_BYTES_FIRST:  # the previous read was full too, so many more may follow
-            self._let_others_go_first()
+            self._lower_priority()
         if (self.reactor.time() - began) * EVENT_BYTES <= self.reactor.usual_s * self._full_bytes:
             self._read_bytes = min(READ_BYTES, self._read_bytes * 2)  # otherwise `took_long` decides by CPU time
 
-    def _let_others_go_first(self) -> None:
+    def _lower_priority(self) -> None:
         """Move the socket to the costly lane until several consecutive events are quick."""
         if not (self.closed or self._suspended):
             self.reactor.register_costly(self.descriptor, self._interest)
@@ -362,7 +362,7 @@ class Connection:
                 data = self.sock.recv(wanted)
             else:
                 at_most = wanted if onto is None else self.passed_bytes_max
-                data = _buffer[: self.sock.recv_into(_buffer, sealed(at_most) if self.tls else at_most)]
+                data = _buffer[: self.sock.recv_into(_buffer, encrypted_size(at_most) if self.tls else at_most)]
         except BlockingIOError:
             return
         except OSError as error:
@@ -373,12 +373,12 @@ class Connection:
         elif len(data) >= wanted:
             self._full_bytes = len(data)
             began = self.reactor.time()
-            self._take(data)
+            self._handle_data(data)
             self._read_was_full(began)
         else:
-            self._take(data)
+            self._handle_data(data)
 
-    def _take(self, data: bytes | memoryview) -> None:
+    def _handle_data(self, data: bytes | memoryview) -> None:
         if self.tls is None:
             if data:
                 self._deliver(data)
@@ -403,9 +403,9 @@ class Connection:
         if count < READ_BYTES_FIRST:
             self._read_bytes = READ_BYTES_FIRST  # no longer a bulk transfer
         else:
-            self._let_others_go_first()
+            self._lower_priority()
         if self._flow is None:
-            self._flow = Flow(self.reactor, self.sock, self._report_anew)
+            self._flow = Flow(self.reactor, self.sock, self._rearm)
         self._flow.passed(count)
         onto._send_from_pipe(count)
         self.data_passed(count)
@@ -464,7 +464,7 @@ class Connection:
 
     def _handshake(self, tls: ssl.SSLObject, records: bytes | memoryview) -> None:
         try:
-            behind = tls_records.shake_hands(tls, records)
+            behind = tls_records.continue_handshake(tls, records)
         except (ssl.SSLError, ValueError) as error:
             self._send_for_tls()  # the alert tells the peer why
             reason = tls_records.failure_reason(error)

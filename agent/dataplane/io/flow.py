@@ -31,7 +31,7 @@ class Flow:
         self._report = report
         self._began_at = self._last_at = reactor.now
         self._bytes = 0
-        self._watched = False  # `_look` is checking for a stall
+        self._watched = False  # `_on_timer` is checking for a stall
 
     def passed(self, count: int) -> None:
         """Record that `count` bytes were forwarded, and adjust the threshold to the rate."""
@@ -47,7 +47,7 @@ class Flow:
             self._report_from(expected)
             if not self._watched:
                 self._watched = True
-                self._reactor.call_at(now + STALL_S, self._look)
+                self._reactor.call_at(now + STALL_S, self._on_timer)
         elif self._watched:
             self._report_from(1)
 
@@ -55,12 +55,12 @@ class Flow:
         """Stop managing the socket's threshold, because forwarding has ended."""
         self._watched = False
 
-    def _look(self) -> None:
+    def _on_timer(self) -> None:
         if not self._watched:
             return
         stalls_at = self._last_at + STALL_S
         if self._reactor.now < stalls_at:
-            self._reactor.call_at(stalls_at, self._look)
+            self._reactor.call_at(stalls_at, self._on_timer)
             return
         self._watched = False
         self._began_at = self._reactor.now

@@ -104,9 +104,9 @@ class Listener:
 
     def ready(self, mask: int) -> None:
         """Accept a batch of connections."""
-        self._accept_some()
+        self._accept_batch()
 
-    def _accept_some(self) -> bool:
+    def _accept_batch(self) -> bool:
         """Accept up to ACCEPTS_MAX connections. Return whether more may be waiting."""
         acceptor = self._acceptor
         assert acceptor is not None
@@ -120,19 +120,19 @@ class Listener:
             except OSError as error:
                 if error.errno not in _EXHAUSTED:
                     raise
-                self._shed(acceptor, error)
+                self._shed_connection(acceptor, error)
                 return False
-            self._take(acceptor, sock, address)
+            self._pass_to_acceptor(acceptor, sock, address)
         return True
 
-    def _take(self, acceptor: Acceptor, sock: socket.socket, address: SocketAddress) -> None:
+    def _pass_to_acceptor(self, acceptor: Acceptor, sock: socket.socket, address: SocketAddress) -> None:
         if not admit(acceptor, self._reactor, self.key.port, address[0]):
             sock.close()
             return
         sock.settimeout(0)
         acceptor.accept(sock, address[:2])
 
-    def _shed(self, acceptor: Acceptor, error: OSError) -> None:
+    def _shed_connection(self, acceptor: Acceptor, error: OSError) -> None:
         """Handle descriptor exhaustion: close one waiting connection instead of leaving it hanging, then pause."""
         acceptor.metrics.accept_failures += 1
         if not self._exhausted_logged:
@@ -152,9 +152,9 @@ class Listener:
             self._reserved.take()
         self._suspended = True
         self._reactor.suspend(self._descriptor)
-        self._reactor.call_at(self._reactor.now + EXHAUSTED_PAUSE_S, self._go_on)
+        self._reactor.call_at(self._reactor.now + EXHAUSTED_PAUSE_S, self._resume_accepting)
 
-    def _go_on(self) -> None:
+    def _resume_accepting(self) -> None:
         if self._acceptor is not None:
             self._reserved.take()
             self._suspended = False
@@ -171,7 +171,7 @@ class Listener:
         if self._acceptor is not None:
             with contextlib.suppress(OSError):
                 for _ in range(0, BACKLOG, ACCEPTS_MAX):
-                    if self._suspended or not self._accept_some():
+                    if self._suspended or not self._accept_batch():
                         break
             self._acceptor = None
             self._reactor.close(self._descriptor, self._sock, suspended=self._suspended)

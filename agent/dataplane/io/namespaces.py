@@ -177,12 +177,12 @@ class Namespaces:
         stock.problem = error or ("" if descriptors else "the worker has reached its limit of open files")
         stock.descriptors.extend(descriptors)
         while stock.descriptors and stock.has_waiters():
-            self._hand_out(stock.waiting.popleft(), stock.take())
+            self._deliver_socket(stock.waiting.popleft(), stock.take())
         stock.is_ordered = False
         if descriptors and 2 * len(stock.descriptors) <= stock.size:
             self._order(stock)
 
-    def _hand_out(self, waiter: Waiter, sock: socket.socket | None) -> None:
+    def _deliver_socket(self, waiter: Waiter, sock: socket.socket | None) -> None:
         self._reactor.guard(lambda: waiter.deliver(sock))
 
     def _remove(self, namespace: str) -> None:
@@ -194,7 +194,7 @@ class Namespaces:
             waiting, stock.waiting = stock.waiting, deque()  # a failed connection may be retried immediately
             for waiter in waiting:
                 if waiter.is_wanted():
-                    self._hand_out(waiter, None)
+                    self._deliver_socket(waiter, None)
 
     def took_long(self, seconds: float) -> None:
         """Do nothing, because connections wait for these messages."""

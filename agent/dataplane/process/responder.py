@@ -43,7 +43,7 @@ from agent.dataplane.telemetry.metrics import Sample
 from agent.system.worker_code import worker_code
 from mesh.errors import ConfigError, LimitExceeded
 from mesh.proxy.description import Refusal
-from mesh.proxy.resources import ListenerKey, merged
+from mesh.proxy.resources import ListenerKey, apply_change
 from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
 from mesh.signals.memory import Shown
 
@@ -117,7 +117,7 @@ class Responder:
                 change.version,
                 f"the change is based on version {change.base}, but version {current.version} is in effect",
             )
-        return self._configure(merged(current, change))
+        return self._configure(apply_change(current, change))
 
     def _configure(self, config: WorkerConfig) -> Ack | Nack:
         if self._shutdown.draining:

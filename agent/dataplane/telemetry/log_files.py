@@ -64,7 +64,7 @@ class LineFile:
             else:
                 descriptor = os.open(self.path, _FLAGS, 0o640)
         except OSError as error:
-            self._complain(f"cannot be opened: {error.strerror}")
+            self._log_failure(f"cannot be opened: {error.strerror}")
             return
         self._close()
         self._descriptor, self.failure = descriptor, ""
@@ -114,7 +114,7 @@ class LineFile:
                 self._write_all(data)
             except OSError as error:
                 self._failed += data.count(b"\n")
-                self._complain(f"cannot be written: {error.strerror}")
+                self._log_failure(f"cannot be written: {error.strerror}")
             self._done_bytes += len(data)
         self._close()
 
@@ -160,7 +160,7 @@ class LineFile:
             return (found.st_dev, found.st_ino) != (current.st_dev, current.st_ino)
         return False
 
-    def _complain(self, what: str) -> None:
+    def _log_failure(self, what: str) -> None:
         self.failure = f"the access log {self.path} {what}"
         now = time.monotonic()
         if now - self._failure_logged_at >= FAILURE_LOG_INTERVAL_S:

@@ -108,7 +108,7 @@ class OtlpSender(Generic[ItemT]):
             self.failure = reason and f"telemetry for {self._url or 'OTLP'} is dropped: {reason}"
             self._failed += lost
             if reason:
-                self._complain()
+                self._log_failure()
         if client is not None:
             client.close()
 
@@ -147,7 +147,7 @@ class OtlpSender(Generic[ItemT]):
                 break
         return count, reason
 
-    def _complain(self) -> None:
+    def _log_failure(self) -> None:
         now = time.monotonic()
         if now - self._failure_logged_at >= FAILURE_LOG_INTERVAL_S:
             self._failure_logged_at = now

@@ -39,7 +39,7 @@ class MetricsExport:
         if url != self._url:
             self.close()
             self._url = url
-            self._sender = OtlpSender("metrics", endpoint, self._encoded) if url else None
+            self._sender = OtlpSender("metrics", endpoint, self._encode_samples) if url else None
             self._due_at = now + self._interval_s
         if self._sender is None or now < self._due_at:
             return False
@@ -51,7 +51,7 @@ class MetricsExport:
         if self._sender is not None:
             self._sender.put(samples)
 
-    def _encoded(self, samples: Sequence[Sample]) -> bytes:
+    def _encode_samples(self, samples: Sequence[Sample]) -> bytes:
         return encode_metrics(samples, hostname=self._hostname, started_ns=self._started_ns)
 
     def close(self) -> None:
@@ -111,7 +111,7 @@ def encode_metrics(samples: Sequence[Sample], *, hostname: str, started_ns: int)
     return data
 
 
-class _Bars:
+class _Histogram:
     """A histogram reassembled from its Prometheus samples."""
 
     def __init__(self) -> None:
@@ -119,14 +119,14 @@ class _Bars:
         self.total = 0.0
 
 
-def _sorted_out(samples: Sequence[Sample]) -> tuple[dict[_Key, float], dict[_Key, _Bars]]:
+def _sorted_out(samples: Sequence[Sample]) -> tuple[dict[_Key, float], dict[_Key, _Histogram]]:
     """Split samples into counters and gauges, and histograms.
 
     As in `exposition`, samples with the same name and labels are summed. Two instances of a service on one host produce
     such samples.
     """
     plain: dict[_Key, float] = {}
-    histograms: dict[_Key, _Bars] = {}
+    histograms: dict[_Key, _Histogram] = {}
     for name, labels, value in samples:
         family, _, part = name.rpartition("_")
         if part not in ("bucket", "sum", "count"):
@@ -134,7 +134,7 @@ def _sorted_out(samples: Sequence[Sample]) -> tuple[dict[_Key, float], dict[_Key
             plain[key] = plain.get(key, 0.0) + value
             continue
         key = family, tuple(sorted(pair for pair in labels.items() if pair[0] != "le"))
-        bars = histograms.setdefault(key, _Bars())
+        bars = histograms.setdefault(key, _Histogram())
         if part == "bucket":
             bars.cumulative[labels["le"]] = bars.cumulative.get(labels["le"], 0.0) + value
         elif part == "sum":

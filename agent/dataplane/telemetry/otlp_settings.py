@@ -20,7 +20,7 @@ def _setting(signal: Signal, name: str) -> str:
     return own or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "").strip()
 
 
-def listed(value: str) -> list[str]:
+def split_names(value: str) -> list[str]:
     """Return the names in a comma-separated list, in lower case."""
     return [name.strip() for name in value.lower().split(",") if name.strip()]
 
@@ -40,7 +40,7 @@ def header(pair: str) -> tuple[str, str] | None:
 
 def collector_url(signal: Signal, endpoint: str) -> str:
     """Return the URL for a signal, or "" if it is not exported. `endpoint` is the base URL for all signals."""
-    exporters = listed(os.environ.get(f"OTEL_{signal.upper()}_EXPORTER", "")) or ["otlp"]
+    exporters = split_names(os.environ.get(f"OTEL_{signal.upper()}_EXPORTER", "")) or ["otlp"]
     if "otlp" not in exporters or os.environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true":
         return ""
     own = os.environ.get(f"OTEL_EXPORTER_OTLP_{signal.upper()}_ENDPOINT", "").strip()

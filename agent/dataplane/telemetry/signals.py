@@ -10,7 +10,7 @@ from mesh.signals.counts import Counts, trimmed
 from mesh.signals.memory import Counted
 
 
-def counted(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
+def count_calls(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
     """Yield the calls to mesh services and gateways, those from other clusters, and those denied here."""
     for acceptor in acceptors:
         if isinstance(acceptor, TcpAcceptor) and acceptor.router.sni_index is not None:
@@ -19,7 +19,7 @@ def counted(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
         is_http = isinstance(acceptor, HttpAcceptor)
         authorizer, protocol = acceptor.authorizer, "http" if is_http else "tcp"
         if isinstance(acceptor, HttpAcceptor) and acceptor.edge is not None:
-            yield from _received(target.metrics.number, service, acceptor.metrics)
+            yield from _gateway_requests(target.metrics.number, service, acceptor.metrics)
         elif authorizer is not None:
             for source, denied in tuple(authorizer.edges.denied.items()):
                 ends = (authorizer.caller, authorizer.service) if authorizer.caller else (source, service)
@@ -31,7 +31,7 @@ def counted(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
                 yield from _outbound_calls(service, destination, routed.metrics, is_http=is_http)
 
 
-def _received(number: int, gateway: str, metrics: ListenerMetrics) -> Iterator[Counted]:
+def _gateway_requests(number: int, gateway: str, metrics: ListenerMetrics) -> Iterator[Counted]:
     """Yield all requests to a gateway. Its clients have no sidecar that would count them."""
     if requests := sum(metrics.classes):
         counts = Counts(

@@ -20,10 +20,10 @@ from mesh.proxy.trace_context import (
     RemoteContext,
     TraceContext,
     TraceForm,
-    begun,
+    begin_trace,
     place_headers,
     read_context,
-    replaced,
+    replace_context,
 )
 
 BATCH_SPANS: Final = 512  # a full batch is flushed immediately; otherwise the worker flushes once a second
@@ -139,7 +139,7 @@ class Tracer:
             if b"traceparent" in named or b"b3" in named or b"x-b3-traceid" in named or b"x-b3-sampled" in named:
                 return headers, None
             if self._form == "w3c":
-                return (*headers, (b"traceparent", self._unsampled())), None
+                return (*headers, (b"traceparent", self._unsampled_traceparent())), None
             return self._begin(headers, 0)
         if b"traceparent" in named and [name for name, _ in headers].count(b"traceparent") > 1:
             return self._begin(headers, below)  # conflicting headers cannot be trusted
@@ -151,11 +151,11 @@ class Tracer:
         return self._continue(headers, remote, below)
 
     @staticmethod
-    def _chosen(trace_id: int, below: int) -> bool:
+    def _is_sampled(trace_id: int, below: int) -> bool:
         """Sample by trace ID as OpenTelemetry does, so that all hops with the same rate make the same decision."""
         return trace_id & 0xFFFF_FFFF_FFFF_FFFF < below
 
-    def _unsampled(self) -> bytes:
+    def _unsampled_traceparent(self) -> bytes:
         """Return the traceparent of a new, unsampled trace. This is the hot path of most requests."""
         text = self._digits.take(46)
         return b"".join((b"00-", text[:31], b"1-", text[31:], b"1-00"))  # neither ID may be all zeroes
@@ -165,26 +165,26 @@ class Tracer:
 
     def _begin(self, headers: Headers, below: int) -> tuple[Headers, TraceContext | None]:
         trace_id, span_id = self._new_ids()
-        if not self._chosen(trace_id, below):
-            return begun(headers, place_headers(self._form, trace_id, span_id, sampled=False)), None
+        if not self._is_sampled(trace_id, below):
+            return begin_trace(headers, place_headers(self._form, trace_id, span_id, sampled=False)), None
         context = TraceContext(trace_id, span_id, None, self._form)
-        return begun(headers, context.headers()), context
+        return begin_trace(headers, context.headers()), context
 
     def _continue(self, headers: Headers, remote: RemoteContext, below: int) -> tuple[Headers, TraceContext | None]:
         form, narrow = remote.form, remote.narrow
         if not remote.trace_id:  # only a decision: the trace begins here, in the caller's form
             trace_id, span_id = self._new_ids()
-            if not (self._follows_callers or self._chosen(trace_id, below)):
-                return begun(headers, place_headers(form, trace_id, span_id, sampled=False)), None
+            if not (self._follows_callers or self._is_sampled(trace_id, below)):
+                return begin_trace(headers, place_headers(form, trace_id, span_id, sampled=False)), None
             context = TraceContext(trace_id, span_id, None, form, debug=remote.debug)
-            return begun(headers, context.headers()), context
+            return begin_trace(headers, context.headers()), context
         decided = self._follows_callers and remote.sampled is not None
-        if not (decided or self._chosen(remote.trace_id, below)):
+        if not (decided or self._is_sampled(remote.trace_id, below)):
             place = place_headers(form, remote.trace_id, remote.span_id, sampled=False, narrow=narrow)
-            return replaced(headers, form, place), None
+            return replace_context(headers, form, place), None
         span_id = self._rng.getrandbits(64) | 1
         context = TraceContext(remote.trace_id, span_id, remote.span_id, form, narrow, remote.debug)
-        return replaced(headers, form, context.headers()), context
+        return replace_context(headers, form, context.headers()), context
 
     def finish(
         self, exchange: TracedExchange, context: TraceContext, ended_at: float, *, service: str, inbound: bool

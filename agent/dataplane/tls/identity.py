@@ -83,7 +83,7 @@ class SidecarIdentity:
             *self._port_contexts.values(),
         ):
             if context is not None:
-                self._have_dates_checked(context)
+                self._configure_date_checks(context)
 
     def _follow_clock(self) -> None:
         if self._cluster_time is not None:
@@ -96,7 +96,7 @@ class SidecarIdentity:
         self._follow_clock()
         return self._unix_time_s() + self._clock_ahead_s
 
-    def _have_dates_checked(self, context: ssl.SSLContext) -> None:
+    def _configure_date_checks(self, context: ssl.SSLContext) -> None:
         flags = context.verify_flags & ~_NO_CHECK_TIME
         context.verify_flags = ssl.VerifyFlags(flags | _NO_CHECK_TIME if self._clock_ahead_s else flags)
 
@@ -111,7 +111,7 @@ class SidecarIdentity:
         if self._server is None:
             self._server = server_context(*self._material, options=self._incoming)
             self._server.set_alpn_protocols(self._protocols)
-            self._have_dates_checked(self._server)
+            self._configure_date_checks(self._server)
         return self._server
 
     def serve_http(self, *, http: bool) -> None:
@@ -126,23 +126,23 @@ class SidecarIdentity:
         """Return the context for outbound connections."""
         self._follow_clock()
         if self._client is None:
-            self._client = self._quick_client()
+            self._client = self._fast_curve_client()
         return self._client
 
     def http2_client(self) -> ssl.SSLContext:
         """Return a context like `client` that offers HTTP/2."""
         self._follow_clock()
         if self._http2_client is None:
-            self._http2_client = self._quick_client()
+            self._http2_client = self._fast_curve_client()
             self._http2_client.set_alpn_protocols(HTTP_PROTOCOLS)
         return self._http2_client
 
-    def _quick_client(self) -> ssl.SSLContext:
+    def _fast_curve_client(self) -> ssl.SSLContext:
         context = client_context(*self._material, options=self._outgoing)
         curve = quick_curve()
         if curve is not None:
             context.set_ecdh_curve(curve)
-        self._have_dates_checked(context)
+        self._configure_date_checks(context)
         return context
 
     def hosts_client(self) -> ssl.SSLContext:
@@ -150,7 +150,7 @@ class SidecarIdentity:
         self._follow_clock()
         if self._hosts_client is None:
             self._hosts_client = client_context(*self._material, options=self._outgoing)
-            self._have_dates_checked(self._hosts_client)
+            self._configure_date_checks(self._hosts_client)
         return self._hosts_client
 
     def port_context(self, use: PortContextUse, protocols: tuple[str, ...]) -> ssl.SSLContext:
@@ -162,12 +162,12 @@ class SidecarIdentity:
         context = self._port_contexts.get((use, protocols))
         if context is None:
             if use == "client":
-                context = self._quick_client()
+                context = self._fast_curve_client()
             elif use == "server":
                 context = server_context(*self._material, options=self._incoming)
             else:
                 context = client_context(*self._material, options=self._outgoing)
-            self._have_dates_checked(context)
+            self._configure_date_checks(context)
             context.set_alpn_protocols(protocols)
             if len(self._port_contexts) >= PORT_CONTEXTS_MAX:
                 del self._port_contexts[next(iter(self._port_contexts))]

@@ -33,15 +33,15 @@ def _new_context(config: OriginatedTls, alpn_protocols: tuple[str, ...]) -> ssl.
     elif config.ca is None:
         context.set_default_verify_paths()
     else:
-        _trust(context, config.ca)
+        _load_trust(context, config.ca)
     if config.client is not None:
-        _present(context, config.client)
+        _load_client_cert(context, config.client)
     if alpn_protocols:
         context.set_alpn_protocols(list(alpn_protocols))
     return context
 
 
-def _trust(context: ssl.SSLContext, ca: Credential) -> None:
+def _load_trust(context: ssl.SSLContext, ca: Credential) -> None:
     if ca.problem or not ca.ca_pem:
         raise ConfigError(f"the CA certificates cannot be used: {ca.problem or 'there are none'}")
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA may be the trust anchor, as in Envoy
@@ -55,7 +55,7 @@ def _trust(context: ssl.SSLContext, ca: Credential) -> None:
         raise ConfigError(f"the CA certificates cannot be used: {error}") from error
 
 
-def _present(context: ssl.SSLContext, client: Credential) -> None:
+def _load_client_cert(context: ssl.SSLContext, client: Credential) -> None:
     if client.problem or not client.chain_pem or not client.key_pem:
         problem = client.problem or "it lacks the certificate or the private key"
         raise ConfigError(f"the client certificate cannot be used: {problem}")

@@ -41,7 +41,7 @@ def _openssl(tls: ssl.SSLObject) -> _OpenSsl:
     return cast("_Wrapper", tls)._sslobj
 
 
-def sealed(count: int) -> int:
+def encrypted_size(count: int) -> int:
     """Return the encrypted size of `count` bytes in full records. A read of that size leaves no partial record."""
     return count + count // RECORD_BYTES * _SEAL_BYTES
 
@@ -49,7 +49,7 @@ def sealed(count: int) -> int:
 _incoming: Final = ssl.MemoryBIO()  # from the peer, not decrypted yet
 _outgoing: Final = ssl.MemoryBIO()  # encrypted, not sent yet
 _SEALS_BYTES: Final = 4096  # room for record overhead, enough unless the peer has negotiated short records
-_room: Final = buffer(_SEALS_BYTES + RECORD_BYTES + sealed(RECORDS_BYTES_MAX))
+_room: Final = buffer(_SEALS_BYTES + RECORD_BYTES + encrypted_size(RECORDS_BYTES_MAX))
 _plain: Final = _room[_SEALS_BYTES:]
 # The buffer for socket reads. It starts one record later, because new data may complete an earlier record.
 received: Final = _plain[RECORD_BYTES:]
@@ -65,7 +65,7 @@ def to_send() -> bytes:
     return _outgoing.read() if _outgoing.pending else b""
 
 
-def shake_hands(tls: ssl.SSLObject, records: bytes | memoryview) -> bytes | None:
+def continue_handshake(tls: ssl.SSLObject, records: bytes | memoryview) -> bytes | None:
     """Continue a handshake.
 
     Return the records that follow it, or None if it is incomplete. Raises SSLError or ValueError.
@@ -119,8 +119,8 @@ def decrypt(tls: ssl.SSLObject, records: bytes | memoryview) -> tuple[memoryview
     failure = ""
     # Each read returns a whole record, so no decrypted data is left behind once nothing is pending.
     while (pending or taken < size) and not (ended or failure):
-        if taken < size and pending < sealed(RECORD_BYTES):
-            step = sealed(_STEP_BYTES)
+        if taken < size and pending < encrypted_size(RECORD_BYTES):
+            step = encrypted_size(_STEP_BYTES)
             taken += _incoming.write(records if size <= step else records[taken : taken + step])
         try:
             record_bytes = openssl.read(RECORD_BYTES, _plain[count:] if count else _plain)

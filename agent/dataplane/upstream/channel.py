@@ -68,7 +68,7 @@ class HttpChannel(Dialed):
         self.requests += 1
         self.deadline = NEVER
         if self.costly:
-            self._let_others_go_first()  # the response is as expensive as the request
+            self._lower_priority()  # the response is as expensive as the request
         attempt.channel_ready(self)
         if self._shut and not self.closed:
             self._nothing_sent = True  # the very first write of this request failed

@@ -30,16 +30,16 @@ def dial_socket(ip_address: str, pool: PoolPolicy | None = None, namespace: Name
     """
     if namespace is None:
         sock = socket.socket(_family(ip_address), socket.SOCK_STREAM)
-        return _prepared(sock, ip_address, pool)
+        return _prepare_socket(sock, ip_address, pool)
     stocked = namespace.stocks.take(namespace.name, _family(ip_address))
-    return _AWAITED if stocked is None else _prepared(stocked, ip_address, pool)
+    return _AWAITED if stocked is None else _prepare_socket(stocked, ip_address, pool)
 
 
 def _family(ip_address: str) -> int:
     return IPV6 if ":" in ip_address else IPV4
 
 
-def _prepared(sock: socket.socket, ip_address: str, pool: PoolPolicy | None) -> socket.socket:
+def _prepare_socket(sock: socket.socket, ip_address: str, pool: PoolPolicy | None) -> socket.socket:
     sock.settimeout(0)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     leave_unpaced(sock, ip_address)
@@ -82,7 +82,7 @@ class Dialed(Connection):
         if sock is None:
             self._lose(NAMESPACE_REMOVED)
             return
-        self.replace_socket(_prepared(sock, self._ip_address, self.endpoint.target.pool_policy))
+        self.replace_socket(_prepare_socket(sock, self._ip_address, self.endpoint.target.pool_policy))
         self._connect()
 
     def _lose_unserved(self) -> None:

@@ -38,7 +38,7 @@ class DynamicEndpoints:
         """Return the endpoint for a call with this Host or SNI. Raises Unresolved or Rejected."""
         try:
             host = self._host(requested)
-            address = self._dialed(downstream) if self.config.follows_dialed else self._resolved(host)
+            address = self._dialed_address(downstream) if self.config.follows_dialed else self._resolved_address(host)
             if self._target.names.is_among(self.config.denied, address):
                 raise Rejected(f"an intention restricts another host at {address}")
         except Rejected as rejected:
@@ -78,13 +78,13 @@ class DynamicEndpoints:
             raise Rejected("that host has rules of its own")
         return requested
 
-    def _dialed(self, downstream: socket.socket | None) -> str:
+    def _dialed_address(self, downstream: socket.socket | None) -> str:
         original = None if downstream is None else original_destination(downstream)
         if original is None:
             raise Rejected("the connection has no original destination", is_denied=False)
         return original[0]
 
-    def _resolved(self, host: str) -> str:
+    def _resolved_address(self, host: str) -> str:
         address = self._target.names.requested.address_of(host)
         if address is None:
             raise Unresolved

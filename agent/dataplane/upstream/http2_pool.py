@@ -7,7 +7,7 @@ from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, dial_socket
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.http2_channel import Http2Channel, StreamOwner
 from mesh.proxy.interfaces import Attempt
-from mesh.proxy.pool import ByLoad, is_worn
+from mesh.proxy.pool import ByLoad, is_past_limits
 
 # One worker serves a connection at each end. When the least loaded connection carries this many requests, another is
 # opened, which usually reaches a different worker of the peer.
@@ -59,11 +59,11 @@ class StreamPool(StreamOwner):
         costly = endpoint.target.reactor.serves_costly
         self._offers = offers
         endpoint.occupy(attempt)
-        connection = self._emptiest(costly=costly)
+        connection = self._least_loaded(costly=costly)
         if connection is None:
             coming = any(one.costly == costly for one in (*self._connecting, *self._unsettled))
             if not coming and not self._open(costly=costly):
-                connection = self._emptiest(costly=not costly)
+                connection = self._least_loaded(costly=not costly)
         if connection is None:
             self._waiting[attempt] = costly
             if not self._expects_room:
@@ -112,7 +112,7 @@ class StreamPool(StreamOwner):
         else:
             with_room.remove(connection)
 
-    def _emptiest(self, *, costly: bool) -> Http2Channel | None:
+    def _least_loaded(self, *, costly: bool) -> Http2Channel | None:
         """Return the least loaded connection with room, or None. Worn and outdated connections are retired."""
         target = self._endpoint.target
         with_room = self._with_room[costly]
@@ -120,7 +120,9 @@ class StreamPool(StreamOwner):
             found = with_room.emptiest()
             if found is None:
                 return None
-            if found.transport is not target.transport or is_worn(found.age_s, found.requests, target.pool_policy):
+            if found.transport is not target.transport or is_past_limits(
+                found.age_s, found.requests, target.pool_policy
+            ):
                 self._retire(found)
             elif found.room > 0 and (found.used or not found.has_ended()):
                 return found
@@ -208,9 +210,9 @@ class StreamPool(StreamOwner):
         if not connection.used:
             connection.rest()
         else:
-            self._want_another()
+            self._request_connection()
 
-    def _want_another(self) -> None:
+    def _request_connection(self) -> None:
         """Request another connection for waiting requests, because the current streams may last a long time."""
         if not self._waiting or self._expects_room:
             return
@@ -241,7 +243,7 @@ class StreamPool(StreamOwner):
         target.metrics.connections_active -= 1
         target.breaker.connection_ended()
         if connection.established:  # otherwise `http2_failed` notifies the waiting requests
-            self._want_another()
+            self._request_connection()
             if not self._connections and not self._connecting:
                 self._decide(websockets=False)
         target.breaker.admit(target.reactor.now)

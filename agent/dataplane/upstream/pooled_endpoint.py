@@ -82,7 +82,7 @@ class PooledEndpoint(ChannelOwner):
                     self.record.connected()
                 channel.use(attempt)
                 if pool.opened > 1 and not self._planned and pool.needs_another():
-                    self._open_ahead()
+                    self._open_spare()
                 return True
             # A spare connection may also have connected and been closed without the reactor having seen it yet.
             channel = None if attempt.resets else pool.take_spare()
@@ -106,7 +106,7 @@ class PooledEndpoint(ChannelOwner):
         """Do as `carry` over HTTP/2. With `offers`, the peer must agree. `upgrades` marks a WebSocket."""
         streams = self._streams
         if streams is None:
-            streams = self._streams = StreamPool(self, self._carry_over_http1)
+            streams = self._streams = StreamPool(self, self._send_over_http1)
         if upgrades:
             streams.carry_websocket(attempt)
         elif offers and streams.refused:
@@ -115,11 +115,11 @@ class PooledEndpoint(ChannelOwner):
             streams.carry(attempt, offers=offers)
         return True
 
-    def _carry_over_http1(self, attempt: Attempt) -> None:
+    def _send_over_http1(self, attempt: Attempt) -> None:
         if not self.carry(attempt, once=False, uploads=False):
             attempt.refused(OVERFLOW)
 
-    def _open_ahead(self) -> None:
+    def _open_spare(self) -> None:
         """Open a spare connection, so that the next request does not wait for a handshake.
 
         This is not done for an endpoint's first connection, because most endpoints of a large set never get concurrent
@@ -153,9 +153,9 @@ class PooledEndpoint(ChannelOwner):
 
     def _set_turn(self) -> None:
         self._turn_is_set = True
-        self.target.reactor.call_at(self._next_turn_at, self._turn_has_come)
+        self.target.reactor.call_at(self._next_turn_at, self._begin_next_handshake)
 
-    def _turn_has_come(self) -> None:
+    def _begin_next_handshake(self) -> None:
         """Begin the next handshake, unless its CPU time is better spent serving all waiting requests by reuse."""
         self._turn_is_set = False
         busy = self.target.reactor.rested_at < self._last_turn_at
@@ -194,7 +194,7 @@ class PooledEndpoint(ChannelOwner):
     def _cancel_planned(self, attempt: Attempt) -> None:
         if self._planned.pop(attempt, None) is not None:
             self.pool.opened -= 1
-            self._connection_gone()
+            self._on_connection_closed()
 
     def _dial(self, attempt: Attempt | None, *, own: bool, costly: bool) -> None:
         target = self.target
@@ -336,9 +336,9 @@ class PooledEndpoint(ChannelOwner):
         """Remove a closed channel from the pool."""
         self.target.metrics.connections_active -= 1
         self.pool.remove(channel)
-        self._connection_gone()
+        self._on_connection_closed()
 
-    def _connection_gone(self) -> None:
+    def _on_connection_closed(self) -> None:
         self.target.breaker.connection_ended()
         self._admit_waiting()
 

@@ -329,7 +329,7 @@ class PooledTarget(TargetBase):
         if breaker.deposit is not None and not exchange.hosts_tried:
             breaker.deposit(now)
         exchange.hosts_tried = exchange.hosts_tried + endpoint.hosts if exchange.hosts_tried else endpoint.hosts
-        if (self._http2 or exchange.request.http2) and self._goes_over_http2(exchange.forwarded):
+        if (self._http2 or exchange.request.http2) and self._uses_http2(exchange.forwarded):
             offers = self.config.http2 != "always" and self.transport.context is not None
             upgrades = bool(exchange.forwarded.upgrade)
             carried = endpoint.carry_over_http2(attempt, offers=offers, upgrades=upgrades)
@@ -365,7 +365,7 @@ class PooledTarget(TargetBase):
             if not attempt.done:
                 self.acquire(attempt, exchange)
 
-    def _goes_over_http2(self, request: RequestHead) -> bool:
+    def _uses_http2(self, request: RequestHead) -> bool:
         """Return whether to send the request over HTTP/2.
 
         gRPC always uses it, whatever protocol is configured. Between sidecars, WebSockets get their own connections.

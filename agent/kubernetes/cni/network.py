@@ -13,7 +13,7 @@ from agent.net.connections import reset_connections
 from agent.net.listening import listeners
 from agent.net.netlink import attributes, query
 from agent.net.nft import run_nft
-from agent.netns.namespace import call_inside, inside
+from agent.netns.namespace import call_inside, enter_namespace
 from mesh.errors import ConfigError
 from mesh.redirection import SOCKET_MARK
 
@@ -49,7 +49,7 @@ class Network:
 
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses that other hosts can reach, IPv4 first. A pod that was deleted has none."""
-        with inside(self.descriptor):
+        with enter_namespace(self.descriptor):
             messages = query(socket.NETLINK_ROUTE, _GET_ADDRESSES, bytes(_ADDRESS.size))
         found = []
         for message in messages:
@@ -61,7 +61,7 @@ class Network:
 
     def listening_ports(self) -> set[int]:
         """Return the TCP ports that have a listener."""
-        with inside(self.descriptor):
+        with enter_namespace(self.descriptor):
             return {one.port for family in (socket.AF_INET, socket.AF_INET6) for one in listeners(family)}
 
     async def has_rules(self) -> bool:

@@ -264,9 +264,9 @@ class Pods:
             _LOG.info("pod %s joined the mesh", pod.ref)
         if pod.may_be_missed:
             pod.may_be_missed = False
-            await self._cut_off(pod)
+            await self._reset_connections(pod)
 
-    async def _cut_off(self, pod: _Pod) -> None:
+    async def _reset_connections(self, pod: _Pod) -> None:
         """Reset the connections that a missed pod opened or accepted without its proxy, and report the pod."""
         try:
             result = f"Mesh reset its open connections ({await pod.network.reset_connections()})"

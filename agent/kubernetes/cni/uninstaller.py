@@ -31,7 +31,7 @@ async def uninstall(kube: KubeClient, key: Key, timeout_s: float) -> int:
         return 0
     template = found["spec"]["template"]
     if _LABEL not in template["metadata"]["labels"]:
-        await kube.patch(_DAEMON_SET, key, _removing(template))
+        await kube.patch(_DAEMON_SET, key, _removal_patch(template))
     deadline = trio.current_time() + timeout_s
     while True:
         found = await kube.get(_DAEMON_SET, key, Json) or {}
@@ -49,7 +49,7 @@ async def uninstall(kube: KubeClient, key: Key, timeout_s: float) -> int:
         await trio.sleep(_POLL_S)
 
 
-def _removing(template: Json) -> Json:
+def _removal_patch(template: Json) -> Json:
     """Return the patch that leaves only the `cni` container, with the flag -uninstall, on all nodes concurrently."""
     (cni,) = (one for one in template["spec"]["initContainers"] if one["name"] == "cni")
     container = {name: value for name, value in cni.items() if name != "restartPolicy"}

@@ -57,10 +57,10 @@ class Authenticator:
         if _JWT.fullmatch(token) is None:
             raise Unauthenticated(f"send a service account token for the audience {AUDIENCE!r} as a bearer token")
         digest = hashlib.sha256(token.encode()).digest()
-        if pod := self._cached(digest):
+        if pod := self._cached_pod(digest):
             return pod
         async with self._clients.setdefault(client_address, trio.Lock()):
-            if pod := self._cached(digest):
+            if pod := self._cached_pod(digest):
                 return pod
             async with self._limiter:
                 pod = await self._review(token)
@@ -70,7 +70,7 @@ class Authenticator:
             self._reviewed[digest] = _Reviewed(pod, trio.current_time() + CACHED_S)
             return pod
 
-    def _cached(self, digest: bytes) -> PodId | None:
+    def _cached_pod(self, digest: bytes) -> PodId | None:
         found = self._reviewed.get(digest)
         return found.pod if found is not None and trio.current_time() < found.until else None
 

@@ -111,7 +111,7 @@ class Enroller:
                 caller = await self._caller(request)  # its pod may have ended while it waited
                 placements = self._workloads.index.on_node(caller.node) if caller.node else [caller.placement]
                 served = (one for one in placements if one.workload and (one.mode == "node" or not caller.node))
-                enrollments = tuple([await self._enrolled(one) for one in served])
+                enrollments = tuple([await self._enrollment_of(one) for one in served])
             version = hashlib.sha256(msgspec.json.encode(enrollments, order="deterministic")).hexdigest()[:32]
             if version != request.params.get("version") or trio.current_time() >= until:
                 return json_response(Assignment(version, enrollments))
@@ -133,7 +133,7 @@ class Enroller:
                 return json_response(Enrollment())
             if placement.rejection:
                 return text_response(placement.rejection, status=409)
-            return json_response(await self._enrolled(placement))
+            return json_response(await self._enrollment_of(placement))
 
     async def _problem(self, request: ApiRequest, caller: _Caller) -> ApiResponse:
         """Publish a node agent's warning on the pod that it names, or else on its own pod."""
@@ -151,7 +151,7 @@ class Enroller:
         self._context.events.warn(POD, placement.pod, problem.reason, problem.message)
         return json_response(None)
 
-    async def _enrolled(self, placement: Placement) -> Enrollment:
+    async def _enrollment_of(self, placement: Placement) -> Enrollment:
         workload = placement.workload
         return Enrollment() if workload is None else Enrollment(workload, await self._tokens.secret(workload))
 

@@ -63,7 +63,7 @@ class _Issued(NamedTuple):
         return f"_Issued({self.grant!r})"
 
 
-def _issued(token: _Token) -> _Issued:
+def _parse_issued(token: _Token) -> _Issued:
     services = frozenset(one.service_name for one in token.service_identities or ())
     return _Issued(token.secret, Grant(services, frozenset(one.name for one in token.policies or ())))
 
@@ -138,7 +138,7 @@ class Tokens:
                 raise
             tokens, self._is_off = [], True
         owned = ((grants.token_owner(one.accessor, one.description, self._config), one) for one in tokens)
-        listed = {pod: _issued(token) for pod, token in owned if pod is not None}
+        listed = {pod: _parse_issued(token) for pod, token in owned if pod is not None}
         self._known = {pod: one for pod, one in self._known.items() if pod not in before} | listed
         self._has_audited.set()
         for pod in listed:
@@ -190,7 +190,9 @@ class Tokens:
 
     async def _read(self, pod: PodId) -> _Issued | None:
         try:
-            return _issued(await self._agent.get(f"/v1/acl/token/{grants.accessor_id(pod, self._config)}", _Token))
+            return _parse_issued(
+                await self._agent.get(f"/v1/acl/token/{grants.accessor_id(pod, self._config)}", _Token)
+            )
         except AgentError as error:
             if error.code != Code.ACL_OBJECT_NOT_FOUND:
                 raise
@@ -220,7 +222,7 @@ class Tokens:
                 raise
             self._policies.discard(policy.name)  # another replica has created the token, or deleted the policy
             return await self._write(pod, workload, await self._read(pod), is_retry=True)
-        return _issued(msgspec.json.decode(response, type=_Token))
+        return _parse_issued(msgspec.json.decode(response, type=_Token))
 
     async def _create_policy(self, policy: grants.Policy) -> None:
         if policy.name in self._policies:

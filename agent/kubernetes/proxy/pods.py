@@ -38,7 +38,7 @@ class Pods:
     def start(self, enrollment: Enrollment, address: str) -> None:
         """Serve a pod whose network exists."""
         self.roster.start(enrollment, address, trio.current_time())
-        self._changed()
+        self._notify_change()
 
     async def run(self, rng: random.Random) -> None:
         """Keep the registrations up to date until cancelled."""
@@ -62,9 +62,9 @@ class Pods:
             version = assignment.version
             backoff.reset()
             self.roster.assign(assignment.enrollments, trio.current_time())
-            self._changed()
+            self._notify_change()
 
-    def _changed(self) -> None:
+    def _notify_change(self) -> None:
         self.registrar.want(self.roster.instances(), is_complete=self.roster.is_assigned)
         self._unsaved.set()
         self.changes.tell()
@@ -78,7 +78,7 @@ class Pods:
             _LOG.warning("cannot read %s, so pods are served only once the controller responds: %s", self._path, error)
             return
         self.roster.restore(self._saved, trio.current_time())
-        self._changed()
+        self._notify_change()
 
     async def _keep_saved(self) -> NoReturn:
         while True:

@@ -111,7 +111,7 @@ class _Program:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(probes.run)
                 await nursery.start(serve_app_probes, self._settings.app_probes, self._settings.address)
-                nursery.start_soon(self._obey, stops, nursery.cancel_scope)
+                nursery.start_soon(self._handle_stop_signals, stops, nursery.cancel_scope)
                 log = agent_log(early.log_level, as_json=early.log_json, unix_time_s=self._runtime.unix_time_s)
                 with log, self._admitting:
                     rng = self._runtime.random_source("admission")
@@ -141,7 +141,7 @@ class _Program:
         with self._registering:
             await self._pods.run(self._runtime.random_source("assignment"))
 
-    async def _obey(self, stops: AsyncIterator[signal.Signals], everything: trio.CancelScope) -> None:
+    async def _handle_stop_signals(self, stops: AsyncIterator[signal.Signals], everything: trio.CancelScope) -> None:
         """Stop gracefully on the first signal, and immediately on the second."""
         first = await anext(stops)
         self._admitting.cancel()

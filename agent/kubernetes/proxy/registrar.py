@@ -81,14 +81,14 @@ class Registrar:
         With `in_catalog`, an instance of a ready pod must also be available to callers.
         """
         own = (one for one in self._wanted.values() if uid in ("", one.uid))
-        return {one.service_id: reason for one in own if (reason := self._obstacle(one, in_catalog=in_catalog))}
+        return {one.service_id: reason for one in own if (reason := self._why_not_ready(one, in_catalog=in_catalog))}
 
     async def wait_served(self, uid: str) -> None:
         """Wait until all proxies of a pod have their listeners. Those of a ready pod must also be in the catalog."""
         while self.obstacles(uid, in_catalog=True):
             await self._round_over.wait()
 
-    def _obstacle(self, instance: Instance, *, in_catalog: bool = False) -> str:
+    def _why_not_ready(self, instance: Instance, *, in_catalog: bool = False) -> str:
         progress, status = self._progress.get(instance.service_id), self._status.get(instance.service_id)
         if progress is None or progress.registered is None or status is None:
             return (progress.error if progress else "") or "it is not registered yet"
@@ -133,13 +133,13 @@ class Registrar:
             elif (health := self._health(instance, progress, now)) not in (None, progress.health):
                 assert health is not None
                 (additions if health == _READY else removals)[key] = partial(self._report, instance, health)
-        await self._take(additions.items())
-        await self._take(removals.items())
+        await self._run_steps(additions.items())
+        await self._run_steps(removals.items())
         return bool(additions or removals)
 
     def _health(self, instance: Instance, progress: _Progress, now: float) -> _Health | None:
         """Return the state that the instance's check should have, or None to leave it as it is."""
-        obstacle = self._obstacle(instance)
+        obstacle = self._why_not_ready(instance)
         progress.unserved_since = min(progress.unserved_since, now) if obstacle else math.inf
         if now >= progress.unserved_since + UNSERVED_S:
             return "critical", f"The pod's proxy does not serve: {obstacle}"
@@ -147,7 +147,7 @@ class Registrar:
             return ("critical", STILL_SERVING) if instance.is_last_resort and not obstacle else _NOT_READY
         return None if obstacle else _READY
 
-    async def _take(self, steps: Iterable[tuple[str, _Step]]) -> None:
+    async def _run_steps(self, steps: Iterable[tuple[str, _Step]]) -> None:
         async with trio.open_nursery() as nursery:
             for key, step in steps:
                 nursery.start_soon(self._attempt, key, step)

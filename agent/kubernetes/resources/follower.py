@@ -49,7 +49,7 @@ async def follow_resources(context: Context) -> None:
         await _Follower(context, nursery).run()
 
 
-def _relevant(service: Service) -> object:
+def _relevant_fields(service: Service) -> object:
     """Return the parts of a Service on which routes and their status depend."""
     return service.spec, service.metadata.annotations
 
@@ -84,7 +84,7 @@ class _Follower:
             self._wake()
 
         def note_service(before: Service | None, after: Service | None) -> None:
-            if before is None or after is None or _relevant(before) != _relevant(after):
+            if before is None or after is None or _relevant_fields(before) != _relevant_fields(after):
                 self._wake()
 
         for task in (

@@ -133,7 +133,7 @@ class CatalogWriter:
     async def _write_all(self, keys: Iterable[Key]) -> None:
         by_node: dict[str, list[_Change]] = {}
         for key in keys:
-            wanted, stored = self._wanted(key), self._stored.get(key, {})
+            wanted, stored = self._wanted_rows(key), self._stored.get(key, {})
             changes = by_node.setdefault(to_mesh.node_of(self._cluster, key), [])
             changes += ((key, name, row) for name, row in wanted.items() if stored.get(name) != row.revision)
             changes += ((key, name, None) for name in stored.keys() - wanted.keys())
@@ -142,7 +142,7 @@ class CatalogWriter:
             for start in range(0, len(changes), ROWS_PER_TRANSACTION):
                 await self._write(node, changes[start : start + ROWS_PER_TRANSACTION])
 
-    def _wanted(self, key: Key) -> Mapping[str, Instance]:
+    def _wanted_rows(self, key: Key) -> Mapping[str, Instance]:
         """Return the rows that a Service needs, and declare its cluster IP if it belongs to the mesh."""
         context, config = self._context, self._context.config
         service, namespace = context.services.objects.get(key), context.namespaces.objects.get(Key("", key.namespace))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.leader.replication.follower import EntryFollower, in_thread
 from agent.leader.replication.follower import ResultT as ResultT
-from agent.leader.token_copies import TokenCopies
+from agent.leader.token_copies import AclReplicator
 from agent.rpc.calls import ReplicationCall, ReplicationReport
 from mesh.acl.entries import may_read
 from mesh.acl.rights import AclAuthorizer
@@ -35,7 +35,7 @@ class ReplicationControl:
         *,
         datacenter: str,
         unix_time_s: Callable[[], float],
-        tokens: TokenCopies | None = None,
+        tokens: AclReplicator | None = None,
     ) -> None:
         """Create the handler. `verify` raises unless this server leads, and `rights` resolves the caller's token.
 
@@ -80,7 +80,7 @@ class ReplicationControl:
             report = await self._preview(report, of_resume=call.action == "preview-resume")
         elif self._store.replicas.rows:
             report = await in_thread(partial(_with_overrides, report, overrides.entries_copy(self._store)))
-        return _visible(report, authorizer)
+        return _visible_report(report, authorizer)
 
     async def _drop_identical(self) -> None:
         """Delete the overrides that have no effect now, and would hide the primary's later changes."""
@@ -130,7 +130,7 @@ def _with_overrides(report: ReplicationReport, store: Store) -> ReplicationRepor
     return replace(report, entries=len(store.replicas.rows), overrides=overrides.overrides(store), hidden=hidden)
 
 
-def _visible(report: ReplicationReport, authorizer: AclAuthorizer) -> ReplicationReport:
+def _visible_report(report: ReplicationReport, authorizer: AclAuthorizer) -> ReplicationReport:
     return replace(
         report,
         overrides=tuple(one for one in report.overrides if may_read(authorizer, one.kind, one.name)),

@@ -10,7 +10,7 @@ from agent.rpc.calls import EntryBatchCall
 from agent.state.watches import Watches
 from mesh.errors import NoLeader, Refused
 from mesh.model.replication import Batch, Cursor, Primary
-from mesh.state.replica_batches import all_keys, changed_keys, filled, requires_tokens, stored_rows
+from mesh.state.replica_batches import all_keys, changed_keys, fill_batch, requires_tokens, stored_rows
 from mesh.state.replicas import ENTRY_WATCH_KEYS
 from mesh.state.store import Store
 
@@ -65,7 +65,7 @@ class EntryFeed:
         else:
             return empty
         rows = stored_rows(store, keys)
-        fill = partial(filled, empty, cursor, rows, held)
+        fill = partial(fill_batch, empty, cursor, rows, held)
         intentions = sum(len(row.intentions) for row in rows.values() if row is not None)
         if len(keys) + intentions + len(call.digests) <= INLINE_ROWS_MAX:
             return fill()

@@ -143,9 +143,9 @@ class EntryFollower:
                     if not await self._take_batch():
                         continue
                     backoff.reset()
-                    self._note("", set_index)
+                    self._record_attempt("", set_index)
                 except MeshError as error:
-                    self._note(str(error), set_index)
+                    self._record_attempt(str(error), set_index)
                     await backoff.sleep()
         finally:
             self._began_at = None
@@ -215,7 +215,7 @@ class EntryFollower:
         while self._attempted_index != self._store.replicas.state.set_index:
             await self._attempted.wait()
 
-    def _note(self, problem: str, set_index: int) -> None:
+    def _record_attempt(self, problem: str, set_index: int) -> None:
         if problem and problem != self.problem:
             text = "replication of config entries from %s failed; those already replicated stay in effect: %s"
             _LOG.warning(text, self.primary, problem)

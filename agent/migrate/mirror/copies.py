@@ -22,7 +22,7 @@ class _Shard(msgspec.Struct, rename="pascal"):
     value: bytes | None = None
 
 
-class Copies:
+class CopiedObjects:
     """The copied objects of one kind. Creating it reads their ledger from Mesh."""
 
     def __init__(self, mesh: Cluster, kind: Kind) -> None:
@@ -78,14 +78,14 @@ class Copies:
 
     def delete(self, names: list[str], digests: set[int]) -> list[Result]:
         """Delete the objects `names`, and remove `digests` from the ledger, except where a deletion is rejected."""
-        results = _sparing_locks(delete_items(self._mesh, self._kind, names))
+        results = _skip_locked_keys(delete_items(self._mesh, self._kind, names))
         for key in digests - {digest(result.name) for result in results if result.outcome == "rejected"}:
             self.ledger.forget(key)
         self.save()
         return results
 
     def _attempt(self, items: list[Item]) -> dict[str, Result]:
-        return {one.name: one for one in _sparing_locks(write_items(self._mesh, self._kind, items, overwrite=True))}
+        return {one.name: one for one in _skip_locked_keys(write_items(self._mesh, self._kind, items, overwrite=True))}
 
     def _delete_recreated(self, results: Mapping[str, Result]) -> set[str]:
         """Delete the copies that no update can reach, because Consul has deleted and recreated their originals."""
@@ -99,7 +99,7 @@ class Copies:
         return deleted
 
 
-def _sparing_locks(results: Iterable[Result]) -> list[Result]:
+def _skip_locked_keys(results: Iterable[Result]) -> list[Result]:
     """Give up on keys that are locked in Mesh. Their users have moved, and a retry would hit the next release."""
     return [one._replace(outcome="conflict") if one.reason == LOCKED else one for one in results]
 

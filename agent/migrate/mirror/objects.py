@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from agent.migrate.cluster import Cluster
-from agent.migrate.mirror.copies import Copies
+from agent.migrate.mirror.copies import CopiedObjects
 from agent.migrate.mirror.exclusions import read_exclusions
 from agent.migrate.mirror.history import Indexes, pause, record_indexes, require_unpaused
 from agent.migrate.mirror.key_tree import KeyTree
@@ -102,7 +102,7 @@ class ObjectStream:
         self._mesh = pair.mesh.guarded(term.require)
         self._subject = OBJECT_STREAMS[name]
         self._always_excluded = self._excluded = (MIRROR_KEY_PREFIX, *excluded)
-        self._loaded: dict[Kind, Copies] = {}
+        self._loaded: dict[Kind, CopiedObjects] = {}
         self._keys = KeyTree(pair.consul, self._excluded, self._is_due)
         self._indexes: Indexes = {}
         self._read_at = -math.inf
@@ -128,8 +128,8 @@ class ObjectStream:
         results = [(kind, one) for kind in first for one in self._delete(kind, changes[kind].deleted)]
         results += self._write_all(changes)
         results += [(kind, one) for kind in last for one in self._delete(kind, changes[kind].deleted)]
-        errors = _described(results, "rejected")
-        self._notes = _described(results, "skipped", "conflict")
+        errors = _describe_results(results, "rejected")
+        self._notes = _describe_results(results, "skipped", "conflict")
         if not errors:
             self._indexes, self._read_at = indexes, read_at
         written = sum(result.outcome in ("created", "updated", "deleted") for _, result in results)
@@ -185,7 +185,10 @@ class ObjectStream:
             rejected += [item for item in due if item.name in names]
             results += [(kind, one) for one in written]
         self._rejections = Counter({(one.kind, one.name): self._rejections[one.kind, one.name] + 1 for one in rejected})
-        results = [(kind, one if (kind, one.name) in guards else self._settled(kind, one)) for kind, one in results]
+        results = [
+            (kind, one if (kind, one.name) in guards else self._note_lasting_rejection(kind, one))
+            for kind, one in results
+        ]
         return results + [("auth-method", Result(name, "rejected", reason)) for name, reason in unsafe.items()]
 
     def _without_first_rules(self, due: list[Item], rules: Iterable[Item], unsafe: Iterable[str]) -> list[Item]:
@@ -198,7 +201,7 @@ class ObjectStream:
         held = set(unsafe) - in_use
         return [one for one in due if one.body.get("AuthMethod") not in held]
 
-    def _settled(self, kind: Kind, result: Result) -> Result:
+    def _note_lasting_rejection(self, kind: Kind, result: Result) -> Result:
         """Turn a lasting rejection into a note, unless an earlier version of the object stays in effect."""
         version = self._copies(kind).version(result.name)
         # After an interrupted write, an object that no update can reach may be an earlier copy.
@@ -247,11 +250,11 @@ class ObjectStream:
         self._pair.require_complete(self._mesh, since)
         return self._copies(kind).delete([name for name in names if not self._is_excluded(kind, name)], deleted)
 
-    def _copies(self, kind: Kind) -> Copies:
+    def _copies(self, kind: Kind) -> CopiedObjects:
         if kind not in self._loaded:
-            self._loaded[kind] = Copies(self._mesh, kind)
+            self._loaded[kind] = CopiedObjects(self._mesh, kind)
         return self._loaded[kind]
 
 
-def _described(results: Iterable[tuple[Kind, Result]], *outcomes: str) -> list[str]:
+def _describe_results(results: Iterable[tuple[Kind, Result]], *outcomes: str) -> list[str]:
     return [f"{kind} {shown_name(kind, one.name)}: {one.reason}" for kind, one in results if one.outcome in outcomes]

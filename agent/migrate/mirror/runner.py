@@ -77,7 +77,7 @@ class Mirror:
                     server = HttpServer(routes, listens, HttpSettings(default_policy=""), Runtime())
                     await server.listen()
                     nursery.start_soon(server.run)
-                await self._contend(nursery)
+                await self._contend_for_lock(nursery)
         finally:
             with trio.move_on_after(RELEASE_S, shield=True):
                 try:
@@ -85,7 +85,7 @@ class Mirror:
                 except MeshError as error:
                     _LOG.warning("cannot release the lock, which will expire: %s", error)
 
-    async def _contend(self, nursery: trio.Nursery) -> None:
+    async def _contend_for_lock(self, nursery: trio.Nursery) -> None:
         is_waiting = False
         while True:
             try:

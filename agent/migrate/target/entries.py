@@ -9,7 +9,7 @@ from agent.definitions.config_entry import checked_config_entry, config_entry
 from agent.migrate.cluster import Cluster
 from agent.migrate.source import read_entries
 from agent.migrate.target.common import Policy, rejection
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import InvalidRequest, Refused
 from mesh.migrate.consul.items import Body, Item, Result
@@ -79,7 +79,7 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
 
     def write(item: Item) -> Result:
         try:
-            with collected(lenient=False) as notices:
+            with collect_warnings(lenient=False) as notices:
                 entry = checked_config_entry(item.body)
             old = stored(entry.kind).get(item.name.lower())
             outcome = policy.outcome(exists=old is not None, is_same=old is not None and _is_same(entry, old))
@@ -99,7 +99,7 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
 
 
 def _is_same(entry: ConfigEntry, stored: Item) -> bool:
-    with collected(lenient=True):  # an earlier release may have stored it
+    with collect_warnings(lenient=True):  # an earlier release may have stored it
         old = config_entry(stored.body)
     if entry.kind != SERVICE_INTENTIONS:
         return same_contents(entry, old)

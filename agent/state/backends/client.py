@@ -14,7 +14,7 @@ from agent.rpc import RpcPool
 from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, Call, ElsewhereCall
 from agent.rpc.failures import unknown_to_server
 from agent.state.backends.asking import Datacenter
-from agent.state.backends.formats import require_known_by_living
+from agent.state.backends.formats import require_supported_by_live_servers
 from agent.state.backends.remote import RETRY_S_MIN, RemoteBackend, RemoteDatacenterBackend
 from agent.state.request_limits import CallRate
 from agent.subscriptions.views import Views
@@ -90,7 +90,7 @@ class ClientBackend(RemoteBackend):
 
     async def apply(self, command: Command) -> CommandResult:
         """Commit a command through the leader and wait until the leader has applied it."""
-        require_known_by_living(command, self._servers)
+        require_supported_by_live_servers(command, self._servers)
         return await super().apply(command)
 
     async def ask(self, call: Call[QueryResultT]) -> QueryResultT:

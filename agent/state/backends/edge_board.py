@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from agent.rpc.calls import EdgesGatherCall, EdgesGathered, EdgesPollCall, EdgesRequest
 from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.turn import Turn
-from mesh.authz.observed import ObservedListener, merged
+from mesh.authz.observed import ObservedListener, merge_listeners
 from mesh.errors import LimitExceeded, NotLeader
 from mesh.proxy.sync_status import NodeProxies
 from mesh.signals.report import MetricsRequest, MetricsSum, TrafficMetrics
@@ -31,7 +31,7 @@ METRICS_CACHED_MAX = 64
 TAP_BYTES_MAX = 4 * 1024 * 1024  # tapped requests per result, shared among all agents
 
 
-class EdgeBoard:
+class EdgeCollector:
     """The leader's collector of traffic data. It sends one query at a time to all agents over their long polls."""
 
     def __init__(self) -> None:
@@ -87,7 +87,7 @@ class EdgeBoard:
         queries are queued.
         """
         request = call.signals
-        if request is not None and (recent := self._recent(request)) is not None:
+        if request is not None and (recent := self._recent_result(request)) is not None:
             return recent
         if self._gathers >= GATHERS_MAX:
             raise LimitExceeded("too many concurrent traffic queries; try again in a moment")
@@ -96,7 +96,7 @@ class EdgeBoard:
             async with self._gathering:
                 if request is None:
                     return await self._gather(call, expected)
-                recent = self._recent(request)  # the previous holder of the lock may have cached it
+                recent = self._recent_result(request)  # the previous holder of the lock may have cached it
                 if recent is None:
                     recent = await self._gather(call, expected)
                     if len(self._cached_metrics) >= METRICS_CACHED_MAX:
@@ -107,7 +107,7 @@ class EdgeBoard:
         finally:
             self._gathers -= 1
 
-    def _recent(self, request: MetricsRequest) -> EdgesGathered | None:
+    def _recent_result(self, request: MetricsRequest) -> EdgesGathered | None:
         until, found = self._cached_metrics.get(request, (-math.inf, None))
         return found if trio.current_time() < until else None
 
@@ -161,6 +161,6 @@ async def _merged_listeners(responses: Sequence[EdgesPollCall]) -> tuple[Observe
     found: list[ObservedListener] = []
     turn = Turn()
     for service in sorted(by_service):
-        found += merged(by_service[service])
+        found += merge_listeners(by_service[service])
         await turn.share()
     return tuple(found)

@@ -12,10 +12,10 @@ from mesh.model.command import Command
 from mesh.model.formats import LEVEL, level_of
 
 
-def require_known_by_living(command: Command, servers: ServerList) -> None:
+def require_supported_by_live_servers(command: Command, servers: ServerList) -> None:
     """Raise TooNew if a live server runs a version that is too old to apply every part of the command."""
     if any(server.formats < LEVEL for server in servers.all()):
-        require_known(level_of(command), levels_of_living(servers))
+        require_known(level_of(command), live_server_levels(servers))
 
 
 def require_known(level: int, levels: Mapping[str, int]) -> None:
@@ -31,7 +31,7 @@ def require_known(level: int, levels: Mapping[str, int]) -> None:
         )
 
 
-def levels_of_living(servers: ServerList) -> dict[str, int]:
+def live_server_levels(servers: ServerList) -> dict[str, int]:
     """Return, by server name, the newest Raft log format version that each live server advertises in gossip."""
     return {server.name: server.formats for server in servers.all() if server.alive and servers.serves(server)}
 
@@ -50,7 +50,7 @@ class ClusterFormats:
         For an unreachable peer this is the version that it last advertised. For a peer that gossip does not list, it is
         0.
         """
-        status, levels = self._raft.status, levels_of_living(self._servers)
+        status, levels = self._raft.status, live_server_levels(self._servers)
         for node_id in (*status.voters, *status.learners):
             server = self._servers.get(node_id)
             levels[node_id if server is None else server.name] = 0 if server is None else server.formats

@@ -47,11 +47,11 @@ class LeaderCalls:
         server = self._servers.get(node_id)
         if server is not None and server.alive:
             return server.address
-        address = self._configured(node_id) if server is None or server.left else server.address
+        address = self._configured_address(node_id) if server is None or server.left else server.address
         other = None if address is None else self._servers.at(address)
         return None if other is not None and other.alive else address
 
-    def _configured(self, node_id: str) -> Address | None:
+    def _configured_address(self, node_id: str) -> Address | None:
         status = self._raft.status
         configured = status.voters.get(node_id) or status.learners.get(node_id)
         return None if configured is None else split_address(configured)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agent.gossip.driver import GossipDriver
 from agent.gossip.user_events import pool_event_name
-from agent.rpc.calls import EventCall, KeyringCall, KeyringReport, Place, PlacesCall
+from agent.rpc.calls import EventCall, KeyringCall, KeyringReport, PlacesCall, ServerCoordinate
 from agent.state.backends.asking import Datacenter
 from mesh.coordinate import nearest_first
 from mesh.errors import MeshError
@@ -33,7 +33,7 @@ class Pools:
         """Broadcast a user event by gossip in this datacenter. Raises LimitExceeded if it exceeds 512 bytes."""
         self._lan.fire_event(pool_event_name(call.name), call.payload)
 
-    async def places(self, _: PlacesCall) -> tuple[Place, ...]:
+    async def places(self, _: PlacesCall) -> tuple[ServerCoordinate, ...]:
         """Return the known network coordinates of the servers in the WAN pool."""
         if self._wan is None:
             return ()
@@ -41,7 +41,9 @@ class Pools:
         for member in self._wan.members():
             datacenter = member.tags.get("dc", "")
             if member.name in known:
-                found.append(Place(datacenter, member.name.removesuffix(f".{datacenter}"), known[member.name]))
+                found.append(
+                    ServerCoordinate(datacenter, member.name.removesuffix(f".{datacenter}"), known[member.name])
+                )
         return tuple(found)
 
     def datacenters(self) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from agent.gossip.servers import ServerList, ServerMember, parse_server
 from agent.net.addresses import Address
 from agent.rpc import RpcPool
 from agent.rpc.calls import CALLS, AclNewsCall, ApplyCall, ElsewhereCall, ReadCall
-from agent.state.backends.formats import require_known_by_living
+from agent.state.backends.formats import require_supported_by_live_servers
 from agent.telemetry import Metrics
 from mesh.errors import DatacenterAway, OutcomeUnknown, UnknownDatacenter, Unreachable
 from mesh.gossip.events import GossipEvent, MemberEvent, MemberFailed
@@ -84,7 +84,7 @@ class RemoteServers:
         request = CALLS.decode(call.body)
         if isinstance(request, ApplyCall | AclNewsCall):  # a server that supports AclCopy also supports AclNewsCall
             command = request.command if isinstance(request, ApplyCall) else AclCopy(AclSource())
-            require_known_by_living(command, servers)
+            require_supported_by_live_servers(command, servers)
         body = CALLS.encode(replace(call, forwarded=True))
         self._metrics.count("consul.rpc.cross-dc")
         is_blocking = request.options.min_index > 0 if isinstance(request, ReadCall) else request.wait_s > 0

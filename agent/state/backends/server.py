@@ -40,10 +40,10 @@ from agent.rpc.calls import (
     encode_read,
     encode_result,
 )
-from agent.rpc.result_parts import ResultReceiver, ResultSender, not_held
+from agent.rpc.result_parts import ResultReceiver, ResultSender, missing_part_error
 from agent.rpc.roles import require_role
 from agent.state.backends.asking import Datacenter, RpcBackend
-from agent.state.backends.edge_board import EdgeBoard
+from agent.state.backends.edge_board import EdgeCollector
 from agent.state.backends.leader_calls import LeaderCalls
 from agent.state.backends.pools import Pools
 from agent.state.backends.reads import WAIT_S_MAX, LocalReads
@@ -54,7 +54,7 @@ from agent.state.guard import OPEN, Guard
 from agent.state.open_requests import OpenRequests
 from agent.state.overload import OverloadProtection
 from agent.state.request_limits import RequestLimits
-from agent.state.usage_reports import UsageBoard
+from agent.state.usage_reports import UsageCollector
 from agent.system.backoff import WAIT_JITTER_SHARE
 from agent.telemetry import Metrics
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
@@ -148,13 +148,13 @@ class ServerBackend(RpcBackend):
         self.is_closed: Callable[[], bool] = lambda: False
         """Callback that is true if agents must present a certificate."""
         self._handlers: dict[type[Call[object]], _Handler] = {}
-        edges = EdgeBoard()
+        edges = EdgeCollector()
         leader.leadership.subscribe(edges.abandon)
         self.answer(ApplyCall, self.write)
         self.answer(StatusCall, self._status)
         self.answer(EdgesPollCall, edges.poll)
         self.answer(EdgesGatherCall, partial(self._gather_edges, edges))
-        usage = UsageBoard()
+        usage = UsageCollector()
         self.answer(UsageReportCall, usage.take)
         self.answer(UsageGatherCall, usage.gather)
         self.answer(EventCall, pools.tell)
@@ -214,7 +214,7 @@ class ServerBackend(RpcBackend):
             authorizer = await self._guard.rights(call.asker, call.command)
         raise LimitExceeded(f"other writes changed the config entry during {WRITE_ATTEMPTS_MAX} attempts; try again")
 
-    async def _gather_edges(self, edges: EdgeBoard, call: EdgesGatherCall) -> EdgesGathered:
+    async def _gather_edges(self, edges: EdgeCollector, call: EdgesGatherCall) -> EdgesGathered:
         """Collect traffic data from all agents, and return the parts that the caller's ACL token may read."""
         gathered = await edges.gather(call, self._pools.alive_nodes)
         authorizer = await self._guard.rights(call.asker, call)
@@ -281,7 +281,7 @@ class ServerBackend(RpcBackend):
 
         def attempt() -> Awaitable[IndexedResult[QueryResultT]]:
             if self._reads.may_answer(options):
-                return self._read_here(query, options, principal, until)
+                return self._read_locally(query, options, principal, until)
             return self._results.read(query, principal, partial(self._read_at_leader, query, options, principal, until))
 
         return await self._leader.hold(attempt, forwarded=False, is_blocking=options.min_index > 0)
@@ -313,7 +313,7 @@ class ServerBackend(RpcBackend):
         """
         return self._reads.tell_change(query, index, wake)
 
-    async def _read_here(
+    async def _read_locally(
         self, query: ReadQuery[QueryResultT], options: ReadOptions, principal: Principal, until: float
     ) -> IndexedResult[QueryResultT]:
         authorizer, acl_index = await self._guard.rights(principal, query), self._guard.acl_index
@@ -375,7 +375,7 @@ class ServerBackend(RpcBackend):
     async def _handle_call(self, call: Call[object]) -> bytes:
         if isinstance(call, ReadCall) and call.part is not None and call.part.result_id:
             # The read was counted and authorized with its first part.
-            return await self._admitted(call, partial(self._read_on, call, call.part))
+            return await self._admit_read(call, partial(self._read_on, call, call.part))
         self._limits.check_call(call)
         match call:
             case ApplyCall(command) if writer_of(command) == "leader":
@@ -389,12 +389,12 @@ class ServerBackend(RpcBackend):
                 return encode_result(call, await self._apply(call))
             case ReadCall():
                 self._metrics.count("consul.rpc.query")
-                return await self._admitted(call, partial(self._read_for, call))
+                return await self._admit_read(call, partial(self._read_for, call))
             case ElsewhereCall():
                 return await self._pass_on(call)
         return encode_result(call, await self.ask(call))
 
-    def _admitted(self, call: ReadCall, read: Callable[[], Awaitable[bytes]]) -> Awaitable[bytes]:
+    def _admit_read(self, call: ReadCall, read: Callable[[], Awaitable[bytes]]) -> Awaitable[bytes]:
         return read() if self._overload is None else self._overload.serve(call, read)
 
     async def _read_for(self, call: ReadCall) -> bytes:
@@ -413,7 +413,7 @@ class ServerBackend(RpcBackend):
 
             async def attempt() -> bytes:
                 if self._reads.may_answer(options):
-                    result = await self._read_here(query, options, principal, until)
+                    result = await self._read_locally(query, options, principal, until)
                     return await self._sender.first(query, result, in_parts=call.part is not None)
                 if call.forwarded:
                     raise NotLeader(self._leader.leadership.leader_id)
@@ -431,7 +431,7 @@ class ServerBackend(RpcBackend):
         if response is not None:
             return response
         if call.forwarded or self._leader.leadership.is_leader:
-            raise not_held()
+            raise missing_part_error()
         return await self._read_at_leader(cast(ReadQuery[object], call.query), call.options, call.asker, 0.0, part)
 
     async def _pass_on(self, call: ElsewhereCall) -> bytes:

@@ -15,8 +15,8 @@ from mesh.envoy.authorization.logic import (
     Condition,
     all_of,
     any_of,
-    around,
-    either,
+    enclosing_pattern,
+    if_else,
     literal,
     negated_if,
     negation,
@@ -49,7 +49,7 @@ def _certificate(matcher: Json) -> Condition:
 
 def _pattern(value: str, character: str) -> str:
     kind, text = split_wildcard(value)
-    return around(kind, literal(text), f"{character}*")
+    return enclosing_pattern(kind, literal(text), f"{character}*")
 
 
 def _service_like(pattern: str) -> Condition:
@@ -170,8 +170,8 @@ class CallerConditions:
         if value.account == WILDCARD:
             return in_namespace
         by_default = any_of((_service(value.account), self._short_name(value, if_unknown=if_unknown)))
-        has_account = either(_subject(account="[^,]+"), _subject(account=_pattern(value.account, "[^,]")), by_default)
-        might_have = all_of((if_unknown, is_unverified, _qualified(value.account, value.namespace)))
+        has_account = if_else(_subject(account="[^,]+"), _subject(account=_pattern(value.account, "[^,]")), by_default)
+        might_have = all_of((if_unknown, is_unverified, _has_qualified_name(value.account, value.namespace)))
         return any_of((all_of((has_account, in_namespace)), might_have))
 
     def _short_name(self, value: Principal, *, if_unknown: bool) -> Condition:
@@ -179,12 +179,12 @@ class CallerConditions:
         if split_wildcard(value.account)[0] == "prefix":
             return False  # the whole name has the prefix too
         if split_wildcard(value.namespace)[0] == "exact":
-            return all_of((_qualified(value.account, value.namespace), _subject(literal(value.namespace))))
+            return all_of((_has_qualified_name(value.account, value.namespace), _subject(literal(value.namespace))))
         self._approximations.add(_UNDECLARED_ACCOUNT)  # Envoy cannot compare the URI with the subject
-        return all_of((if_unknown, _qualified(value.account, value.namespace), _subject("[^,()]+")))
+        return all_of((if_unknown, _has_qualified_name(value.account, value.namespace), _subject("[^,()]+")))
 
 
-def _qualified(name: str, namespace: str) -> Condition:
+def _has_qualified_name(name: str, namespace: str) -> Condition:
     """Return the condition that `split_qualified_name` splits the caller's name into parts that match these values."""
     return all_of(
         (

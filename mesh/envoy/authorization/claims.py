@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from mesh.envoy.authorization.logic import Condition, all_of, any_of, around, literal, regex
+from mesh.envoy.authorization.logic import Condition, all_of, any_of, enclosing_pattern, literal, regex
 from mesh.envoy.resources import Json
 
 JWT_FILTER: Final = "envoy.filters.http.jwt_authn"
@@ -39,12 +39,12 @@ def claim_values(provider: str, path: tuple[str, ...], kind: str, text: str, *, 
     """Return the alternative `ValueMatcher`s of `claim_condition`."""
     strings = [_string(kind, text)]
     if not provider and path in _SPACED_CLAIMS and text and not any(one.isspace() for one in text):
-        strings = [regex(rf"(?s)(?:.*\s)?{around(kind, literal(text))}(?:\s.*)?")]
+        strings = [regex(rf"(?s)(?:.*\s)?{enclosing_pattern(kind, literal(text))}(?:\s.*)?")]
     values: list[Json] = [{"string_match": one} for one in strings]
     values += [
         {"bool_match": word == "true"}
         for word in ("true", "false")
-        if re.fullmatch(around(kind, re.escape(text)), word)
+        if re.fullmatch(enclosing_pattern(kind, re.escape(text)), word)
     ]
     if kind == "exact":
         values += [{"double_match": {"exact": float(text)}}] if _NUMBER.fullmatch(text) else []

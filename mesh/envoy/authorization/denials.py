@@ -40,27 +40,27 @@ class Denials:
 
     def __iter__(self) -> Iterator[Denial]:
         yield Denial("invalid identity", self._callers.has_invalid_identity())
-        yield from self._of_intentions()
-        yield from self._of_policies([policy for rule in self._config.rules for policy in rule.policies])
+        yield from self._intentions_denials()
+        yield from self._policy_denials([policy for rule in self._config.rules for policy in rule.policies])
 
-    def _of_intentions(self) -> Iterator[Denial]:
+    def _intentions_denials(self) -> Iterator[Denial]:
         config, callers = self._config, self._callers
         deciding = deciding_intentions(config.rules)
         named = {source: callers.named(source) for source in deciding if source != wildcard_for(source)}
         for source, is_caller in named.items():
-            yield from self._of_intention(deciding[source], is_caller)
+            yield from self._intention_denials(deciding[source], is_caller)
         for peer in ("", *callers.peers):
             has_own_rule = any_of(one for source, one in named.items() if split_source(source)[0] == peer)
             is_other = all_of((callers.in_cluster(peer), negation(has_own_rule)))
             rule = deciding.get(peer_source(peer, WILDCARD) if peer else WILDCARD)
             if rule is not None:
-                yield from self._of_intention(rule, is_other)
+                yield from self._intention_denials(rule, is_other)
             elif peer:
                 yield Denial("not exported to the caller's peer", is_other)
             elif not config.default_allow:
                 yield Denial("", is_other, config.audit)
 
-    def _of_intention(self, rule: SourceRule, is_caller: Condition) -> Iterator[Denial]:
+    def _intention_denials(self, rule: SourceRule, is_caller: Condition) -> Iterator[Denial]:
         config = self._config
         name = f"{rule.source}=>{config.service if rule.precedence >= 8 else WILDCARD}"
         audit = config.audit or rule.audit
@@ -85,7 +85,7 @@ class Denials:
         if not config.default_allow:
             yield Denial(f"{name} no permission matches", all_of((is_caller, negation(any_of(allowed)))), audit)
 
-    def _of_policies(self, policies: Sequence[PolicyRules]) -> Iterator[Denial]:
+    def _policy_denials(self, policies: Sequence[PolicyRules]) -> Iterator[Denial]:
         config = self._config
         try:
             PolicySet(policies, service=config.service, http=self._http, audit=False)

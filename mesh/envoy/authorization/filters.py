@@ -16,7 +16,7 @@ from mesh.envoy.authorization.logic import Condition, any_of, negation
 from mesh.envoy.authorization.requests import AddressSource, RequestConditions
 from mesh.envoy.authorization.server_first import admitted_identities
 from mesh.envoy.builder import Builder
-from mesh.envoy.proto import discovered_filter, present, typed
+from mesh.envoy.proto import discovered_filter, set_fields, typed_config
 from mesh.envoy.resources import Approximation, Json
 from mesh.envoy.tls import add_restricted_roots
 from mesh.filters.ext_authz.envoy import ext_authz_filters
@@ -94,31 +94,31 @@ def _configurations(
     requests = RequestConditions(approximations, jwt_headers | taken, is_edge=is_edge, addresses=addresses)
     of_rules = Denials(config, callers, requests, http=http)
     denials = list(of_rules)
-    marks = [_denying([Denial(one.provider.name, of_rules.matching(one.policies))]) for one in config.ext_authz]
+    marks = [_deny_rules([Denial(one.provider.name, of_rules.matching(one.policies))]) for one in config.ext_authz]
     denials.append(Denial("unverified JWT", unverified_jwt(tokens, requests)))
     if is_strict:  # plaintext connections of a formerly permissive listener stay open while they drain
         denials.append(Denial("mTLS is required", negation(callers.has_certificate)))
-    rules = present(
-        rules=_denying(one for one in denials if not one.audit),
-        shadow_rules=_denying(one for one in denials if one.audit),
+    rules = set_fields(
+        rules=_deny_rules(one for one in denials if not one.audit),
+        shadow_rules=_deny_rules(one for one in denials if one.audit),
     )
     if not http:
-        rbac = typed("filters.network.rbac.v3.RBAC", {"stat_prefix": "connect_authz", **rules})
+        rbac = typed_config("filters.network.rbac.v3.RBAC", {"stat_prefix": "connect_authz", **rules})
         return {"rbac": rbac}, frozenset(approximations), marks
     script = {"default_source_code": header_script(jwt_headers)} if jwt_headers or requests.needs_script else {}
     jwt = jwt_authentication(tokens, routes_by_claims=bool(config.route_claims))
     return (
         {
-            "headers": typed("filters.http.lua.v3.Lua", script),
-            "jwt": typed("filters.http.jwt_authn.v3.JwtAuthentication", jwt),
-            "rbac": typed("filters.http.rbac.v3.RBAC", rules),
+            "headers": typed_config("filters.http.lua.v3.Lua", script),
+            "jwt": typed_config("filters.http.jwt_authn.v3.JwtAuthentication", jwt),
+            "rbac": typed_config("filters.http.rbac.v3.RBAC", rules),
         },
         frozenset(approximations),
         marks,
     )
 
 
-def _denying(denials: Iterable[Denial]) -> Json | None:
+def _deny_rules(denials: Iterable[Denial]) -> Json | None:
     """Return RBAC rules with a policy for each label, or None if no call can be denied."""
     by_rule: dict[str, list[Condition]] = {}
     for one in denials:

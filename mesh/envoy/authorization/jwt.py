@@ -11,11 +11,11 @@ import msgspec
 from mesh.envoy.authorization.claims import JWT_FILTER, has_metadata, payload_key
 from mesh.envoy.authorization.logic import Condition, all_of, any_of, literal, negation, regex
 from mesh.envoy.authorization.requests import RequestConditions, header
-from mesh.envoy.proto import present
+from mesh.envoy.proto import set_fields
 from mesh.envoy.resources import Json
 from mesh.errors import ConfigError
 from mesh.jwt.keys import read_keys
-from mesh.jwt.rules import TokenPlace, TokenRule
+from mesh.jwt.rules import JwtSource, TokenRule
 from mesh.model.match import NamedMatch, StringMatch
 from mesh.model.permission import Permission
 
@@ -69,7 +69,7 @@ def unverified_jwt(rules: Sequence[TokenRule], requests: RequestConditions) -> C
     )
 
 
-def _overlooked(place: TokenPlace, requests: RequestConditions) -> Condition:
+def _overlooked(place: JwtSource, requests: RequestConditions) -> Condition:
     name = literal(place.name)
     if place.kind == "query":
         return header(":path", string_match=regex(rf"[^?]*\?(?:.*&)?{name}(?:=[^&]*)?&(?:.*&)?{name}=.*"))
@@ -91,12 +91,12 @@ def _provider(rule: TokenRule, later: Sequence[TokenRule], *, routes_by_claims: 
     """Return a `JwtProvider`. It leaves a JWT in the request if one of the `later` rules must verify it too."""
     keys = _usable_keys(rule.keys)
     is_shared = any(one.issuer == rule.issuer and set(one.places) & set(rule.places) for one in later)
-    return present(
+    return set_fields(
         issuer=rule.issuer,
         audiences=list(rule.audiences),
         local_jwks={"inline_string": msgspec.json.encode({"keys": keys or (_UNUSABLE_KEY,)}).decode()},
         from_headers=[
-            present(name=place.name, value_prefix=prefix)
+            set_fields(name=place.name, value_prefix=prefix)
             for place in rule.places
             if place.kind == "header"
             for prefix in _spellings(place.prefix)
@@ -110,7 +110,7 @@ def _provider(rule: TokenRule, later: Sequence[TokenRule], *, routes_by_claims: 
         claim_to_headers=[{"header_name": name, "claim_name": ".".join(path)} for name, path in rule.claim_headers],
         payload_in_metadata=payload_key(rule.provider),
         header_in_metadata=_HEADER_KEY + payload_key(rule.provider),
-        normalize_payload_in_metadata=present(space_delimited_claims=list(rule.lists)),
+        normalize_payload_in_metadata=set_fields(space_delimited_claims=list(rule.lists)),
         clear_route_cache=routes_by_claims,
     )
 

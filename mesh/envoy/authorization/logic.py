@@ -10,12 +10,12 @@ Condition = Json | bool  # a `Principal`, or a result that is known when renderi
 
 def all_of(conditions: Iterable[Condition]) -> Condition:
     """Return the condition that every one of `conditions` matches."""
-    return _joined(conditions, "and_ids", neutral=True)
+    return _join_conditions(conditions, "and_ids", neutral=True)
 
 
 def any_of(conditions: Iterable[Condition]) -> Condition:
     """Return the condition that at least one of `conditions` matches."""
-    return _joined(conditions, "or_ids", neutral=False)
+    return _join_conditions(conditions, "or_ids", neutral=False)
 
 
 def negation(condition: Condition) -> Condition:
@@ -31,7 +31,7 @@ def negated_if(condition: Condition, *, negated: bool) -> Condition:
     return negation(condition) if negated else condition
 
 
-def either(test: Condition, then: Condition, otherwise: Condition) -> Condition:
+def if_else(test: Condition, then: Condition, otherwise: Condition) -> Condition:
     """Return the condition that is `then` where `test` matches, and `otherwise` elsewhere."""
     if then == otherwise:
         return then
@@ -65,14 +65,14 @@ def split_wildcard(value: str) -> tuple[str, str]:
     return ("prefix", value[:-1]) if value.endswith("*") else ("exact", value)
 
 
-def around(kind: str, pattern: str, anything: str = ".*") -> str:
+def enclosing_pattern(kind: str, pattern: str, anything: str = ".*") -> str:
     """Return the pattern for strings that equal `pattern`, or have it as their `prefix` or `suffix`, or contain it."""
     before = anything if kind in ("suffix", "contains") else ""
     after = anything if kind in ("prefix", "contains") else ""
     return f"{before}{pattern}{after}"
 
 
-def _joined(conditions: Iterable[Condition], operator: str, *, neutral: bool) -> Condition:
+def _join_conditions(conditions: Iterable[Condition], operator: str, *, neutral: bool) -> Condition:
     parts: list[Json] = []
     for one in conditions:
         if isinstance(one, bool):

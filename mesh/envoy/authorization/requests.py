@@ -22,8 +22,8 @@ from mesh.envoy.authorization.logic import (
     Condition,
     all_of,
     any_of,
-    around,
-    either,
+    enclosing_pattern,
+    if_else,
     literal,
     negated_if,
     negation,
@@ -33,7 +33,7 @@ from mesh.envoy.authorization.logic import (
 from mesh.envoy.chain_matcher import cidr_ranges
 from mesh.envoy.client_address import ADDRESSES, bits_of
 from mesh.envoy.resources import Approximation, Json
-from mesh.model.claims import claim_in_words, claim_of
+from mesh.model.claims import claim_of, describe_claim
 from mesh.model.match import NamedMatch, PathMatch, StringKind, StringMatch
 from mesh.model.networks import canonical_network
 from mesh.model.permission import HOST, METHOD, PATH, REMOTE_IP, SOURCE_IP, Permission, ValueList
@@ -99,8 +99,8 @@ class RequestConditions:
             (
                 any_of(self._value(METHOD, one, broad=is_deny) for one in methods) if methods else True,
                 True if permission.path is None else self._path(permission.path, broad=is_deny),
-                *(self._named(one, broad=is_deny != one.match.invert) for one in permission.headers),
-                *(self._listed(one, broad=is_deny != one.negated) for one in permission.values),
+                *(self._named_condition(one, broad=is_deny != one.match.invert) for one in permission.headers),
+                *(self._list_condition(one, broad=is_deny != one.negated) for one in permission.values),
             )
         )
 
@@ -149,17 +149,17 @@ class RequestConditions:
         keys = TARGET_SPELLINGS if with_query else PATH_SPELLINGS
         spelled = [has_metadata(SPELLED, (key,), {"string_match": matcher}) for key in keys]
         is_invalid = negation(has_metadata(SPELLED, keys[:1], {"present_match": True}))
-        return either(
+        return if_else(
             {"url_path": {"path": {"contains": "%"}}},
             any_of((*spelled, is_invalid)) if broad else all_of(spelled),
             header(_TARGET, string_match=matcher) if with_query else {"url_path": {"path": matcher}},
         )
 
-    def _named(self, named: NamedMatch, *, broad: bool) -> Condition:
+    def _named_condition(self, named: NamedMatch, *, broad: bool) -> Condition:
         match, claim = named.match, claim_of(named.name)
         if claim is not None:
             if match.kind not in ("present", "exact") or match.ignore_case:
-                found: Condition = self._unsupported(f"this test of {claim_in_words(named.name)}", broad=broad)
+                found: Condition = self._unsupported(f"this test of {describe_claim(named.name)}", broad=broad)
             else:
                 found = claim_condition(
                     *claim, "exact" if match.kind == "exact" else "prefix", match.value, broad=broad
@@ -194,7 +194,7 @@ class RequestConditions:
         if name == _TARGET:
             return self._path_matches(matcher, broad=broad, with_query=True)
         if broad and _JOINED_HEADER.fullmatch(name):
-            pattern = around(match.kind, literal(match.value))
+            pattern = enclosing_pattern(match.kind, literal(match.value))
             return header(name, string_match=_any_item(f"(?i:{pattern})" if match.ignore_case else pattern))
         return header(name, string_match=matcher)
 
@@ -222,14 +222,14 @@ class RequestConditions:
         self._approximations.add(_REPEATED_HEADER)
         doubts = [has_metadata(REPEATED, (name,), {"bool_match": True})]
         if name in _CANONICAL_VALUES:
-            doubts.append(_unlike(name, _CANONICAL_VALUES[name]))
+            doubts.append(_header_differs(name, _CANONICAL_VALUES[name]))
         if broad:
             return any_of((found, *doubts))
         if _JOINED_HEADER.fullmatch(name):
             doubts.append(_is_joined(name))
         return all_of((self._presence(name, broad=False), found, negation(any_of(doubts))))
 
-    def _listed(self, wanted: ValueList, *, broad: bool) -> Condition:
+    def _list_condition(self, wanted: ValueList, *, broad: bool) -> Condition:
         name, claim = wanted.attribute, claim_of(wanted.attribute)
         values = [split_wildcard(one) for one in wanted.values]
         if claim is not None:
@@ -275,9 +275,9 @@ def _host(kind: str, text: str) -> Condition:
     """Return the condition that the Host matches in any case, with or without its port and its trailing dot."""
     name, colon, port = text.rpartition(":")
     if colon and "]" not in port:
-        pattern = around(kind, rf"{literal(name)}\.*:{literal(port)}")
+        pattern = enclosing_pattern(kind, rf"{literal(name)}\.*:{literal(port)}")
     else:
-        pattern = around(kind, literal(text)) + _ANY_PORT
+        pattern = enclosing_pattern(kind, literal(text)) + _ANY_PORT
     return header(_AUTHORITY, string_match=regex(f"(?i){pattern}"))
 
 
@@ -286,7 +286,7 @@ def _header_expression(name: str, pattern: str, *, broad: bool) -> Condition:
     found, doubts = header(name, string_match=regex(pattern)), []
     # `.*` matches the same UTF-8 in bytes as in characters. A worker's broad test also accepts invalid UTF-8.
     if _MATCHES_NON_ASCII.search(re.sub(r"(?<!\\)\.\*", "", pattern) if broad else pattern):
-        doubts.append(_unlike(name, r"[\x00-\x7f]*"))
+        doubts.append(_header_differs(name, r"[\x00-\x7f]*"))
     if not broad:
         return all_of((found, negation(any_of(doubts))))
     if _JOINED_HEADER.fullmatch(name):
@@ -296,7 +296,7 @@ def _header_expression(name: str, pattern: str, *, broad: bool) -> Condition:
     return any_of((found, *doubts))
 
 
-def _unlike(name: str, pattern: str) -> Condition:
+def _header_differs(name: str, pattern: str) -> Condition:
     """Return the condition that a header is present, and that its value does not match a pattern."""
     return all_of((header(name, present_match=True), negation(header(name, string_match=regex(pattern)))))
 

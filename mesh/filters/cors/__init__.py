@@ -2,7 +2,7 @@
 
 import msgspec
 
-from mesh.filters.checks import TOKEN, Place, check_text
+from mesh.filters.checks import TOKEN, Location, check_text
 from mesh.model.match import StringMatch
 
 
@@ -27,7 +27,7 @@ class Cors(msgspec.Struct, frozen=True):
         """Describe the policy for `mesh explain`."""
         return "cors"
 
-    def check(self, place: Place) -> None:
+    def check(self, place: Location) -> None:
         """Raise InvalidRoute for an invalid field."""
         for origin in self.allow_origins:
             check_text(origin, place.inside("allow_origins"))

@@ -4,7 +4,7 @@ from typing import Final
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.matchers import string_matcher
-from mesh.envoy.proto import present, typed
+from mesh.envoy.proto import set_fields, typed_config
 from mesh.envoy.resources import Json
 from mesh.filters.cors import Cors
 
@@ -19,7 +19,7 @@ def cors_settings(builder: Builder, cors: Cors | None) -> Json:
         builder.approximate(
             "exposing all response headers by CORS", "Envoy sends `*`, which has no effect with cookies"
         )
-    fields = present(
+    fields = set_fields(
         allow_origin_string_match=[string_matcher(one) for one in cors.allow_origins],
         allow_methods=",".join(cors.allow_methods),
         allow_headers=",".join(cors.allow_headers),
@@ -27,4 +27,4 @@ def cors_settings(builder: Builder, cors: Cors | None) -> Json:
         max_age=None if cors.max_age_s is None else str(cors.max_age_s),
     )
     fields |= {"allow_credentials": cors.allow_credentials, "forward_not_matching_preflights": cors.forward_unmatched}
-    return {CORS_FILTER: typed("filters.http.cors.v3.CorsPolicy", fields)}
+    return {CORS_FILTER: typed_config("filters.http.cors.v3.CorsPolicy", fields)}

@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from mesh.filters.checks import TOKEN, Place
-from mesh.traffic.external_hosts import shown
+from mesh.filters.checks import TOKEN, Location
+from mesh.traffic.external_hosts import display_name
 
 CONSUL_EXTENSION: Final = "builtin/ext-authz"
 TIMEOUT_S: Final = 10.0  # with Istio's default of 10 minutes, a hung provider would hold every request
@@ -62,9 +62,9 @@ class ExtAuthzProvider(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Describe a rule's provider for `mesh explain`."""
-        return f"if the authorization provider {shown(self.target)} allows it"
+        return f"if the authorization provider {display_name(self.target)} allows it"
 
-    def check(self, targets: Collection[str], place: Place) -> None:
+    def check(self, targets: Collection[str], place: Location) -> None:
         """Raise InvalidRoute unless a rule's provider is one of the listener's `targets`."""
         place.inside(f"ext_authz {self.target!r}").require(self.target in targets, "not a target of this listener")
 

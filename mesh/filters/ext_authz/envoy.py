@@ -18,7 +18,7 @@ from mesh.envoy.authorization.logic import Condition, split_wildcard
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import Destination, add_cluster
 from mesh.envoy.operators import envoy_format
-from mesh.envoy.proto import ERROR_STATUSES, discovered_filter, duration, extension, present, typed
+from mesh.envoy.proto import ERROR_STATUSES, discovered_filter, duration, extension, set_fields, typed_config
 from mesh.envoy.resources import Json
 from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.filters.headers.edits import PROTECTED
@@ -49,9 +49,11 @@ def ext_authz_filters(builder: Builder, name: str, config: ListenerConfig, marks
     """Return a listener's filters before JWT verification. `marks` has the RBAC rules for each provider's requests."""
     filters: list[Json] = []
     for provider, rules in zip(_providers(config), marks, strict=True):
-        marking = typed(_RBAC, present(shadow_rules=rules, shadow_rules_stat_prefix=_mark_prefix(provider.name)))
+        marking = typed_config(
+            _RBAC, set_fields(shadow_rules=rules, shadow_rules_stat_prefix=_mark_prefix(provider.name))
+        )
         marker = discovered_filter(builder.extensions, f"{name}/ext_authz/{provider.name}", marking)
-        marker["config_discovery"]["default_config"] = typed(_RBAC)  # for draining chains, after its removal
+        marker["config_discovery"]["default_config"] = typed_config(_RBAC)  # for draining chains, after its removal
         filters += (marker,) if provider.after_routing else (marker, _listener_filter(builder, provider, config))
     return filters
 
@@ -69,7 +71,7 @@ def final_filters(builder: Builder, config: ListenerConfig) -> list[Json]:
 def rule_settings(builder: Builder, config: ListenerConfig, rule: Rule, clusters: Mapping[str, Destination]) -> Json:
     """Return a route's entries in `typed_per_filter_config`."""
     skipped = [one for one in _providers(config) if one.after_routing] if rule.skips_ext_authz else []
-    settings = {_filter_name(one): typed(f"{_EXT_AUTHZ}PerRoute", {"disabled": True}) for one in skipped}
+    settings = {_filter_name(one): typed_config(f"{_EXT_AUTHZ}PerRoute", {"disabled": True}) for one in skipped}
     if (provider := rule.ext_authz) is not None:
         target, cluster, _for_grpc = clusters[provider.target]
         if provider.is_grpc:  # a check has no caller whose protocol the cluster could follow
@@ -77,7 +79,7 @@ def rule_settings(builder: Builder, config: ListenerConfig, rule: Rule, clusters
         run = {"typed_config": extension("ext_authz", _EXT_AUTHZ, _check(builder, provider, cluster))}
         action = extension("ext_authz", "filters.http.composite.v3.ExecuteFilterAction", run)
         matcher = {"xds_matcher": {"on_no_match": {"action": action}}}
-        settings[_OF_RULES] = typed("common.matching.v3.ExtensionWithMatcherPerRoute", matcher)
+        settings[_OF_RULES] = typed_config("common.matching.v3.ExtensionWithMatcherPerRoute", matcher)
     return settings
 
 
@@ -124,7 +126,7 @@ def _listener_filter(builder: Builder, provider: ExtAuthzProvider, config: Liste
     fields = _check(builder, provider, add_cluster(builder, target, _without_routes(config)))
     mark = is_checked(provider.name)
     assert isinstance(mark, dict)
-    fields |= present(filter_enabled_metadata=mark["metadata"], clear_route_cache=not provider.after_routing)
+    fields |= set_fields(filter_enabled_metadata=mark["metadata"], clear_route_cache=not provider.after_routing)
     return extension(_filter_name(provider), _EXT_AUTHZ, fields)
 
 
@@ -132,7 +134,7 @@ def _check(builder: Builder, provider: ExtAuthzProvider, cluster: str) -> Json:
     status, timeout = provider.status_on_error, duration(provider.timeout_s)
     if status not in ERROR_STATUSES:
         builder.approximate(f"the status {status} of the provider {provider.name}", "Envoy responds with 403")
-    body = present(
+    body = set_fields(
         max_request_bytes=provider.body_bytes_max,
         allow_partial_message=provider.truncates_body,
         pack_as_bytes=provider.raw_body,
@@ -143,17 +145,17 @@ def _check(builder: Builder, provider: ExtAuthzProvider, cluster: str) -> Json:
         "status_on_error": {"code": status if status in ERROR_STATUSES else 403},
         "validate_mutations": True,
         "decoder_header_mutation_rules": _MUTATION_RULES,
-        **present(allowed_headers=_names(provider.request_headers), with_request_body=body),
+        **set_fields(allowed_headers=_names(provider.request_headers), with_request_body=body),
     }
     added = [{"key": name, "value": envoy_format(builder, value)} for name, value in provider.added_headers]
     if provider.is_grpc:
         client = {"cluster_name": cluster, "authority": provider.grpc_authority}
-        return fields | {"grpc_service": present(envoy_grpc=client, timeout=timeout, initial_metadata=added)}
-    http = present(
+        return fields | {"grpc_service": set_fields(envoy_grpc=client, timeout=timeout, initial_metadata=added)}
+    http = set_fields(
         server_uri={"uri": f"http://{provider.grpc_authority}", "cluster": cluster, "timeout": timeout},
         path_prefix=provider.path_prefix,
-        authorization_request=present(headers_to_add=added),
-        authorization_response=present(
+        authorization_request=set_fields(headers_to_add=added),
+        authorization_response=set_fields(
             allowed_upstream_headers=_names(provider.upstream_headers),
             allowed_upstream_headers_to_append=_names(provider.appended_headers),
             allowed_client_headers=_names(provider.denied_headers),
@@ -166,4 +168,4 @@ def _check(builder: Builder, provider: ExtAuthzProvider, cluster: str) -> Json:
 def _names(names: Iterable[str]) -> Json:
     """Return a `ListStringMatcher`. Envoy has no empty prefix or suffix."""
     pairs = map(split_wildcard, names)
-    return present(patterns=[{kind: text} if text else {"safe_regex": {"regex": "[^:].*"}} for kind, text in pairs])
+    return set_fields(patterns=[{kind: text} if text else {"safe_regex": {"regex": "[^:].*"}} for kind, text in pairs])

@@ -19,7 +19,7 @@ from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.names import ServiceRef
 from mesh.proxy.client_cert_header import HEADER as CLIENT_CERT
-from mesh.proxy.client_cert_header import without
+from mesh.proxy.client_cert_header import remove_header
 from mesh.proxy.replies import Reply
 
 _UNMATCHED: Final = Verdict(allowed=True, rule="")
@@ -101,7 +101,7 @@ class ExtAuthzFilter(HttpFilter):
         assert callouts is not None, "only `explain` runs without them"
         if self._rejects_body(call, len(call.body)):
             return None
-        headers, body = self._checked.among(without(request.headers)), call.body[: provider.body_bytes_max]
+        headers, body = self._checked.among(remove_header(request.headers)), call.body[: provider.body_bytes_max]
         if self._checked.has(CLIENT_CERT):
             headers += callouts.client_cert(call)
         if body:
@@ -125,7 +125,7 @@ class ExtAuthzFilter(HttpFilter):
             connection.peer_uri_san, requested_server_name=connection.server_name,
             started_at_s=self._callouts.unix_time(),
         )  # fmt: skip
-        added = self._added_names.among(self._added.apply(without(call.forwarded.headers), context))
+        added = self._added_names.among(self._added.apply(remove_header(call.forwarded.headers), context))
         return tuple([pair for pair in headers if not self._added_names.has(pair[0])]) + added
 
     def _done(self, call: Call, resume: Resume, outcome: Outcome) -> None:
@@ -134,7 +134,9 @@ class ExtAuthzFilter(HttpFilter):
             self._fail(call, failure, allows=self._provider.fail_open)
         else:
             try:
-                self._apply(call, check_response(outcome.body) if self._provider.is_grpc else self._of_http(outcome))
+                self._apply(
+                    call, check_response(outcome.body) if self._provider.is_grpc else self._http_decision(outcome)
+                )
             except ProtocolError as error:
                 self._fail(call, str(error), allows=False)  # it may have been a denial
         resume()
@@ -160,7 +162,7 @@ class ExtAuthzFilter(HttpFilter):
                 f"denied: {text}",
             )
 
-    def _of_http(self, outcome: Outcome) -> Decision:
+    def _http_decision(self, outcome: Outcome) -> Decision:
         head = outcome.head
         if head.status != 200:
             return denial(head.status, self._denied.among(head.headers), outcome.body)
@@ -177,12 +179,15 @@ class ExtAuthzFilter(HttpFilter):
         if decision.reply is not None:
             call.reply, call.decision = decision.reply, f"denied: the authorization provider {self._provider.name}"
             return
-        call.request, call.forwarded = _changed(call.request, decision), _changed(call.forwarded, decision)
+        call.request, call.forwarded = (
+            _apply_approval(call.request, decision),
+            _apply_approval(call.forwarded, decision),
+        )
         if decision.response_edits:
             call.header_hooks += (partial(_changed_response, decision),)
 
 
-def _changed(request: RequestHead, decision: Decision) -> RequestHead:
+def _apply_approval(request: RequestHead, decision: Decision) -> RequestHead:
     """Apply an approval. Many applications read `_` in a header's name as `-`, so both spellings are removed."""
     removed = {name.replace(b"_", b"-") for name in decision.removed}
     kept = [pair for pair in request.headers if pair[0].replace(b"_", b"-") not in removed]

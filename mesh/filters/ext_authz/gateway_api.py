@@ -3,7 +3,7 @@
 from mesh.errors import InvalidField
 from mesh.filters.checks import TOKEN
 from mesh.filters.ext_authz import PATH_PREFIX, ExtAuthzProvider
-from mesh.resources.schema import Fields, Leaf, Many, Noted, Schema
+from mesh.resources.schema import Fields, Leaf, Many, Schema, WithNote
 from mesh.traffic.fields import Table
 
 _NAMES = Many(Leaf("text"), whole=True)
@@ -16,7 +16,7 @@ def filter_schema(backend: Schema) -> Fields:
         {
             "protocol": Leaf("text", choices=("GRPC", "HTTP")),
             "backendRef": backend,
-            "grpc": Noted(Fields({"allowedHeaders": _NAMES}, essential=("*",)), _ONLY_GRPC, told=False),
+            "grpc": WithNote(Fields({"allowedHeaders": _NAMES}, essential=("*",)), _ONLY_GRPC, told=False),
             "http": Fields(
                 {"path": Leaf("text"), "allowedHeaders": _NAMES, "allowedResponseHeaders": _NAMES}, essential=("*",)
             ),

@@ -97,9 +97,9 @@ class _Message:
                 self.numbers[number] = self._varint()
                 continue
             size = self._varint() if kind == 2 else _FIXED_BYTES.get(kind, len(data))
-            self._parts.setdefault(number, []).append(self._take(size))
+            self._parts.setdefault(number, []).append(self._read_bytes(size))
 
-    def _take(self, size: int) -> bytes:
+    def _read_bytes(self, size: int) -> bytes:
         if size > len(self._data) - self._at:
             raise ProtocolError("its response is not a CheckResponse")
         self._at += size
@@ -108,7 +108,7 @@ class _Message:
     def _varint(self) -> int:
         value = 0
         for shift in range(0, 70, 7):
-            byte = self._take(1)[0]
+            byte = self._read_bytes(1)[0]
             value |= (byte & 127) << shift
             if byte < 128:
                 return value

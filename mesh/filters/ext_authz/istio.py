@@ -17,7 +17,7 @@ from mesh.filters.ext_authz import (
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import compile_edits
 from mesh.resources.names import is_external_host, service_of
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Remark, Schema, Unsupported, validate_schema
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Remark, Schema, Unsupported, WithNote, validate_schema
 from mesh.traffic.fields import Table
 
 _HTTP, _GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
@@ -55,7 +55,7 @@ _OF_HTTP: Final[dict[str, Schema]] = {
     **dict.fromkeys(_HEADER_LISTS, Many(_TEXT)),
 }
 
-PROVIDER_REFERENCE: Final = Noted(
+PROVIDER_REFERENCE: Final = WithNote(
     Fields({"name": _TEXT}, required=("name",), essential=("*",)), "it requires `action: CUSTOM`", told=False
 )
 
@@ -69,7 +69,7 @@ _PROVIDER: Final = Fields(
     one_of=(_HTTP, _GRPC),
     essential=("*",),
 )
-PROVIDERS: Final = Noted(Many(_PROVIDER), "providers of logs, traces and metrics are not supported", told=False)
+PROVIDERS: Final = WithNote(Many(_PROVIDER), "providers of logs, traces and metrics are not supported", told=False)
 
 
 def provider_name(spec: Table) -> str:

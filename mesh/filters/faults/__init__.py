@@ -2,7 +2,7 @@
 
 import msgspec
 
-from mesh.filters.checks import Place, check_not_negative, check_percent, check_status
+from mesh.filters.checks import Location, check_not_negative, check_percent, check_status
 
 
 class Delay(msgspec.Struct, frozen=True):
@@ -15,7 +15,7 @@ class Delay(msgspec.Struct, frozen=True):
         """Describe the delay for `mesh explain`."""
         return f"delay {self.delay_s:g}s for {self.percent:g}%"
 
-    def check(self, place: Place) -> None:
+    def check(self, place: Location) -> None:
         """Raise InvalidRoute for an invalid field. `place` is the rule."""
         check_not_negative(self.delay_s, place.inside("delay"))
         check_percent(self.percent, place.inside("delay, percent"))
@@ -31,7 +31,7 @@ class Abort(msgspec.Struct, frozen=True):
         """Describe the abort for `mesh explain`."""
         return f"abort {self.status} for {self.percent:g}%"
 
-    def check(self, place: Place) -> None:
+    def check(self, place: Location) -> None:
         """Raise InvalidRoute for an invalid field. `place` is the rule."""
         check_status(self.status, place.inside("abort"))
         check_percent(self.percent, place.inside("abort, percent"))

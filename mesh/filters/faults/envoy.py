@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from mesh.envoy.proto import duration, fraction, typed
+from mesh.envoy.proto import duration, fraction, typed_config
 from mesh.envoy.resources import Json
 from mesh.filters.faults import Abort, Delay
 
@@ -16,4 +16,4 @@ def fault_settings(delay: Delay | None, abort: Abort | None) -> Json:
         faults["delay"] = {"fixed_delay": duration(delay.delay_s), "percentage": fraction(delay.percent)}
     if abort is not None:
         faults["abort"] = {"http_status": abort.status, "percentage": fraction(abort.percent)}
-    return {FAULT_FILTER: typed("filters.http.fault.v3.HTTPFault", faults)} if faults else {}
+    return {FAULT_FILTER: typed_config("filters.http.fault.v3.HTTPFault", faults)} if faults else {}

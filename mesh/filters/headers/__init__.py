@@ -2,7 +2,7 @@
 
 import msgspec
 
-from mesh.filters.checks import HEADER_VALUE, TOKEN, Place
+from mesh.filters.checks import HEADER_VALUE, TOKEN, Location
 
 _PROTECTED = frozenset(
     (
@@ -30,7 +30,7 @@ class HeaderEdits(msgspec.Struct, frozen=True):
         return f"{count} {direction} header edits" if count else ""
 
 
-def check_edits(edits: HeaderEdits, place: Place) -> None:
+def check_edits(edits: HeaderEdits, place: Location) -> None:
     """Raise InvalidRoute for an invalid or protected header."""
     for field, pairs in (("set", edits.set), ("add", edits.add), ("remove", tuple((one, "") for one in edits.remove))):
         for name, value in pairs:

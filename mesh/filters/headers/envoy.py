@@ -2,7 +2,7 @@
 
 from mesh.envoy.builder import Builder
 from mesh.envoy.operators import envoy_format
-from mesh.envoy.proto import added_header, present
+from mesh.envoy.proto import added_header, set_fields
 from mesh.envoy.resources import Json
 from mesh.filters.headers import HeaderEdits
 
@@ -20,4 +20,4 @@ def header_changes(builder: Builder, request: HeaderEdits, response: HeaderEdits
         stale = (name for name, value in edits.set if not value or ("%" in value and name not in value.lower()))
         fields[f"{direction}_headers_to_add"] = added
         fields[f"{direction}_headers_to_remove"] = [*edits.remove, *stale]
-    return present(**fields)
+    return set_fields(**fields)

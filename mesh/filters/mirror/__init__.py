@@ -4,8 +4,8 @@ from collections.abc import Collection
 
 import msgspec
 
-from mesh.filters.checks import Place, check_percent
-from mesh.traffic.external_hosts import shown
+from mesh.filters.checks import Location, check_percent
+from mesh.traffic.external_hosts import display_name
 
 
 class Mirror(msgspec.Struct, frozen=True):
@@ -20,9 +20,9 @@ class Mirror(msgspec.Struct, frozen=True):
 
     def describe(self) -> str:
         """Describe the mirror for `mesh explain`."""
-        return f"mirror {self.percent:g}% to {shown(self.target)}"
+        return f"mirror {self.percent:g}% to {display_name(self.target)}"
 
-    def check(self, targets: Collection[str], place: Place) -> None:
+    def check(self, targets: Collection[str], place: Location) -> None:
         """Raise InvalidRoute for an invalid field. `targets` are the listener's, and `place` is the rule."""
         here = place.inside(f"mirror {self.target!r}")
         here.require(self.target in targets, "not a target of this listener")

@@ -9,7 +9,7 @@ and Mesh does not.
 import random
 
 from mesh.filters.base import Call, HttpFilter
-from mesh.filters.faults.filter import is_drawn
+from mesh.filters.faults.filter import is_sampled
 from mesh.filters.mirror import Mirror
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy.http_exchange import Dispatcher, Exchange, Plan, Target
@@ -19,7 +19,7 @@ from mesh.proxy.relay import Relay
 IN_FLIGHT_MAX = 256  # mirrored requests per listener; further requests are not mirrored
 
 
-class _Nowhere:
+class _NullEncoder:
     """A response encoder that produces no output."""
 
     must_close = False
@@ -45,7 +45,7 @@ class MirrorCaller:
     connection = None
 
     def __init__(self, clock: Clock) -> None:
-        self.codec = _Nowhere()
+        self.codec = _NullEncoder()
         self.dropped = False
         self._exchange: Exchange | None = None
         self._clock = clock
@@ -117,7 +117,7 @@ _LOOK_S = 5.0  # the longest delay in noticing a deadline
 
 def mirror_targets(mirrors: tuple[Mirror, ...], rng: random.Random) -> tuple[str, ...]:
     """Return the targets that get a copy of this request. Each mirror is sampled independently."""
-    return tuple(mirror.target for mirror in mirrors if is_drawn(mirror.percent, rng))
+    return tuple(mirror.target for mirror in mirrors if is_sampled(mirror.percent, rng))
 
 
 class MirrorFilter(HttpFilter):

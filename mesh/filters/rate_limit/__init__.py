@@ -2,7 +2,7 @@
 
 import msgspec
 
-from mesh.filters.checks import Place, check_percent, check_status
+from mesh.filters.checks import Location, check_percent, check_status
 from mesh.filters.headers import HeaderEdits, check_edits
 
 
@@ -25,7 +25,7 @@ class RateLimit(msgspec.Struct, frozen=True):
         """Describe the limit for `mesh explain`."""
         return f"rate limit {self.tokens_per_fill} per {self.fill_interval_s:g}s"
 
-    def check(self, place: Place) -> None:
+    def check(self, place: Location) -> None:
         """Raise InvalidRoute for an invalid field."""
         place.inside("tokens_max").require(self.tokens_max > 0, f"{self.tokens_max} is not above 0")
         place.inside("tokens_per_fill").require(self.tokens_per_fill > 0, f"{self.tokens_per_fill} is not above 0")

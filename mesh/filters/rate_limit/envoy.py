@@ -3,7 +3,7 @@
 from typing import Final
 
 from mesh.envoy.builder import Builder
-from mesh.envoy.proto import ERROR_STATUSES, added_header, duration, fraction, present, typed
+from mesh.envoy.proto import ERROR_STATUSES, added_header, duration, fraction, set_fields, typed_config
 from mesh.envoy.resources import Json
 from mesh.filters.rate_limit import RateLimit
 from mesh.traffic.route import Rule
@@ -20,7 +20,7 @@ def rate_limit_settings(builder: Builder, rule: Rule) -> Json:
         return {}
     if len(rule.matches) > 1:
         builder.approximate(f"the rate limit of the route {rule.name}", "each of its matches has its own bucket")
-    return {ROUTE_LIMIT_FILTER: typed(RATE_LIMIT, http_rate_limit(builder, rule.rate_limit))}
+    return {ROUTE_LIMIT_FILTER: typed_config(RATE_LIMIT, http_rate_limit(builder, rule.rate_limit))}
 
 
 def token_bucket(limit: RateLimit) -> Json:
@@ -44,5 +44,5 @@ def http_rate_limit(builder: Builder, limit: RateLimit) -> Json:
         "token_bucket": token_bucket(limit),
         "filter_enabled": {"default_value": fraction(100)},
         "filter_enforced": {"default_value": fraction(limit.enforced_percent)},
-        **present(response_headers_to_add=headers),
+        **set_fields(response_headers_to_add=headers),
     }

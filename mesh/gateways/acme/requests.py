@@ -41,17 +41,17 @@ class Request(msgspec.Struct, frozen=True):
     @property
     def digest(self) -> str:
         """A hash of the settings whose change requires a new certificate."""
-        return _hashed(self.issuer.directory, self.issuer.profile, self.certificate.key_type, *self.certificate.names)
+        return _digest(self.issuer.directory, self.issuer.profile, self.certificate.key_type, *self.certificate.names)
 
     @property
     def name_set(self) -> str:
         """A hash of the CA and the names in any order, by which the CA reuses orders and limits certificates."""
-        return _hashed(self.issuer.directory, *sorted(set(self.certificate.names)))
+        return _digest(self.issuer.directory, *sorted(set(self.certificate.names)))
 
     @property
     def account(self) -> str:
         """The name of the ACME account. Issuers with the same directory and email address share one."""
-        return _hashed(self.issuer.directory, self.issuer.email)
+        return _digest(self.issuer.directory, self.issuer.email)
 
 
 class Unfulfillable(msgspec.Struct, frozen=True):
@@ -63,7 +63,7 @@ class Unfulfillable(msgspec.Struct, frozen=True):
     message: str
 
 
-def _hashed(*parts: str) -> str:
+def _digest(*parts: str) -> str:
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:20]
 
 
@@ -103,12 +103,12 @@ def _wanted_by(document: Document) -> list[Certificate | Unfulfillable]:
     try:
         if document.kind == "Certificate":
             return [certificate_of(document.table)]
-        return list(_of_gateway(document)) if document.kind == "Gateway" else []
+        return list(_gateway_certificates(document)) if document.kind == "Gateway" else []
     except ConfigError as error:
         return [Unfulfillable(document.origin, "", "Invalid", str(error))]
 
 
-def _of_gateway(gateway: Document) -> Iterator[Certificate | Unfulfillable]:
+def _gateway_certificates(gateway: Document) -> Iterator[Certificate | Unfulfillable]:
     """Yield a certificate for each Secret of an annotated Gateway, with the host names of the listeners that use it."""
     annotation = next((name for name in ISSUER_ANNOTATIONS if name in gateway.annotations), None)
     if annotation is None:

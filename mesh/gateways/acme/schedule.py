@@ -43,7 +43,7 @@ class Step(NamedTuple):
     at_s: float
 
 
-class Begun(NamedTuple):
+class OrderBegun(NamedTuple):
     """The outcome of `begin`: the key of the next certificate."""
 
     key_pem: str
@@ -53,7 +53,7 @@ class Begun(NamedTuple):
         return "Begun()"
 
 
-class Placed(NamedTuple):
+class OrderPlaced(NamedTuple):
     """The outcome of `place`. It has no challenges for the names that the CA has validated recently."""
 
     url: str
@@ -88,7 +88,7 @@ class Failed(NamedTuple):
     ends_order: bool = False
 
 
-Outcome = Begun | Placed | Pending | Issued | Suggested | Failed
+Outcome = OrderBegun | OrderPlaced | Pending | Issued | Suggested | Failed
 
 
 def next_step(request: Request, order: Order, chain_pem: str, gateways: Confirmations, now_s: float) -> Step:
@@ -150,7 +150,7 @@ def order_time_s(request: Request, order: Order, chain_pem: str) -> float:
     return max(min(times, default=regular_s), min(allowed_at_s, regular_s))
 
 
-def checked(request: Request, order: Order, outcome: Outcome, now_s: float) -> Outcome:
+def check_outcome(request: Request, order: Order, outcome: Outcome, now_s: float) -> Outcome:
     """Return the outcome, or a failure if it is an unusable certificate or the CA has taken too long."""
     if isinstance(outcome, Pending) and order.phase == "validating" and now_s - order.since_s > VALIDATION_S_MAX:
         return Failed("Rejected", "the CA did not complete the order within an hour", ends_order=True)
@@ -171,12 +171,12 @@ def checked(request: Request, order: Order, outcome: Outcome, now_s: float) -> O
 
 
 def after(order: Order, outcome: Outcome, now_s: float) -> Order:
-    """Return the order after a `checked` outcome. The cause of a failed order stays until one succeeds."""
+    """Return the order after a `check_outcome` outcome. The cause of a failed order stays until one succeeds."""
     healthy = replace(order, errors=0) if order.failures else replace(order, errors=0, reason="", message="")
     match outcome:
-        case Begun(key_pem):
+        case OrderBegun(key_pem):
             return replace(healthy, phase="new", since_s=now_s, key=key_pem)
-        case Placed(url, challenges):
+        case OrderPlaced(url, challenges):
             phase: Literal["placed", "validating"] = "placed" if challenges else "validating"
             return replace(healthy, phase=phase, since_s=now_s, url=url, challenges=challenges)
         case Pending(retry_after_s):
@@ -186,21 +186,21 @@ def after(order: Order, outcome: Outcome, now_s: float) -> Order:
         case Issued():
             return Order(order.digest, issued_at_s=(*order.issued_at_s, now_s)[-WEEKLY_ISSUES_MAX:])
         case Suggested(renew_at_s, retry_after_s):
-            return _suggested(order, renew_at_s, retry_after_s, now_s)
+            return _with_suggested_renewal(order, renew_at_s, retry_after_s, now_s)
         case Failed():
-            return _failed(order, outcome, now_s)
+            return _with_failure(order, outcome, now_s)
 
 
-def _suggested(order: Order, renew_at_s: float, retry_after_s: float, now_s: float) -> Order:
+def _with_suggested_renewal(order: Order, renew_at_s: float, retry_after_s: float, now_s: float) -> Order:
     least_s, most_s = SUGGESTION_INTERVAL_S
     check_at_s = now_s + min(max(retry_after_s, least_s), most_s)
     return replace(order, suggested_at_s=renew_at_s or order.suggested_at_s, ask_suggestion_at_s=check_at_s)
 
 
-def _failed(order: Order, failure: Failed, now_s: float) -> Order:
+def _with_failure(order: Order, failure: Failed, now_s: float) -> Order:
     requested_s = min(failure.retry_after_s, WEEK_S) or (RATE_LIMIT_WAIT_S if failure.reason == "RateLimited" else 0.0)
     if order.phase == "idle":  # the certificate is fine, and only the CA's suggestion is missing
-        return _suggested(order, 0.0, max(requested_s, _HOUR_S), now_s)
+        return _with_suggested_renewal(order, 0.0, max(requested_s, _HOUR_S), now_s)
     if failure.ends_order:
         order = replace(order, phase="idle", key="", url="", challenges=(), errors=0, failures=order.failures + 1)
         count, (first_s, last_s) = order.failures, FAILURE_BACKOFF_S

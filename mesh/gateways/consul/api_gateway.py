@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz.consul import GatewayChecks
-from mesh.gateways.consul.conditions import gateway_conditions, met, unmet
-from mesh.gateways.consul.jwt import Requirement, guards, overridden, providers_of, requirement_of
+from mesh.gateways.consul.conditions import false_condition, gateway_conditions, true_condition
+from mesh.gateways.consul.jwt import Requirement, apply_override, guard_rules, providers_of, requirement_of
 from mesh.gateways.consul.routes import Route
 from mesh.gateways.consul.settings import (
     CERTIFICATE_KINDS,
@@ -71,7 +71,7 @@ class ApiGateway:
             try:
                 self.sections.append(_section(listener.checked(), body.tls.checked(), entries))
             except ConfigError as error:
-                self.problems.append(unmet("Accepted", "InvalidListener", str(error), listener.name))
+                self.problems.append(false_condition("Accepted", "InvalidListener", str(error), listener.name))
 
     @property
     def defaults(self) -> Table:
@@ -142,21 +142,21 @@ class Binding:
         self.depends_on = frozenset(name for backend in route.backends.values() for name in backend.depends_on)
         self._problems = list(route.problems)
         bound = [self._bind(gateways.get(fold(name)), name, section, entries) for name, section in route.parents]
-        self.status = Status((self._accepted(), *bound), backends=tuple(route.backends))
+        self.status = Status((self._accepted_condition(), *bound), backends=tuple(route.backends))
 
-    def _accepted(self) -> Condition:
+    def _accepted_condition(self) -> Condition:
         route = self.route
         for reason, problems in (("Invalid", self._problems), ("InvalidDiscoveryChain", route.chain_problems)):
             if problems:
-                return unmet("Accepted", reason, "; ".join(dict.fromkeys(problems)))
+                return false_condition("Accepted", reason, "; ".join(dict.fromkeys(problems)))
         if not route.backends:
-            return unmet("Accepted", "NoUpstreamServicesTargeted", "the route has no services")
-        return met("Accepted", "route is valid")
+            return false_condition("Accepted", "NoUpstreamServicesTargeted", "the route has no services")
+        return true_condition("Accepted", "route is valid")
 
     def _bind(self, gateway: ApiGateway | None, name: str, section: str, entries: Entries) -> Condition:
         route, parent = self.route, f"{name}:{section}" if section else name
         if gateway is None:
-            return unmet("Bound", "GatewayNotFound", f"{API_GATEWAY} {name} does not exist", parent)
+            return false_condition("Bound", "GatewayNotFound", f"{API_GATEWAY} {name} does not exist", parent)
         named = [one for one in gateway.sections if section in ("", one.listener.name)]
         suited = [one for one in named if one.is_http == route.is_http]
         served = [(one, domains) for one in suited if (domains := _domains(route, one.listener))]
@@ -165,7 +165,7 @@ class Binding:
                 f"a hostname in {', '.join(route.hostnames)}" if suited else f"a protocol for the {route.entry.kind}"
             )
             message = f"{gateway.source} has no valid listener with {wanted if named else f'the name {section}'}"
-            return unmet("Bound", "FailedToBind", message, parent)
+            return false_condition("Bound", "FailedToBind", message, parent)
         known = {(one.gateway, one.listener) for one in self.attachments}
         self.attachments += (
             self._attachment(gateway, one, parent, domains)
@@ -173,8 +173,8 @@ class Binding:
             if (fold(name), one.listener.name) not in known
         )
         if missing := _missing_providers(entries, *(one.jwt for one in route.matched)):
-            return unmet("Bound", "JWTProvidersNotFound", missing, parent)
-        return met("Bound", "successfully bound route", parent)
+            return false_condition("Bound", "JWTProvidersNotFound", missing, parent)
+        return true_condition("Bound", "successfully bound route", parent)
 
     def _attachment(self, gateway: ApiGateway, section: Section, parent: str, domains: tuple[str, ...]) -> Attachment:
         ranked = []
@@ -185,10 +185,10 @@ class Binding:
             except ConfigError as error:
                 self._problems.append(str(error))
         for one in self.route.matched:
-            requirement = overridden(one.jwt or section.default_jwt, section.override_jwt)
+            requirement = apply_override(one.jwt or section.default_jwt, section.override_jwt)
             try:
                 rules = gateway.ext_authz.applied(
-                    (*guards(one.name, one.match, requirement), *one.rules), enabled=one.ext_authz
+                    (*guard_rules(one.name, one.match, requirement), *one.rules), enabled=one.ext_authz
                 )
             except ConfigError as error:
                 self._problems.append(str(error))
@@ -217,7 +217,7 @@ def _missing_providers(entries: Entries, *requirements: Requirement) -> str:
     return "; ".join(f"{JWT_PROVIDER} {name} does not exist" for name in missing)
 
 
-def assembled(
+def assemble_gateway(
     gateway: ApiGateway, attached: Mapping[str, Sequence[Attachment]], config: EffectiveConfig
 ) -> tuple[Gateway, Status]:
     """Return a gateway and its status. `attached` has the routes of each listener, the oldest first."""
@@ -238,12 +238,12 @@ def _listener_conditions(
     name, tls = section.listener.name, section.listener.tls
     yield from unusable_certificates(tls.certificates if tls else (), config, name)
     if missing := _missing_providers(config.entries, section.default_jwt, section.override_jwt):
-        yield unmet("ResolvedRefs", "InvalidJWTProviderRef", missing, name)
+        yield false_condition("ResolvedRefs", "InvalidJWTProviderRef", missing, name)
     if section.is_http or len(routes) < 2:
-        yield unmet("Conflicted", "NoConflict", "the listener has no route conflicts", name)
+        yield false_condition("Conflicted", "NoConflict", "the listener has no route conflicts", name)
     else:
         message = f"a TCP listener takes one route, and serves the oldest: {routes[0].route.entry.name}"
-        yield replace(met("Conflicted", message, name), reason="RouteConflict")
+        yield replace(true_condition("Conflicted", message, name), reason="RouteConflict")
 
 
 def _listener(section: Section, routes: Sequence[Attachment]) -> Listener:

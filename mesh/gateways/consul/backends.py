@@ -93,7 +93,7 @@ class Backends:
             service,
             lookups,
             protocol=chain.protocol,
-            rules=tuple(_renamed(rule, names) for rule in _rules(chain)),
+            rules=tuple(_rename_targets(rule, names) for rule in _rules(chain)),
             targets=tuple(names.values()),
             policies={names[name]: chain.policies[fold(name)] for name in names if fold(name) in chain.policies},
             has_routes=bool(chain.routes.hosts),
@@ -141,7 +141,7 @@ def _gateway_name(service: str, chain: Chain, target: ChainTarget) -> str:
     return remote_label(target.name, split_label(service)[1]) if is_local(target.name) else target.name
 
 
-def _renamed(rule: Rule, names: Mapping[str, str]) -> Rule:
+def _rename_targets(rule: Rule, names: Mapping[str, str]) -> Rule:
     if all(name == other for name, other in names.items()):
         return rule
     if isinstance(rule.action, Forward):

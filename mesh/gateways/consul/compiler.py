@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
-from mesh.gateways.consul.api_gateway import ApiGateway, Attachment, Binding, assembled
+from mesh.gateways.consul.api_gateway import ApiGateway, Attachment, Binding, assemble_gateway
 from mesh.gateways.consul.backends import Backends
-from mesh.gateways.consul.conditions import unmet
+from mesh.gateways.consul.conditions import false_condition
 from mesh.gateways.consul.ingress import IngressGateway
 from mesh.gateways.consul.routes import Route
 from mesh.gateways.model import Gateway, GatewaySet, Status
@@ -44,7 +44,7 @@ class ConsulCompiler:
             *self._ingress_gateways(kinds[INGRESS], config, statuses),
             *self._api_gateways(kinds[API_GATEWAY], (*kinds[HTTP_ROUTE], *kinds[TCP_ROUTE]), config, statuses),
         ]
-        self._gateways = {one.source: _reusing(one, self._gateways.get(one.source)) for one in gateways}
+        self._gateways = {one.source: _reuse_unchanged(one, self._gateways.get(one.source)) for one in gateways}
         return GatewaySet(tuple(self._gateways.values()), statuses)
 
     def _ingress_gateways(
@@ -55,7 +55,7 @@ class ConsulCompiler:
             try:
                 gateway, status = IngressGateway(entry, config, self._backends.get, self.mesh_services).compile()
             except ConfigError as error:
-                status = _invalid(error)
+                status = _invalid_status(error)
             else:
                 gateways.append(gateway)
             statuses[entry_source(entry)] = status
@@ -73,7 +73,7 @@ class ConsulCompiler:
             try:
                 parent = ApiGateway(entry, config.entries)
             except ConfigError as error:
-                statuses[entry_source(entry)] = _invalid(error)
+                statuses[entry_source(entry)] = _invalid_status(error)
             else:
                 former = self._parents.get(fold(entry.name))
                 parents[fold(entry.name)] = former if former is not None and former.is_like(parent) else parent
@@ -85,13 +85,13 @@ class ConsulCompiler:
             for one in binding.attachments:
                 others = attached[one.gateway].setdefault(one.listener, [])
                 if others and not one.route.is_http:
-                    status = _displaced(status, one, others[0])
+                    status = _displaced_status(status, one, others[0])
                 others.append(one)
                 depends_on[one.gateway] |= binding.depends_on
             statuses[binding.source] = status
         gateways = []
         for name, parent in parents.items():
-            gateway, statuses[parent.source] = assembled(parent, attached[name], config)
+            gateway, statuses[parent.source] = assemble_gateway(parent, attached[name], config)
             gateways.append(replace(gateway, depends_on=frozenset(depends_on[name])))
         return gateways
 
@@ -124,20 +124,20 @@ def _age(entry: ConfigEntry) -> tuple[tuple[int, int], str]:
     return entry.age, entry.name
 
 
-def _invalid(error: ConfigError) -> Status:
-    return Status((unmet("Accepted", "Invalid", str(error)),))
+def _invalid_status(error: ConfigError) -> Status:
+    return Status((false_condition("Accepted", "Invalid", str(error)),))
 
 
-def _displaced(status: Status, attachment: Attachment, older: Attachment) -> Status:
+def _displaced_status(status: Status, attachment: Attachment, older: Attachment) -> Status:
     """Return the status of a TCP route whose listener already has another."""
     message = f"listener {attachment.listener} already has the {TCP_ROUTE} {older.route.entry.name}"
-    failed = unmet("Bound", "FailedToBind", message, attachment.parent)
+    failed = false_condition("Bound", "FailedToBind", message, attachment.parent)
     return replace(
         status, conditions=tuple(failed if one.subject == failed.subject else one for one in status.conditions)
     )
 
 
-def _reusing(gateway: Gateway, former: Gateway | None) -> Gateway:
+def _reuse_unchanged(gateway: Gateway, former: Gateway | None) -> Gateway:
     """Return the gateway with the former object in place of each virtual host that has not changed."""
     if former is None:
         return gateway

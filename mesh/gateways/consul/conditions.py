@@ -9,12 +9,12 @@ from mesh.gateways.model import Condition
 _REJECTIONS: Final = {"InvalidCertificateRef": "InvalidCertificates", "InvalidJWTProviderRef": "InvalidJWTProviders"}
 
 
-def met(kind: str, message: str, subject: str = "") -> Condition:
+def true_condition(kind: str, message: str, subject: str = "") -> Condition:
     """Return a condition that is true, with its type as the reason."""
     return Condition(kind, status=True, reason=kind, message=message, subject=subject)
 
 
-def unmet(kind: str, reason: str, message: str, subject: str = "") -> Condition:
+def false_condition(kind: str, reason: str, message: str, subject: str = "") -> Condition:
     """Return a condition that is false."""
     return Condition(kind, status=False, reason=reason, message=message, subject=subject)
 
@@ -24,7 +24,7 @@ def gateway_conditions(problems: Iterable[Condition]) -> tuple[Condition, ...]:
     found = tuple(dict.fromkeys(problems))
     causes = (one for one in found if one.reason in _REJECTIONS)
     if first := next(causes, None):
-        found = (unmet("Accepted", _REJECTIONS[first.reason], first.message), *found)
+        found = (false_condition("Accepted", _REJECTIONS[first.reason], first.message), *found)
     types = {one.type for one in found}
-    good = met("Accepted", "gateway is valid"), met("ResolvedRefs", "all references are resolved")
+    good = true_condition("Accepted", "gateway is valid"), true_condition("ResolvedRefs", "all references are resolved")
     return (*(one for one in good if one.type not in types), *found)

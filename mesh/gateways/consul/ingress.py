@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.gateways.consul.backends import Backend
-from mesh.gateways.consul.conditions import gateway_conditions, unmet
+from mesh.gateways.consul.conditions import false_condition, gateway_conditions
 from mesh.gateways.consul.settings import (
     MESH_LEAF,
     UNAVAILABLE,
@@ -61,7 +61,7 @@ class IngressGateway:
             try:
                 listeners.append(self._listener(listener, name))
             except ConfigError as error:
-                self._problems.append(unmet("Accepted", "InvalidListener", str(error), name))
+                self._problems.append(false_condition("Accepted", "InvalidListener", str(error), name))
         gateway = Gateway(
             self._source,
             tuple(listeners),
@@ -100,7 +100,7 @@ class IngressGateway:
                 if not is_http:
                     tcp_routes.append(TcpRule((WeightedTarget(backend.targets[0]),), name=backend.service))
             except ConfigError as error:
-                self._problems.append(unmet("ResolvedRefs", reason, str(error), name))
+                self._problems.append(false_condition("ResolvedRefs", reason, str(error), name))
             if host.domains:
                 hosts.append(host)
         names = (*(rule.name for host in hosts for rule in host.rules), *(rule.name for rule in tcp_routes))

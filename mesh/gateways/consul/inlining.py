@@ -76,7 +76,7 @@ def _rules_at(path: PathMatch, match: RouteMatch, destinations: Sequence[Destina
     for branches in product(*choices):
         narrowed = _intersection((match, *(one.match for one in branches)), (path, *_paths(branches)))
         if narrowed is not None:
-            yield _merged(narrowed, branches)
+            yield _merge_branches(narrowed, branches)
 
 
 def _paths(branches: Iterable[_Branch]) -> Iterator[PathMatch]:
@@ -168,7 +168,7 @@ def _intersection(matches: Sequence[RouteMatch], paths: Iterable[PathMatch]) -> 
         tuple(dict.fromkeys(headers)),
         tuple(dict.fromkeys(one for match in matches for one in match.query)),
         lists.get("methods", ()),
-        _agreed("host conditions", (match.authorities or None for match in matches)) or (),
+        _single_value("host conditions", (match.authorities or None for match in matches)) or (),
         lists.get("schemes", ()),
         sources=lists.get("sources", ()),
         source_metadata=tuple(dict.fromkeys(pair for match in matches for pair in match.source_metadata)),
@@ -181,7 +181,7 @@ def _specificity(path: PathMatch) -> tuple[bool, bool, bool, int, bool, str]:
     return not is_known, path.kind != "regex", path.kind != "exact", -len(path.value), path.ignore_case, path.value
 
 
-def _agreed(what: str, values: Iterable[ValueT | None]) -> ValueT | None:
+def _single_value(what: str, values: Iterable[ValueT | None]) -> ValueT | None:
     """Return the one value that is set. Raise ConfigError if several are."""
     found = [*dict.fromkeys(value for value in values if value is not None)]
     if len(found) > 1:
@@ -201,7 +201,7 @@ def _replacement(path: PathMatch, branch: _Branch) -> str | None:
     return text.decode()
 
 
-def _merged(match: RouteMatch, branches: Sequence[_Branch]) -> Rule:
+def _merge_branches(match: RouteMatch, branches: Sequence[_Branch]) -> Rule:
     """Return the rule that divides requests among the branches. A route's timeouts and retries override a chain's."""
     assert match.path is not None
     first, replacements = branches[0], {_replacement(match.path, one) for one in branches}
@@ -221,20 +221,20 @@ def _merged(match: RouteMatch, branches: Sequence[_Branch]) -> Rule:
     filters = [one.destination.filters for one in branches]
     timeouts = [(own.timeouts, rule.timeouts) for own, rule in zip(filters, rules, strict=True)]
     return Rule(
-        Forward(_weighted(branches, actions), replacements.pop(), rewrites.pop()),
+        Forward(_weighted_targets(branches, actions), replacements.pop(), rewrites.pop()),
         matches=(match,),
         timeouts=Timeouts(
-            _agreed("timeouts", (_first(own.request_s, chain.request_s) for own, chain in timeouts)),
-            _agreed("idle timeouts", (_first(own.idle_s, chain.idle_s) for own, chain in timeouts)),
+            _single_value("timeouts", (_first(own.request_s, chain.request_s) for own, chain in timeouts)),
+            _single_value("idle timeouts", (_first(own.idle_s, chain.idle_s) for own, chain in timeouts)),
         ),
-        retry=_agreed("retries", (own.retry or rule.retry for own, rule in zip(filters, rules, strict=True))),
-        mirrors=_agreed("mirrors", (rule.mirrors or None for rule in rules)) or (),
-        delay=_agreed("delays", (rule.delay for rule in rules)),
-        abort=_agreed("aborts", (rule.abort for rule in rules)),
-        cors=_agreed("CORS policies", (rule.cors for rule in rules)),
-        rate_limit=_agreed("rate limits", (rule.rate_limit for rule in rules)),
+        retry=_single_value("retries", (own.retry or rule.retry for own, rule in zip(filters, rules, strict=True))),
+        mirrors=_single_value("mirrors", (rule.mirrors or None for rule in rules)) or (),
+        delay=_single_value("delays", (rule.delay for rule in rules)),
+        abort=_single_value("aborts", (rule.abort for rule in rules)),
+        cors=_single_value("CORS policies", (rule.cors for rule in rules)),
+        rate_limit=_single_value("rate limits", (rule.rate_limit for rule in rules)),
         mirror_keeps_host=any(rule.mirror_keeps_host for rule in rules),
-        ext_authz=_agreed("ExternalAuth filters", (rule.ext_authz for rule in rules)),
+        ext_authz=_single_value("ExternalAuth filters", (rule.ext_authz for rule in rules)),
     )
 
 
@@ -242,7 +242,7 @@ def _first(own: float | None, inherited: float | None) -> float | None:
     return inherited if own is None else own
 
 
-def _weighted(branches: Sequence[_Branch], actions: Sequence[Forward]) -> tuple[WeightedTarget, ...]:
+def _weighted_targets(branches: Sequence[_Branch], actions: Sequence[Forward]) -> tuple[WeightedTarget, ...]:
     """Return the targets of all branches, each with the header edits of its route and of its chain."""
     shares: list[tuple[Fraction, WeightedTarget]] = []
     for (destination, rule, *_rest), action in zip(branches, actions, strict=True):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from mesh.errors import ConfigError, Refused
 from mesh.model.claims import provider_of
 from mesh.model.match import NamedMatch, RouteMatch
-from mesh.model.token_requirement import alternatives, failures
+from mesh.model.token_requirement import alternatives, negate_requirement
 from mesh.traffic.entries.gateways import ListenerPolicy, RequestFilters
 from mesh.traffic.route import DirectResponse, HeaderEdits, Rule
 
@@ -25,7 +25,7 @@ def requirement_of(given: ListenerPolicy | RequestFilters) -> Requirement:
     jwt = given.checked().jwt
     try:
         found = alternatives(jwt.json, jwt.where) if jwt.providers else ()
-        failures(found)
+        negate_requirement(found)
     except Refused as error:
         raise ConfigError(str(error)) from None
     return found
@@ -36,7 +36,7 @@ def providers_of(*requirements: Requirement) -> tuple[str, ...]:
     return tuple(dict.fromkeys(provider_of(one[0].name) for found in requirements for one in found))
 
 
-def overridden(base: Requirement, override: Requirement) -> Requirement:
+def apply_override(base: Requirement, override: Requirement) -> Requirement:
     """Apply a listener's `Override`. It limits the providers, and its claims replace those with the same path."""
     merged = tuple(
         (*forced, *(claim for claim in own if claim.name not in {one.name for one in forced}))
@@ -47,12 +47,12 @@ def overridden(base: Requirement, override: Requirement) -> Requirement:
     return merged or override or base
 
 
-def guards(name: str, match: RouteMatch, requirement: Requirement) -> Iterator[Rule]:
+def guard_rules(name: str, match: RouteMatch, requirement: Requirement) -> Iterator[Rule]:
     """Yield the rules that reject the requests that meet `match` and not the requirement. Raise ConfigError."""
 
     def narrowed(conditions: Requirement) -> tuple[RouteMatch, ...]:
         try:
-            return tuple(replace(match, headers=(*match.headers, *one)) for one in failures(conditions))
+            return tuple(replace(match, headers=(*match.headers, *one)) for one in negate_requirement(conditions))
         except Refused as error:
             raise ConfigError(str(error)) from None
 

@@ -90,7 +90,7 @@ class Route:
         for number, rule in enumerate(body.rules if isinstance(body, HttpRouteEntry) else ()):
             self._add_rule(rule, f"{self.entry.name}.{number}")
         for service in body.services if isinstance(body, TcpRouteEntry) else ():
-            backend = self._usable(service)
+            backend = self._usable_backend(service)
             target = INVALID_BACKEND if backend is None else backend.targets[0]
             self.tcp_rule = TcpRule((WeightedTarget(target),), self.entry.name)
 
@@ -105,7 +105,7 @@ class Route:
         for number, match in enumerate(self._matches(rule)):
             label, rules = f"{name}.{number}", tuple[Rule, ...]()
             try:
-                rules = _checked(inlined_rules(label, match, destinations)) if destinations else ()
+                rules = _check_rules(inlined_rules(label, match, destinations)) if destinations else ()
             except ConfigError as error:
                 has_chains = any(self.backends[one.service].has_routes for one in destinations)
                 (self.chain_problems if has_chains else self.problems).append(f"{rule.where}: {error}")
@@ -116,18 +116,18 @@ class Route:
         for given in rule.matches or (RuleMatch.missing(),):
             try:
                 match = _match(given.checked())
-                _checked((Rule(UNAVAILABLE, matches=(match,)),))
+                _check_rules((Rule(UNAVAILABLE, matches=(match,)),))
             except ConfigError as error:
                 self.problems.append(f"{given.where}: {error}")
             else:
                 yield match
 
     def _destination(self, rule: HttpRule, service: HttpService) -> Destination:
-        backend = self._usable(service)
+        backend = self._usable_backend(service)
         rules = (Rule(UNAVAILABLE),) if backend is None else backend.rules
         return Destination(service.name, service.weight or 1, _filters(rule, service), rules)
 
-    def _usable(self, service: HttpService | TcpService) -> Backend | None:
+    def _usable_backend(self, service: HttpService | TcpService) -> Backend | None:
         name = service.checked(deep=False).name
         if not name or name == "*":
             raise ConfigError(f"{service.where}.Name must be the name of one service")
@@ -141,7 +141,7 @@ class Route:
         return backend
 
 
-def _checked(rules: tuple[Rule, ...]) -> tuple[Rule, ...]:
+def _check_rules(rules: tuple[Rule, ...]) -> tuple[Rule, ...]:
     return checked_host(VirtualHost(rules)).rules
 
 

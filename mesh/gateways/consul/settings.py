@@ -10,7 +10,7 @@ from mesh.errors import ConfigError
 from mesh.filters.headers.edits import compile_edits
 from mesh.gateways.certificates import certificate_problem
 from mesh.gateways.consul.backends import Backend
-from mesh.gateways.consul.conditions import unmet
+from mesh.gateways.consul.conditions import false_condition
 from mesh.gateways.model import INVALID_BACKEND, Condition
 from mesh.names import fold
 from mesh.traffic.credentials import CredentialKind, CredentialRef
@@ -99,7 +99,7 @@ def unusable_certificates(
 ) -> list[Condition]:
     """Return a condition for each of a listener's certificates that is missing or invalid."""
     problems = (certificate_problem(config, one) for one in certificates)
-    return [unmet("ResolvedRefs", "InvalidCertificateRef", one.message, listener) for one in problems if one]
+    return [false_condition("ResolvedRefs", "InvalidCertificateRef", one.message, listener) for one in problems if one]
 
 
 def limited_policies(backend: Backend, *levels: ServiceLimits | IngressService) -> dict[str, TargetPolicy]:

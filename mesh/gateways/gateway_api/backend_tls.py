@@ -4,28 +4,28 @@ from collections.abc import Iterator
 
 from mesh.effective.config import EffectiveConfig
 from mesh.gateways.certificates import ca_problem
-from mesh.gateways.gateway_api.references import Problem, combined, condition
+from mesh.gateways.gateway_api.references import Problem, combine_problems, condition
 from mesh.gateways.model import Status
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.backend_tls import ca_reference
-from mesh.traffic.external_hosts import is_external, shown
+from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.service_resources import service_label
 
 
 def policy_status(policy: Document, config: EffectiveConfig) -> Status:
     """Return a policy's conditions. It is accepted while one of its CA references is usable."""
-    unresolved = list(_unresolved(policy, config))
-    rejected = combined(_conflicts(policy, config))
+    unresolved = list(_unresolved_references(policy, config))
+    rejected = combine_problems(_conflicts(policy, config))
     if unresolved and len(unresolved) == len(policy.table.table("validation").tables("caCertificateRefs")):
         rejected = Problem("NoValidCACertificate", "none of caCertificateRefs is usable, so calls to its targets fail")
     services = (one for one in config.translations[policy.key].backend_tls if not is_external(one.name))
     return Status(
-        (condition("Accepted", rejected), condition("ResolvedRefs", combined(unresolved))),
+        (condition("Accepted", rejected), condition("ResolvedRefs", combine_problems(unresolved))),
         backends=tuple(map(service_label, services)),
     )
 
 
-def _unresolved(policy: Document, config: EffectiveConfig) -> Iterator[Problem]:
+def _unresolved_references(policy: Document, config: EffectiveConfig) -> Iterator[Problem]:
     for given in policy.table.table("validation").tables("caCertificateRefs"):
         reference = ca_reference(given, policy.namespace)
         if reference is None:
@@ -42,4 +42,4 @@ def _conflicts(policy: Document, config: EffectiveConfig) -> Iterator[Problem]:
         for one in own:
             oldest = next((other for other in rivals if other.port_name == one.port_name), one)
             if oldest.source != one.source:
-                yield Problem("Conflicted", f"{oldest.source} is older and also applies to {shown(label)}")
+                yield Problem("Conflicted", f"{oldest.source} is older and also applies to {display_name(label)}")

@@ -54,28 +54,28 @@ def termination(
         cas = [_ca(one, gateway.origin, references, config) for one in validation.tables("caCertificateRefs")]
         client_auth = "required"
     elif mode:  # Istio's option takes the CA from the listener's own Secret
-        cas = [_usable_ca(one, config) for one in _usable(certificates)]
+        cas = [_usable_ca(one, config) for one in _usable_certificates(certificates)]
     return Termination(
-        ListenerTls(_usable(certificates), _usable(cas), TlsOptions(client_auth=client_auth)),
+        ListenerTls(_usable_certificates(certificates), _usable_certificates(cas), TlsOptions(client_auth=client_auth)),
         tuple(one for one in (*certificates, *cas) if isinstance(one, Problem)),
     )
 
 
-def _usable(results: list[CredentialRef | Problem]) -> tuple[CredentialRef, ...]:
+def _usable_certificates(results: list[CredentialRef | Problem]) -> tuple[CredentialRef, ...]:
     return tuple(dict.fromkeys(one for one in results if isinstance(one, CredentialRef)))
 
 
 def _certificate(
     reference: Table, owner: Source, references: References, config: EffectiveConfig
 ) -> CredentialRef | Problem:
-    ref = _permitted(reference, owner, references, ("Secret",), "InvalidCertificateRef")
+    ref = _check_reference(reference, owner, references, ("Secret",), "InvalidCertificateRef")
     if isinstance(ref, CredentialRef) and (unusable := certificate_problem(config, ref)):
         return Problem("InvalidCertificateRef", unusable.message)
     return ref
 
 
 def _ca(reference: Table, owner: Source, references: References, config: EffectiveConfig) -> CredentialRef | Problem:
-    ref = _permitted(reference, owner, references, ("ConfigMap", "Secret"), "InvalidCACertificateKind")
+    ref = _check_reference(reference, owner, references, ("ConfigMap", "Secret"), "InvalidCACertificateKind")
     return _usable_ca(ref, config) if isinstance(ref, CredentialRef) else ref
 
 
@@ -84,7 +84,7 @@ def _usable_ca(ref: CredentialRef, config: EffectiveConfig) -> CredentialRef | P
     return Problem("InvalidCACertificateRef", unusable.message) if unusable else ref
 
 
-def _permitted(
+def _check_reference(
     reference: Table, owner: Source, references: References, kinds: tuple[CredentialKind, ...], wrong_kind: str
 ) -> CredentialRef | Problem:
     """Check a reference's kind and grant. These come first, so that a status reveals nothing of another namespace."""

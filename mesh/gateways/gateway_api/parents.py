@@ -11,7 +11,7 @@ from mesh.gateways.gateway_api.references import (
     Problem,
     References,
     allowed_namespaces,
-    combined,
+    combine_problems,
     condition,
 )
 from mesh.gateways.hostnames import ANY_HOST, intersection
@@ -69,7 +69,7 @@ def parents_of(documents: Sequence[Document], references: References, config: Ef
             if wanted in gateways:
                 gateways[wanted].add(document)
             else:
-                orphans.append(_rejected(document, Problem("ParentNotAccepted", f"{wanted} does not exist")))
+                orphans.append(_rejected_parent(document, Problem("ParentNotAccepted", f"{wanted} does not exist")))
     found = (*(parent for gateway in gateways.values() for parent in gateway.parents), *orphans)
     return {parent.source: parent for parent in found}
 
@@ -82,7 +82,7 @@ def _parent_of(listener_set: Document) -> Source:
         return Source(GATEWAY, "")
 
 
-def _rejected(document: Document, problem: Problem) -> Parent:
+def _rejected_parent(document: Document, problem: Problem) -> Parent:
     conditions = condition("Accepted", problem), condition("Programmed", problem)
     return Parent(document.origin, document.origin, conditions)
 
@@ -99,9 +99,9 @@ class _Gateway:
     def add(self, document: Document) -> None:
         try:
             problem = self._own_problem() if document is self._document else self._admission_problem(document)
-            self.parents.append(_rejected(document, problem) if problem else self._parent(document))
+            self.parents.append(_rejected_parent(document, problem) if problem else self._parent(document))
         except ConfigError as error:
-            self.parents.append(_rejected(document, Problem("Invalid", str(error))))
+            self.parents.append(_rejected_parent(document, Problem("Invalid", str(error))))
 
     def _own_problem(self) -> Problem | None:
         spec = self._document.table
@@ -166,7 +166,7 @@ class _Gateway:
         conditions = (
             condition("Accepted", rejection, name),
             Condition("Conflicted", bool(conflict), *(conflict or ("NoConflicts", "")), subject=name),
-            condition("ResolvedRefs", combined((*(tls.problems if tls else ()), *unresolved)), name),
+            condition("ResolvedRefs", combine_problems((*(tls.problems if tls else ()), *unresolved)), name),
             condition("Programmed", failure, name),
             *(() if conflict else _overlap(claim, rivals, name)),
         )

@@ -26,7 +26,7 @@ def condition(kind: str, problem: Problem | None, subject: str = "") -> Conditio
     return Condition(kind, problem is None, *(problem or (kind, "")), subject=subject)
 
 
-def combined(problems: Iterable[Problem]) -> Problem | None:
+def combine_problems(problems: Iterable[Problem]) -> Problem | None:
     """Return the reason of the first problem with the messages of all, or None if there are none."""
     found = list(dict.fromkeys(problems))
     return Problem(found[0].reason, "; ".join(one.message for one in found)) if found else None

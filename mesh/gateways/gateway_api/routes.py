@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError
-from mesh.gateways.gateway_api.references import Problem, References, combined
+from mesh.gateways.gateway_api.references import Problem, References, combine_problems
 from mesh.gateways.hostnames import ANY_HOST
 from mesh.gateways.model import INVALID_BACKEND
 from mesh.model.match import NamedMatch, StringMatch
@@ -57,7 +57,7 @@ class Route:
             self._translate(references, homes)
         except ConfigError as error:
             self.problem = Problem("UnsupportedValue", str(error))
-        self.unresolved = combined(one for one in self._resolved if isinstance(one, Problem))
+        self.unresolved = combine_problems(one for one in self._resolved if isinstance(one, Problem))
         self.backend_names = _name_labels(self._backends)
         targets = (one for one in self._resolved if isinstance(one, str))
         self.services = tuple(dict.fromkeys(service_label(parse_target(one)[0]) for one in targets))
@@ -89,7 +89,7 @@ class Route:
             self.rules = [
                 ranked
                 for name, table in named
-                for ranked in self._at_gateway(ranked_rules(table, name, target_of, grpc=grpc), name)
+                for ranked in self._gateway_rules(ranked_rules(table, name, target_of, grpc=grpc), name)
             ]
         elif named:  # the first rule takes all connections
             self.connections = TcpRule(weighted_targets(named[0][1], target_of), named[0][0])
@@ -103,7 +103,7 @@ class Route:
         service = Source("Service", name.rpartition(".")[2], namespace)
         return references.denial(self.source, service) or backend_target(NameScope(namespace, namespaces), backend)
 
-    def _at_gateway(self, rules: Iterator[RankedRule], name: str) -> Iterator[RankedRule]:
+    def _gateway_rules(self, rules: Iterator[RankedRule], name: str) -> Iterator[RankedRule]:
         """Yield the rules so that gRPC and HTTP can share a host: the calls are matched first, and nothing else is."""
         is_grpc = self.source.kind == "GRPCRoute"
         for rank, rule in rules:
@@ -115,7 +115,7 @@ class Route:
             if isinstance(action, Redirect) and not action.port:
                 action = replace(action, keep_port=True)  # at a gateway, that is the listener's port
             own = replace(rule, action=action, name=name, matches=(match,), mirrors=mirrors)
-            yield (not is_grpc, *rank), linkerd.annotated(own, self.document.annotations)
+            yield (not is_grpc, *rank), linkerd.apply_annotations(own, self.document.annotations)
 
 
 def _parent_ref(parent: Table, namespace: str) -> ParentRef:

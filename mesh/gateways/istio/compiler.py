@@ -46,11 +46,11 @@ class IstioCompiler:
         self._gateways: dict[str, _Parsed] = {}  # by `namespace/name`
         self._routes: dict[str, BoundRoute] = {}  # by resource key
         self._statuses: dict[Source, Status] = {}  # of the routes
-        self._built: dict[_Place, _Built] = {}
+        self._build_listener: dict[_Place, _Built] = {}
 
     def compile(self, config: EffectiveConfig) -> GatewaySet:
         """Return the Gateways, and the status of each and of each VirtualService that names one."""
-        secrets = self._take(config)
+        secrets = self._apply_changes(config)
         attached: dict[_Place, list[Attachment]] = defaultdict(list)
         for route in self._routes.values():
             for attachment in route.attachments:
@@ -58,7 +58,7 @@ class IstioCompiler:
         by_server: dict[tuple[str, str], dict[str, list[Attachment]]] = {}
         for (name, server, namespace), attachments in attached.items():
             by_server.setdefault((name, server), {})[namespace] = attachments
-        former, self._built = self._built, {}
+        former, self._build_listener = self._build_listener, {}
         gateways, counts, statuses = [], {}, dict(self._statuses)
         for name, parsed in self._gateways.items():
             source = parsed.document.origin
@@ -71,7 +71,7 @@ class IstioCompiler:
         statuses.update(gateway_statuses(gateways, counts, config, secrets))
         return GatewaySet(tuple(gateways), statuses)
 
-    def _take(self, config: EffectiveConfig) -> SecretIndex:
+    def _apply_changes(self, config: EffectiveConfig) -> SecretIndex:
         """Parse and attach the resources that have changed, and return the namespaces of the Secrets."""
         new = []
         gateways, routes, secrets = {}, {}, dict[str, list[str]]()
@@ -86,7 +86,7 @@ class IstioCompiler:
             elif document.kind == ISTIO_GATEWAY:
                 name = f"{document.namespace}/{document.name}"
                 parsed = self._gateways.get(name)
-                gateways[name] = parsed if parsed and parsed.document is document else _parsed(document)
+                gateways[name] = parsed if parsed and parsed.document is document else _parse_resource(document)
             elif document.kind == "Secret":
                 secrets.setdefault(document.name, []).append(document.namespace)
         for key in self._routes.keys() - routes.keys():
@@ -111,15 +111,17 @@ class IstioCompiler:
             tls, attached = listener_tls(server.tls, secrets), routes[server.name]
             for namespace in dict.fromkeys((*tls, *attached)):
                 place = name, server.name, namespace
-                built = _built(server, attached.get(namespace, ()), tls.get(namespace, tls[""]), former.get(place))
-                self._built[place] = built
+                built = _build_listener(
+                    server, attached.get(namespace, ()), tls.get(namespace, tls[""]), former.get(place)
+                )
+                self._build_listener[place] = built
                 listeners.setdefault(namespace, []).append(built.listener)
         public = tuple(listeners.pop(""))
         by_namespace = {namespace: tuple(found) for namespace, found in listeners.items()}
         return Gateway(parsed.document.origin, public, selector=parsed.selector, by_namespace=by_namespace)
 
 
-def _parsed(document: Document) -> _Parsed:
+def _parse_resource(document: Document) -> _Parsed:
     try:
         return _Parsed(document, dict(document.table.text_map("selector")), servers_of(document))
     except ConfigError as error:
@@ -131,7 +133,9 @@ def _count(by_namespace: Mapping[str, Sequence[Attachment]]) -> int:
     return len(by_namespace.get("", ())) + len(exported)
 
 
-def _built(server: Server, attachments: Sequence[Attachment], tls: ListenerTls | None, former: _Built | None) -> _Built:
+def _build_listener(
+    server: Server, attachments: Sequence[Attachment], tls: ListenerTls | None, former: _Built | None
+) -> _Built:
     """Return a server's listener. If the only change is new routes, they are merged into the former listener."""
     if (
         former is not None
@@ -140,7 +144,7 @@ def _built(server: Server, attachments: Sequence[Attachment], tls: ListenerTls |
         and all(map(operator.is_, attachments, former.attachments))
     ):
         added = attachments[len(former.attachments) :]
-        return _Built(server, attachments, _extended(former.listener, added) if added else former.listener)
+        return _Built(server, attachments, _with_attachments(former.listener, added) if added else former.listener)
     names = tuple(dict.fromkeys(name for _namespace, name in server.hosts))
     empty = Listener(
         server.name,
@@ -152,13 +156,13 @@ def _built(server: Server, attachments: Sequence[Attachment], tls: ListenerTls |
         tls,
         tuple(VirtualHost((HTTPS_REDIRECT,), name, (name,)) for name in names if server.https_redirect),
     )
-    listener = _extended(empty, attachments)
+    listener = _with_attachments(empty, attachments)
     known = {host.name: host for host in former.listener.hosts} if former else {}
     hosts = tuple(same if (same := known.get(host.name, host)) == host else host for host in listener.hosts)
     return _Built(server, attachments, replace(listener, hosts=hosts))
 
 
-def _extended(listener: Listener, attachments: Sequence[Attachment]) -> Listener:
+def _with_attachments(listener: Listener, attachments: Sequence[Attachment]) -> Listener:
     sources = dict(listener.rule_sources)
     for one in attachments:
         sources.update(one.rule_sources)

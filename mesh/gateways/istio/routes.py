@@ -18,7 +18,7 @@ from mesh.resources.istio.gateway import ANY_NAMESPACE, Server
 from mesh.resources.istio.tcp_routes import connection_rules
 from mesh.resources.istio.virtual_service import rules_of
 from mesh.resources.names import NameScope, Namespaces
-from mesh.resources.translate import Translation, led_to, translate
+from mesh.resources.translate import Translation, destination_services, translate
 from mesh.traffic.external_hosts import is_external
 from mesh.traffic.route import Rule, VirtualHost
 from mesh.traffic.service_resources import service_label
@@ -74,7 +74,9 @@ class BoundRoute:
         try:
             if self._problem:
                 raise ConfigError(self._problem)
-            results = [self._attached(name, servers) for name, servers in zip(self._gateways, parents, strict=True)]
+            results = [
+                self._attach_to_servers(name, servers) for name, servers in zip(self._gateways, parents, strict=True)
+            ]
         except ConfigError as error:
             subjects = self._gateways or ("",)
             results = [((), Condition("Accepted", False, "UnsupportedValue", str(error), one)) for one in subjects]
@@ -85,12 +87,12 @@ class BoundRoute:
         conditions += [Condition("ResolvedRefs", not problems, reason, message, one.subject) for one in conditions]
         # Rules for sidecars only, such as the first hop to an egress gateway, add no backends to a gateway.
         rules = tuple(rule for one in self.attachments for host in one.hosts[:1] for rule in host.rules)
-        served = led_to(rules, (rule for one in self.attachments for rule in one.tcp_routes))
+        served = destination_services(rules, (rule for one in self.attachments for rule in one.tcp_routes))
         services = served if self.attachments else self.translation.leads_to
         backends = (service_label(one) for one in services if not is_external(one.name))
         self.status = Status(tuple(conditions), backends=tuple(backends))
 
-    def _attached(self, gateway: str, servers: Servers | None) -> tuple[tuple[Attachment, ...], Condition]:
+    def _attach_to_servers(self, gateway: str, servers: Servers | None) -> tuple[tuple[Attachment, ...], Condition]:
         def rejected(reason: str, message: str) -> tuple[tuple[Attachment, ...], Condition]:
             return (), Condition("Accepted", False, reason, message, gateway)
 
@@ -100,9 +102,9 @@ class BoundRoute:
         if export_to is not None and not export_to:
             return rejected("NotAllowedByListeners", "exportTo hides the rules from every namespace")
         allowed = [(one, [name for at, name in one.hosts if at in (ANY_NAMESPACE, namespace)]) for one in servers]
-        matching = [(server, hosts) for server, names in allowed if (hosts := _common(names, self._hosts))]
+        matching = [(server, hosts) for server, names in allowed if (hosts := _common_hosts(names, self._hosts))]
         if not matching:
-            if any(_common([name for _at, name in one.hosts], self._hosts) for one in servers):
+            if any(_common_hosts([name for _at, name in one.hosts], self._hosts) for one in servers):
                 return rejected("NotAllowedByListeners", f"the Gateway does not open these hosts to {namespace}")
             return rejected("NoMatchingListenerHostname", f"no server has a host that matches {', '.join(self._hosts)}")
         found = [one for server, hosts in matching if (one := self._attachment(gateway, server, hosts))]
@@ -157,11 +159,11 @@ class BoundRoute:
         for number, route in rules_at(document.table, field, gateway, document.namespace, server.port):
             name = f"{document.namespace}/{document.name}/{field}-{number}"
             for rule in connection_rules(route, field, name, self._scope):
-                names = _common(allowed, rule.server_names)
+                names = _common_hosts(allowed, rule.server_names)
                 if names or field == "tcp":
                     yield replace(rule, matches=(), server_names=names)
 
 
-def _common(these: Iterable[str], those: Sequence[str]) -> tuple[str, ...]:
+def _common_hosts(these: Iterable[str], those: Sequence[str]) -> tuple[str, ...]:
     """Return the host names that match a name of each list."""
     return tuple(dict.fromkeys(found for one in these for other in those if (found := intersection(one, other))))

@@ -32,7 +32,7 @@ def gateway_statuses(
         conditions: list[Condition] = []
         for listener in gateway.listeners:
             conflict = conflicts.get((gateway.source, listener.name))
-            found = _listener_conditions(conflict, _unresolved(gateway, listener, config, secrets))
+            found = _listener_conditions(conflict, _unresolved_condition(gateway, listener, config, secrets))
             conditions += (replace(one, subject=listener.name) for one in found)
         broken = [one.subject for one in conditions if one.type == "Programmed" and not one.status]
         accepted = Condition("Accepted", True, "Accepted")
@@ -67,7 +67,7 @@ def _conflicts(gateways: Sequence[Gateway]) -> Iterator[ListenerProblem]:
         yield from (one for one in problems if one.source in own)
 
 
-def _unresolved(
+def _unresolved_condition(
     gateway: Gateway, listener: Listener, config: EffectiveConfig, secrets: SecretIndex
 ) -> Condition | None:
     """Return a failed condition if the listener's Secrets are usable in no namespace that its instances can be in."""

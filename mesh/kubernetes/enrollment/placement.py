@@ -93,13 +93,13 @@ def place(
             f"The RuntimeClass {pod.spec.runtime_class_name} has its own network stack, which node mode cannot "
             f"protect. Use another one, or label the pod {MODE_LABEL}=none."
         )
-        return _rejected(pod, settings, text, problems)
-    usable = _usable(selecting, problems)
+        return _rejected_placement(pod, settings, text, problems)
+    usable = _usable_services(selecting, problems)
     name = pod.metadata.labels.get(GATEWAY_LABEL) if settings.mode == "sidecar" else None
     gateway = None
     if name is None:
-        if settings.mode == "sidecar" and (text := _sidecar_obstacle(pod, settings, config)):
-            return _rejected(pod, settings, text, problems)
+        if settings.mode == "sidecar" and (text := _sidecar_problem(pod, settings, config)):
+            return _rejected_placement(pod, settings, text, problems)
         services = _services(pod, settings, usable, problems, is_account_taken=is_account_taken)
     elif own := next((one for one in usable if one.metadata.name == name), None):
         services = [WorkloadService(_name(own), proxy_port(_name(own), ()), is_ready=pod.is_ready)]
@@ -109,11 +109,13 @@ def place(
         text = f"The pod has the label {GATEWAY_LABEL}={name}, but no Service of that name selects it."
         if pod.is_ready or pod.metadata.deletion_timestamp:  # a deleted Gateway loses its Service before its pods
             return Placement(pod, settings.mode, rejection=text)
-        return _rejected(pod, settings, text, problems)
+        return _rejected_placement(pod, settings, text, problems)
     if is_reserved_name(services[0].name):
-        return _rejected(pod, settings, f"The name {services[0].name} is reserved. Use another namespace.", problems)
+        return _rejected_placement(
+            pod, settings, f"The name {services[0].name} is reserved. Use another namespace.", problems
+        )
     if not all(one.proxy_port for one in services):
-        return _rejected(pod, settings, f"The pod leaves no port of {_PROXY_RANGE} to its proxy.", problems)
+        return _rejected_placement(pod, settings, f"The pod leaves no port of {_PROXY_RANGE} to its proxy.", problems)
     workload = Workload(
         uid=pod.metadata.uid,
         namespace=pod.metadata.namespace,
@@ -129,15 +131,15 @@ def place(
     )
     if len(msgspec.json.encode(workload)) > WORKLOAD_BYTES_MAX:
         text = f"The pod's labels, settings and Service ports exceed {WORKLOAD_BYTES_MAX >> 10} KiB. Remove some."
-        return _rejected(pod, settings, text, problems)
+        return _rejected_placement(pod, settings, text, problems)
     return Placement(pod, settings.mode, workload, problems=tuple(problems))
 
 
-def _rejected(pod: Pod, settings: PodSettings, text: str, problems: list[Problem]) -> Placement:
+def _rejected_placement(pod: Pod, settings: PodSettings, text: str, problems: list[Problem]) -> Placement:
     return Placement(pod, settings.mode, rejection=text, problems=(*problems, Problem("Rejected", text)))
 
 
-def _sidecar_obstacle(pod: Pod, settings: PodSettings, config: ControllerConfig) -> str:
+def _sidecar_problem(pod: Pod, settings: PodSettings, config: ControllerConfig) -> str:
     if "sidecar" not in config.modes:
         return "The pod has a sidecar, but sidecar mode is not installed. Add it to the chart's value `modes`."
     for container in containers(pod) if settings.is_transparent else ():
@@ -152,7 +154,7 @@ def _name(service: Service) -> str:
     return qualified_name(service.metadata.name, service.metadata.namespace)
 
 
-def _usable(selecting: Sequence[Service], problems: list[Problem]) -> list[Service]:
+def _usable_services(selecting: Sequence[Service], problems: list[Problem]) -> list[Service]:
     """Return the Services that can be in the mesh. The oldest is first, so a new one displaces nothing."""
     usable: list[Service] = []
     for service in sorted(selecting, key=lambda one: (one.metadata.creation_timestamp or "", one.metadata.name)):

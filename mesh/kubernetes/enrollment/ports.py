@@ -12,7 +12,7 @@ def target_port(port: ServicePort, pod: Pod) -> int:
     """Return the pod's port that a TCP port of a Service targets, or 0 if the pod has no port of that name."""
     if isinstance(port.target_port, int):
         return port.target_port or port.port
-    return next(filter(None, (_named(port.target_port, container) for container in containers(pod))), 0)
+    return next(filter(None, (_port_by_name(port.target_port, container) for container in containers(pod))), 0)
 
 
 def declared_ports(pod: Pod) -> set[int]:
@@ -37,7 +37,7 @@ def containers(pod: Pod) -> tuple[Container, ...]:
     return pod.spec.containers + pod.spec.init_containers
 
 
-def _named(name: str, container: Container) -> int:
+def _port_by_name(name: str, container: Container) -> int:
     return next((port.container_port for port in container.ports if (port.name, port.protocol) == (name, "TCP")), 0)
 
 
@@ -46,4 +46,4 @@ def _probe_ports(container: Container) -> Iterator[int]:
     for handler in filter(None, (container.startup_probe, container.readiness_probe, container.liveness_probe, *hooks)):
         for call in filter(None, (handler.http_get, handler.tcp_socket, handler.grpc)):
             if not call.host:  # with a host, kubelet calls another address than the pod's
-                yield call.port if isinstance(call.port, int) else _named(call.port, container)
+                yield call.port if isinstance(call.port, int) else _port_by_name(call.port, container)

@@ -23,7 +23,7 @@ class Review(Part, frozen=True):
     request: Request
 
 
-def admitted(request: Request, injection: Injection) -> Json:
+def admit_response(request: Request, injection: Injection) -> Json:
     """Return the response that admits a pod, with a JSON patch for the fields that injection changed."""
     response: Json = {"allowed": True, "warnings": [f"Mesh: {warning}" for warning in injection.warnings]}
     patch = [
@@ -36,7 +36,7 @@ def admitted(request: Request, injection: Injection) -> Json:
     return _review(request, response)
 
 
-def rejected(request: Request, reason: str) -> Json:
+def reject_response(request: Request, reason: str) -> Json:
     """Return the response that rejects a pod."""
     return _review(request, {"allowed": False, "status": {"code": 403, "message": reason}})
 

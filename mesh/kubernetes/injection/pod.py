@@ -80,12 +80,13 @@ class Injector(NamedTuple):
             _check_application(pod, settings)
             _delay_stop(given["spec"], min(settings.stop_delay_s, parsed.termination_grace_period_seconds // 2))
             return Injection(
-                self._injected(given["spec"], settings, _previous(parsed) or AppProbes(key, {})), settings.problems
+                self._injected_spec(given["spec"], settings, _previous_probes(parsed) or AppProbes(key, {})),
+                settings.problems,
             )
         except msgspec.DecodeError as error:
             raise ConfigError(f"the pod is invalid: {error}") from error
 
-    def _injected(self, spec: Json, settings: PodSettings, previous: AppProbes) -> Json:
+    def _injected_spec(self, spec: Json, settings: PodSettings, previous: AppProbes) -> Json:
         existing = {one["name"]: one for one in spec.get("initContainers", ())}
         others = [one for one in spec.get("initContainers", ()) if one["name"] not in _OWN_CONTAINERS]
         probes: dict[str, AppProbe] = {}
@@ -102,8 +103,8 @@ class Injector(NamedTuple):
         sidecar["env"].append({"name": PROBES_VARIABLE, "value": value})
         own = [redirect_container(config, settings.exclusions), sidecar] if settings.is_transparent else [sidecar]
         if not self.replaces:
-            own = [_updated(existing.get(one["name"], {}), one) for one in own]
-        volumes = _merged(spec.get("volumes", []), sidecar_volumes(), replaces=self.replaces)
+            own = [_update_object(existing.get(one["name"], {}), one) for one in own]
+        volumes = _merge_by_name(spec.get("volumes", []), sidecar_volumes(), replaces=self.replaces)
         return {**spec, "initContainers": [*own, *others], "volumes": volumes}
 
 
@@ -115,17 +116,17 @@ def _delay_stop(spec: Json, delay_s: int) -> None:
             container["lifecycle"] = {**lifecycle, "preStop": {"sleep": {"seconds": delay_s}}}
 
 
-def _updated(existing: Json, fresh: Json) -> Json:
+def _update_object(existing: Json, fresh: Json) -> Json:
     updated = {**fresh, **existing, "args": fresh["args"]}
     if "env" in fresh:
         constants = [variable for variable in fresh["env"] if "value" in variable]
-        updated["env"] = _merged(
-            _merged(existing.get("env", []), fresh["env"], replaces=False), constants, replaces=True
+        updated["env"] = _merge_by_name(
+            _merge_by_name(existing.get("env", []), fresh["env"], replaces=False), constants, replaces=True
         )
     return updated
 
 
-def _merged(existing: list[Json], fresh: list[Json], *, replaces: bool) -> list[Json]:
+def _merge_by_name(existing: list[Json], fresh: list[Json], *, replaces: bool) -> list[Json]:
     """Join two lists of named objects, in the order of `existing`."""
     by_name = {one["name"]: one for one in fresh}
     names = {one["name"] for one in existing}
@@ -133,7 +134,7 @@ def _merged(existing: list[Json], fresh: list[Json], *, replaces: bool) -> list[
     return kept + [one for one in fresh if one["name"] not in names]
 
 
-def _previous(spec: _Spec) -> AppProbes | None:
+def _previous_probes(spec: _Spec) -> AppProbes | None:
     variables = (variable for one in spec.init_containers if one.name == SIDECAR_CONTAINER for variable in one.env)
     return next(
         (msgspec.json.decode(one.value, type=AppProbes) for one in variables if one.name == PROBES_VARIABLE), None

@@ -6,7 +6,7 @@ from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.objects import Metadata, Pod
 from mesh.kubernetes.pod_settings import keys
-from mesh.kubernetes.pod_settings.values import boolean, shown
+from mesh.kubernetes.pod_settings.values import boolean, quote_for_message
 from mesh.kubernetes.settings import MODE_LABEL, SIDECAR_CONTAINER, Mode
 
 _OTHER_PROXIES: Final = ("istio-proxy", "linkerd-proxy", "consul-dataplane", "kuma-sidecar")
@@ -37,7 +37,7 @@ def select_mode(
     wanted = _requested_mode(pod.metadata, namespace, config, problems)
     if wanted is None:
         return None
-    if obstacle := _obstacle(pod, config):
+    if obstacle := _why_not_eligible(pod, config):
         problems.append(f"the pod is not in the mesh: {obstacle}. Label it {MODE_LABEL}=none")
         return None
     # A selected pod gets the other mode rather than none, because a pod outside the mesh has no protection.
@@ -54,7 +54,7 @@ def select_mode(
     return "node" if has_node_mode else None
 
 
-def _obstacle(pod: Pod, config: ControllerConfig) -> str:
+def _why_not_eligible(pod: Pod, config: ControllerConfig) -> str:
     if pod.metadata.namespace in (config.namespace, "kube-system", *config.node.exempt_namespaces):
         return f"pods in the namespace {pod.metadata.namespace} must be able to start without Mesh"
     if pod.spec.host_network:
@@ -67,10 +67,10 @@ def _obstacle(pod: Pod, config: ControllerConfig) -> str:
 def _requested_mode(pod: Metadata, namespace: Metadata, config: ControllerConfig, problems: list[str]) -> Mode | None:
     """Return the requested mode. The pod precedes its namespace, and on each, Mesh's label precedes the others."""
     if MODE_LABEL in pod.labels:
-        return _labelled("pod", pod.labels[MODE_LABEL], problems)
+        return _mode_from_label("pod", pod.labels[MODE_LABEL], problems)
     inherited = None
     if MODE_LABEL in namespace.labels:
-        inherited = _labelled("namespace", namespace.labels[MODE_LABEL], problems)
+        inherited = _mode_from_label("namespace", namespace.labels[MODE_LABEL], problems)
     followed = config.injection.follow_labels_of
     istio = _istio_injects(pod, problems) if "istio" in followed else None
     consul = _consul_injects(pod, problems) if "consul" in followed else None
@@ -91,20 +91,20 @@ def _requested_mode(pod: Metadata, namespace: Metadata, config: ControllerConfig
     return "node" if dataplane == "ambient" or (inherited == "node" and dataplane != "none") else None
 
 
-def _labelled(owner: str, value: str, problems: list[str]) -> Mode | None:
+def _mode_from_label(owner: str, value: str, problems: list[str]) -> Mode | None:
     if value == "sidecar":
         return "sidecar"
     if value == "none":
         return None
     if value != "node":
-        problems.append(f"the {owner} label {MODE_LABEL} is {shown(value)}; use node, sidecar or none")
+        problems.append(f"the {owner} label {MODE_LABEL} is {quote_for_message(value)}; use node, sidecar or none")
     return "node"
 
 
 def _istio_injects(pod: Metadata, problems: list[str]) -> bool | None:
     value = pod.labels.get(keys.ISTIO_INJECT, pod.annotations.get(keys.ISTIO_INJECT))
     if value not in (None, "true", "false"):
-        problems.append(f'{keys.ISTIO_INJECT} has no effect: {shown(value or "")} is not "true" or "false"')
+        problems.append(f'{keys.ISTIO_INJECT} has no effect: {quote_for_message(value or "")} is not "true" or "false"')
     if value == "false":
         return False
     return True if pod.labels.get(keys.ISTIO_INJECT) == "true" else None  # as in Istio, the annotation only opts out

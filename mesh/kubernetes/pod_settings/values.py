@@ -29,7 +29,7 @@ _BOOLEANS: Final = {"true": True, "t": True, "1": True, "false": False, "f": Fal
 _UPSTREAM_FORMS: Final = "write SERVICE[.NAMESPACE]:PORT[:DATACENTER]"
 
 
-def shown(text: str) -> str:
+def quote_for_message(text: str) -> str:
     """Return a user's text for a message: quoted, escaped and shortened."""
     return ascii(text[:_SHOWN_CHARACTERS_MAX])
 
@@ -46,28 +46,28 @@ def boolean(text: str) -> bool:
     """Parse `true` or `false`."""
     value = _BOOLEANS.get(text.strip().lower())
     if value is None:
-        raise ConfigError(f'{shown(text)} is not "true" or "false"')
+        raise ConfigError(f'{quote_for_message(text)} is not "true" or "false"')
     return value
 
 
 def port(text: str) -> int:
     """Parse a port number."""
     if not _NUMBER.fullmatch(text) or not 0 < int(text) < 65536:
-        raise ConfigError(f"{shown(text)} is not a port number from 1 to 65535")
+        raise ConfigError(f"{quote_for_message(text)} is not a port number from 1 to 65535")
     return int(text)
 
 
 def user_id(text: str) -> int:
     """Parse a numeric user ID."""
     if not _NUMBER.fullmatch(text) or int(text) > _USER_ID_MAX:
-        raise ConfigError(f"{shown(text)} is not a numeric user ID")
+        raise ConfigError(f"{quote_for_message(text)} is not a numeric user ID")
     return int(text)
 
 
 def seconds(text: str) -> int:
     """Parse a whole number of seconds."""
     if not _NUMBER.fullmatch(text):
-        raise ConfigError(f"{shown(text)} is not a whole number of seconds")
+        raise ConfigError(f"{quote_for_message(text)} is not a whole number of seconds")
     return int(text)
 
 
@@ -78,7 +78,7 @@ def network(text: str) -> str:
             return str(ip_network(text, strict=False))
     except ValueError:
         pass
-    raise ConfigError(f"{shown(text)} is not an IP address or a CIDR such as 10.0.0.0/8")
+    raise ConfigError(f"{quote_for_message(text)} is not an IP address or a CIDR such as 10.0.0.0/8")
 
 
 def other_networks(text: str) -> tuple[str, ...]:
@@ -103,7 +103,7 @@ def amount(text: str) -> Decimal:
     """Return the value of a Kubernetes quantity."""
     match = _QUANTITY.fullmatch(text)
     if match is None:
-        raise ConfigError(f"{shown(text)} is not a quantity such as 100m or 128Mi")
+        raise ConfigError(f"{quote_for_message(text)} is not a quantity such as 100m or 128Mi")
     unit = match[2] or ""
     return Decimal(match[1]) * _MULTIPLIERS[unit] if unit in _MULTIPLIERS else Decimal(text)
 
@@ -117,7 +117,9 @@ def quantity(text: str) -> str:
 def name(text: str) -> str:
     """Validate the name of a Service or a namespace."""
     if not _DNS_LABEL.fullmatch(text):
-        raise ConfigError(f"{shown(text)} is not a Kubernetes name: use lower-case letters, digits and hyphens")
+        raise ConfigError(
+            f"{quote_for_message(text)} is not a Kubernetes name: use lower-case letters, digits and hyphens"
+        )
     return text
 
 
@@ -131,18 +133,18 @@ def upstream(text: str, namespace: str, named_ports: Mapping[str, int]) -> Decla
     parts = [part.strip() for part in text.split(":")]
     if parts[0] == "prepared_query":
         if len(parts) != 3 or not parts[1]:
-            raise ConfigError(f"{shown(text)} is not an upstream; write prepared_query:NAME:PORT")
+            raise ConfigError(f"{quote_for_message(text)} is not an upstream; write prepared_query:NAME:PORT")
         return DeclaredUpstream(parts[1], _local_port(text, parts[2], named_ports), is_query=True)
     if len(parts) not in (2, 3):
-        raise ConfigError(f"{shown(text)} is not an upstream; {_UPSTREAM_FORMS}")
+        raise ConfigError(f"{quote_for_message(text)} is not an upstream; {_UPSTREAM_FORMS}")
     fields = _upstream_fields(text, parts[0].split("."))
     if fields.get("ap", "default") != "default":
-        raise ConfigError(f"{shown(text)}: Mesh has no admin partitions; {_UPSTREAM_FORMS}")
+        raise ConfigError(f"{quote_for_message(text)}: Mesh has no admin partitions; {_UPSTREAM_FORMS}")
     datacenters = {*parts[2:], *([fields["dc"]] if "dc" in fields else ())}
     if len(datacenters) > 1 or not all(map(is_datacenter_name, datacenters)):
-        raise ConfigError(f"{shown(text)} does not name one valid datacenter")
+        raise ConfigError(f"{quote_for_message(text)} does not name one valid datacenter")
     if "peer" in fields and (datacenters or not is_peer_name(fields["peer"])):
-        raise ConfigError(f"{shown(text)} must name either one valid peer or a datacenter")
+        raise ConfigError(f"{quote_for_message(text)} must name either one valid peer or a datacenter")
     local_port = _local_port(text, parts[1], named_ports)
     service = qualified_name(name(fields["svc"]), name(fields.get("ns", namespace)))
     return DeclaredUpstream(service, local_port, "".join(datacenters), fields.get("peer", ""))
@@ -151,7 +153,9 @@ def upstream(text: str, namespace: str, named_ports: Mapping[str, int]) -> Decla
 def _local_port(text: str, given: str, named_ports: Mapping[str, int]) -> int:
     local_port = named_ports.get(given) or port(given)
     if local_port in MESH_PORTS:
-        raise ConfigError(f"{shown(text)}: the proxy uses ports {MESH_PORTS[0]} to {MESH_PORTS[-1]}; choose another")
+        raise ConfigError(
+            f"{quote_for_message(text)}: the proxy uses ports {MESH_PORTS[0]} to {MESH_PORTS[-1]}; choose another"
+        )
     return local_port
 
 
@@ -163,5 +167,5 @@ def _upstream_fields(text: str, words: list[str]) -> dict[str, str]:
         fields = dict(zip(words[1::2], words[::2], strict=False))
         is_valid = 2 * len(fields) == len(words) and fields.keys() <= {"svc", "ns", "ap", "peer", "dc"}
     if not is_valid:
-        raise ConfigError(f"{shown(text)} is not an upstream; {_UPSTREAM_FORMS}")
+        raise ConfigError(f"{quote_for_message(text)} is not an upstream; {_UPSTREAM_FORMS}")
     return fields

@@ -64,6 +64,6 @@ class Stamp(NamedTuple):
         return list((kept | new).values())
 
 
-def met(kind: str, reason: str = "", message: str = "") -> Condition:
+def make_condition(kind: str, reason: str = "", message: str = "") -> Condition:
     """Return a condition that is true, or with a reason one that is false."""
     return Condition(kind, not reason, reason or kind, message)

@@ -8,7 +8,7 @@ from mesh.kubernetes.kinds import Json, Key, Kind
 from mesh.kubernetes.objects import Object
 from mesh.kubernetes.resources.cluster import Cluster, Origin, objects_at, values_at
 from mesh.kubernetes.resources.fallbacks import CLIENT_TLS_PATHS
-from mesh.kubernetes.resources.gateway_api import referenced
+from mesh.kubernetes.resources.gateway_api import resolve_reference
 from mesh.kubernetes.resources.wanted import Wanted, candidate, resource_entry
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.backend_tls import BACKEND_TLS_POLICY
@@ -49,14 +49,14 @@ def credentials_in(wanted: Iterable[Wanted], cluster: Cluster) -> set[Origin]:
         found
         for one in wanted
         if one.origin.kind in REFERRING_KINDS and one.candidates
-        for found in _referenced(one.origin, one.candidates[0].manifest["spec"], grants, cluster)
+        for found in _referenced_objects(one.origin, one.candidates[0].manifest["spec"], grants, cluster)
     }
 
 
-def _referenced(origin: Origin, spec: Json, grants: References, cluster: Cluster) -> Iterator[Origin]:
+def _referenced_objects(origin: Origin, spec: Json, grants: References, cluster: Cluster) -> Iterator[Origin]:
     own = origin.key.namespace
     for reference in (one for path in _REFERENCES.get(origin.kind, ()) for one in objects_at(spec, path)):
-        kind, key = target = referenced(reference, own, SECRET)
+        kind, key = target = resolve_reference(reference, own, SECRET)
         referrer = Source(origin.kind, origin.key.name, own)
         if kind in CREDENTIAL_KINDS and grants.denial(referrer, Source(kind, key.name, key.namespace)) is None:
             yield target

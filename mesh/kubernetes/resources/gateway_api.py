@@ -25,7 +25,7 @@ SERVICE: Final = "Service"
 DECIDING_KINDS: Final = (GATEWAY_CLASS, GATEWAY, LISTENER_SET)
 
 
-def referenced(reference: Json, namespace: str, default_kind: str) -> Origin:
+def resolve_reference(reference: Json, namespace: str, default_kind: str) -> Origin:
     """Return the object that a reference in a namespace names. Its kind is empty if the API group does not fit."""
     kind = reference.get("kind") or default_kind
     groups = {GATEWAY: (GROUP,), LISTENER_SET: (GROUP,), SERVICE_ENTRY: (ISTIO_GROUP,)}.get(kind, CORE_GROUPS)
@@ -40,7 +40,7 @@ def backends_of(route: Resource) -> list[Json]:
 
 def backend_services(route: Resource) -> list[Key]:
     """Return the Services among a route's backends. A name can be `subset.service`."""
-    found = (referenced(one, route.metadata.namespace, SERVICE) for one in backends_of(route))
+    found = (resolve_reference(one, route.metadata.namespace, SERVICE) for one in backends_of(route))
     return [Key(key.namespace, key.name.rpartition(".")[2]) for kind, key in found if kind == SERVICE]
 
 
@@ -65,7 +65,7 @@ class GatewayObjects:
         # The Gateway of each object that routes can attach to.
         self.gateway_of = {Origin(GATEWAY, key): key for key in self.gateways}
         for key, one in cluster.of(LISTENER_SET).items():
-            kind, parent = referenced(one.spec.get("parentRef", {}), key.namespace, GATEWAY)
+            kind, parent = resolve_reference(one.spec.get("parentRef", {}), key.namespace, GATEWAY)
             if kind == GATEWAY and parent in self.gateways:
                 self.gateway_of[Origin(LISTENER_SET, key)] = parent
         self._callers: dict[Key, set[Key]] = {}  # the Gateways that have a route to each Service
@@ -78,7 +78,8 @@ class GatewayObjects:
     def parents(self, route: Resource) -> list[tuple[Json, Origin]]:
         """Return those of a route's parent references that Mesh is responsible for, each with its object."""
         found = (
-            (one, referenced(one, route.metadata.namespace, GATEWAY)) for one in objects_at(route.spec, "parentRefs")
+            (one, resolve_reference(one, route.metadata.namespace, GATEWAY))
+            for one in objects_at(route.spec, "parentRefs")
         )
         return [(one, to) for one, to in found if to in self.gateway_of or to.kind in (SERVICE, SERVICE_ENTRY)]
 
@@ -114,7 +115,9 @@ class GatewayObjects:
 
     def ancestors(self, policy: Resource) -> list[Key]:
         """Return the Gateways that have a route to a target of a BackendTLSPolicy."""
-        targets = (referenced(one, policy.metadata.namespace, SERVICE) for one in objects_at(policy.spec, "targetRefs"))
+        targets = (
+            resolve_reference(one, policy.metadata.namespace, SERVICE) for one in objects_at(policy.spec, "targetRefs")
+        )
         return sorted({gateway for target in targets for gateway in self._callers.get(target.key, ())})
 
     def spec_for_mesh(self, kind: str, resource: Resource) -> Json | None:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mesh.kubernetes.resources.wanted import Candidate, EntryKey, Rejection, Wanted, folded
+from mesh.kubernetes.resources.wanted import Candidate, EntryKey, Rejection, Wanted, folded_key
 from mesh.model.ownership import CREATED_KEY
 
 ORIGIN_KEY: Final = "mesh-origin"
@@ -45,7 +45,7 @@ class Change(msgspec.Struct, frozen=True, rename="pascal"):
     @property
     def attempt(self) -> tuple[EntryKey, str]:
         """The entry and the version, which is empty for a deletion."""
-        return folded((self.kind, self.name)), self.meta.get(VERSION_KEY, "")
+        return folded_key((self.kind, self.name)), self.meta.get(VERSION_KEY, "")
 
 
 class Result(msgspec.Struct, frozen=True, rename="pascal"):
@@ -75,7 +75,7 @@ class Ledger:
     def receive_stored(self, stored: Sequence[Stored], index: int) -> None:
         """Replace the list of Mesh's entries."""
         self.index = index
-        self._stored = {folded((one.kind, one.name)): one for one in stored}
+        self._stored = {folded_key((one.kind, one.name)): one for one in stored}
         self._by_origin = {one.meta.get(ORIGIN_KEY, ""): one for one in stored}
 
     def receive_result(self, change: Change, result: Result) -> None:
@@ -99,15 +99,15 @@ class Ledger:
         current = {one.attempt for one in changes}
         self._rejected = {attempt: one for attempt, one in self._rejected.items() if attempt in current}
         if new := [one for one in changes if one.attempt not in self._rejected]:
-            return _limited(new, BATCH_CHANGES)
+            return _first_batch(new, BATCH_CHANGES)
         outdated = (one for one in changes if self._is_worth_a_retry(one))
-        return _limited(sorted(outdated, key=lambda one: self._rejected[one.attempt][1]), RETRIES_MAX)
+        return _first_batch(sorted(outdated, key=lambda one: self._rejected[one.attempt][1]), RETRIES_MAX)
 
     def outcome(self, wanted: Wanted) -> Outcome | None:
         """Return the state of an object, or None until Mesh has responded to its current spec."""
         rejection = wanted.rejection
         if wanted.entry and wanted.candidates and rejection is None:
-            entry, version = folded(wanted.entry), wanted.candidates[0].version
+            entry, version = folded_key(wanted.entry), wanted.candidates[0].version
             if (stored := self._stored.get(entry)) and stored.meta.get(VERSION_KEY) == version:
                 return Outcome(notes=stored.notes)
             rejection = self._rejected.get((entry, version), (None,))[0]
@@ -123,7 +123,7 @@ class Ledger:
         """Yield the writes that Mesh has rejected for an object, and then the next one to try."""
         if wanted.entry is None:
             return
-        stored = self._stored.get(folded(wanted.entry))
+        stored = self._stored.get(folded_key(wanted.entry))
         for one in wanted.candidates:
             if stored and stored.meta.get(VERSION_KEY) == one.version:
                 return
@@ -135,7 +135,7 @@ class Ledger:
                 return
 
     def _deletions(self, wanted: Sequence[Wanted], settled: Set[str]) -> Iterable[Change]:
-        entries = {folded(one.entry) for one in wanted if one.entry}
+        entries = {folded_key(one.entry) for one in wanted if one.entry}
         unwanted = [stored for key, stored in self._stored.items() if key not in entries]
         # An object keeps its former entry until Mesh accepts the one that it defines now.
         waiting = {str(one.origin) for one in wanted if unwanted and not _is_accepted(self.outcome(one))}
@@ -159,7 +159,7 @@ def _meta(wanted: Wanted, candidate: Candidate) -> dict[str, str]:
     return meta | {FALLBACK_KEY: "true"} if candidate.is_fallback else meta
 
 
-def _limited(changes: Iterable[Change], count_max: int) -> list[Change]:
+def _first_batch(changes: Iterable[Change], count_max: int) -> list[Change]:
     """Return the first changes that fit in a batch. It changes no entry twice."""
     batch: dict[EntryKey, Change] = {}
     size = 0

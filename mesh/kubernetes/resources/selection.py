@@ -10,8 +10,8 @@ from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, REFERRING_KI
 from mesh.kubernetes.resources.fallbacks import fallback_intentions, fallback_specs, with_whole_wildcards
 from mesh.kubernetes.resources.gateway_api import DECIDING_KINDS, GatewayObjects
 from mesh.kubernetes.resources.kinds import FOLLOWED, CustomKind, Resource
-from mesh.kubernetes.resources.tenancy import confined
-from mesh.kubernetes.resources.wanted import EntryKey, Rejection, Wanted, candidate, folded, resource_entry
+from mesh.kubernetes.resources.tenancy import confine_to_namespace
+from mesh.kubernetes.resources.wanted import EntryKey, Rejection, Wanted, candidate, folded_key, resource_entry
 from mesh.resources.annotations import configures_mesh
 from mesh.resources.consul_crds import config_entry_of
 from mesh.resources.gateway_api.gateway_schemas import NAMESPACE
@@ -51,7 +51,7 @@ def select(cluster: Cluster, own: GatewayObjects) -> list[Wanted]:
                 )
             except (ConfigError, Refused) as error:
                 one = Wanted(origin, resource, None, rejection=Rejection("Invalid", str(error)))
-            if one and one.entry and (first := taken.setdefault(folded(one.entry), origin)) != origin:
+            if one and one.entry and (first := taken.setdefault(folded_key(one.entry), origin)) != origin:
                 message = f"{first} is older and also defines {' '.join(one.entry)}; merge the two"
                 one = Wanted(origin, resource, None, rejection=Rejection("Conflict", message))
             wanted += (one,) if one else ()
@@ -86,7 +86,9 @@ def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatew
     namespace, name = resource.key
     is_istio = kind.api == "istio"
     spec = (
-        confined(kind.name, namespace, resource.spec, cluster) if is_istio else own.spec_for_mesh(kind.name, resource)
+        confine_to_namespace(kind.name, namespace, resource.spec, cluster)
+        if is_istio
+        else own.spec_for_mesh(kind.name, resource)
     )
     if spec is None:
         return None

@@ -35,14 +35,14 @@ def host_problems(kind: str, resource: Resource, cluster: Cluster) -> list[str]:
     found: list[str] = []
     if kind == "VirtualService":
         if applies_to_sidecars(LenientTable(resource.spec)):
-            found += (frontend_problem(*one) for one in _named(resource, "hosts", cluster))
-        found += (backend_problem(*one) for path in _DESTINATIONS for one in _named(resource, path, cluster))
+            found += (frontend_problem(*one) for one in _services_at_path(resource, "hosts", cluster))
+        found += (backend_problem(*one) for path in _DESTINATIONS for one in _services_at_path(resource, path, cluster))
     elif kind == "DestinationRule":
-        found += (backend_problem(*one) for one in _named(resource, "host", cluster))
+        found += (backend_problem(*one) for one in _services_at_path(resource, "host", cluster))
     return list(dict.fromkeys(filter(None, found)))
 
 
-def _named(resource: Resource, path: str, cluster: Cluster) -> Iterator[tuple[Key, Service]]:
+def _services_at_path(resource: Resource, path: str, cluster: Cluster) -> Iterator[tuple[Key, Service]]:
     """Yield the Services without a cluster IP at a path, except for those whose host a ServiceEntry defines."""
     for key in _keys(resource, path):
         service = cluster.services.get(key)

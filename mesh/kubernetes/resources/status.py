@@ -11,7 +11,7 @@ from mesh.kubernetes.gateways import CONTROLLER_NAME
 from mesh.kubernetes.gateways.exposure import Exposure
 from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.resources.cluster import Cluster, Origin, objects_at
-from mesh.kubernetes.resources.conditions import Report, Stamp, met
+from mesh.kubernetes.resources.conditions import Report, Stamp, make_condition
 from mesh.kubernetes.resources.features import SUPPORTED_FEATURES
 from mesh.kubernetes.resources.gateway_api import GatewayObjects, backend_services, class_problem
 from mesh.kubernetes.resources.kinds import FOLLOWED, Resource
@@ -68,11 +68,11 @@ class Statuses:
         if kind in (GATEWAY, LISTENER_SET):
             return self._gateway(origin, resource, outcome, report, stamp)
         if FOLLOWED[kind].api == "consul":
-            return _consul(resource, outcome, stamp)
+            return _consul_status(resource, outcome, stamp)
         if FOLLOWED[kind].api != "istio":
             return {}
         hosts = () if outcome.rejection else host_problems(kind, resource, self._cluster)
-        return _istio(resource, outcome, (*report.problems, *hosts), stamp)
+        return _istio_status(resource, outcome, (*report.problems, *hosts), stamp)
 
     def _gateway(self, origin: Origin, resource: Resource, outcome: Outcome, report: Report, stamp: Stamp) -> Json:
         """Return the status of a Gateway or a ListenerSet."""
@@ -82,18 +82,20 @@ class Statuses:
 
         def conditions(subject: str) -> list[Condition]:
             found = report.about(subject)
-            programmed = found.get("Programmed", met("Programmed"))
+            programmed = found.get("Programmed", make_condition("Programmed"))
             # Mesh's own message for a gateway without instances tells the reader to start one by hand.
             is_waiting = programmed.reason == "Pending"
             if exposure.reason and (is_waiting or (programmed.status and origin.kind == GATEWAY and not subject)):
                 reason = exposure.reason if origin.kind == GATEWAY and not subject else "Pending"
-                found["Programmed"] = met("Programmed", reason, exposure.message)
+                found["Programmed"] = make_condition("Programmed", reason, exposure.message)
             elif is_waiting:
-                found["Programmed"] = met("Programmed", "Pending", "no pod of the gateway is healthy in Mesh's catalog")
+                found["Programmed"] = make_condition(
+                    "Programmed", "Pending", "no pod of the gateway is healthy in Mesh's catalog"
+                )
             return list(found.values())
 
         if outcome.rejection:
-            own = [met(kind, "Invalid", outcome.rejection.message) for kind in ("Accepted", "Programmed")]
+            own = [make_condition(kind, "Invalid", outcome.rejection.message) for kind in ("Accepted", "Programmed")]
             report = Report()
         elif not report.conditions:
             return {}
@@ -120,22 +122,22 @@ class Statuses:
     def _route(self, route: Resource, outcome: Outcome, report: Report, stamp: Stamp) -> Json:
         own = []
         for reference, parent in self._own.parents(route):
-            found = {"Accepted": met("Accepted")}
+            found = {"Accepted": make_condition("Accepted")}
             if problem := self._own.parent_problem(reference, parent):
-                found["Accepted"] = met("Accepted", "NoMatchingParent", problem)
+                found["Accepted"] = make_condition("Accepted", "NoMatchingParent", problem)
             elif outcome.rejection:
                 reason = "UnsupportedValue" if outcome.rejection.reason == "Invalid" else outcome.rejection.reason
-                found["Accepted"] = met("Accepted", reason, outcome.rejection.message)
+                found["Accepted"] = make_condition("Accepted", reason, outcome.rejection.message)
             elif parent in self._own.gateway_of:
                 source = Source(parent.kind, parent.key.name, parent.key.namespace)
                 named = ParentRef(source, reference.get("sectionName", ""), reference.get("port", 0))
                 if not (found := report.about(parent_subject(named))):
                     return {}
-            found["ResolvedRefs"] = self._resolved(route, found.get("ResolvedRefs"), report)
+            found["ResolvedRefs"] = self._resolved_refs(route, found.get("ResolvedRefs"), report)
             own.append((reference, list(found.values())))
         return {"parents": _by_controller(route.status, "parents", "parentRef", own, stamp)}
 
-    def _resolved(self, route: Resource, reported: Condition | None, report: Report) -> Condition:
+    def _resolved_refs(self, route: Resource, reported: Condition | None, report: Report) -> Condition:
         """Return a route's `ResolvedRefs`. A backend is found if its Service exists, even without endpoints."""
         if reported and not reported.status and reported.reason != "BackendNotFound":
             return reported
@@ -143,7 +145,7 @@ class Statuses:
         problems = (self._backend_problem(key, is_reported=is_reported) for key in backend_services(route))
         causes = list(dict.fromkeys(filter(None, problems)))
         causes += map(UNDEFINED_HOST.format, report.undefined_hosts if is_reported else ())
-        return met("ResolvedRefs", "BackendNotFound" if causes else "", "; ".join(causes))
+        return make_condition("ResolvedRefs", "BackendNotFound" if causes else "", "; ".join(causes))
 
     def _backend_problem(self, key: Key, *, is_reported: bool) -> str:
         """Return why a route cannot lead to a Service, or "". `is_reported`: the catalog lacks one of its backends."""
@@ -158,9 +160,9 @@ class Statuses:
     def _policy(self, policy: Resource, outcome: Outcome, report: Report, stamp: Stamp) -> Json:
         found = report.about(None)
         if outcome.rejection:
-            found = {"Accepted": met("Accepted", "Invalid", outcome.rejection.message)}
+            found = {"Accepted": make_condition("Accepted", "Invalid", outcome.rejection.message)}
         elif "ResolvedRefs" in found and found["ResolvedRefs"].reason == "BackendNotFound":
-            found["ResolvedRefs"] = met("ResolvedRefs")  # here, the condition is only about CA certificates
+            found["ResolvedRefs"] = make_condition("ResolvedRefs")  # here, the condition is only about CA certificates
         own = [
             ({"group": GROUP, "kind": GATEWAY, "namespace": key.namespace, "name": key.name}, list(found.values()))
             for key in self._own.ancestors(policy)
@@ -191,25 +193,25 @@ def _by_controller(
 
 def _gateway_class(resource: Resource, stamp: Stamp) -> Json:
     problem = class_problem(resource)
-    accepted = met("Accepted", "InvalidParameters" if problem else "", problem)
+    accepted = make_condition("Accepted", "InvalidParameters" if problem else "", problem)
     return {
         "conditions": stamp.merged(resource.status, (accepted,)),
         "supportedFeatures": [{"name": name} for name in SUPPORTED_FEATURES],
     }
 
 
-def _istio(resource: Resource, outcome: Outcome, found: tuple[str, ...], stamp: Stamp) -> Json:
-    own = [met("Reconciled", *outcome.rejection or ())]
+def _istio_status(resource: Resource, outcome: Outcome, found: tuple[str, ...], stamp: Stamp) -> Json:
+    own = [make_condition("Reconciled", *outcome.rejection or ())]
     if not outcome.rejection:
         problems = "; ".join((*found, *outcome.notes))
-        own.append(met("PassedAnalysis", "Warnings" if problems else "", problems))
+        own.append(make_condition("PassedAnalysis", "Warnings" if problems else "", problems))
     return {"conditions": stamp.merged(resource.status, own), "observedGeneration": stamp.generation}
 
 
-def _consul(resource: Resource, outcome: Outcome, stamp: Stamp) -> Json:
+def _consul_status(resource: Resource, outcome: Outcome, stamp: Stamp) -> Json:
     cause, message = outcome.rejection or ("", "")
     reason = "ExternallyManagedConfigError" if cause == "OwnedElsewhere" else cause  # as in consul-k8s
-    fields: Json = {"conditions": stamp.merged(resource.status, (met("Synced", reason, message),))}
+    fields: Json = {"conditions": stamp.merged(resource.status, (make_condition("Synced", reason, message),))}
     former = next((one for one in objects_at(resource.status, "conditions") if one.get("type") == "Synced"), {})
     # The CRDs of consul-k8s drop `observedGeneration`.
     is_same = former.get("status") == "True" and former.get("observedGeneration") in (None, stamp.generation)

@@ -9,7 +9,7 @@ from mesh.resources.names import ROOT_NAMESPACE, service_of
 from mesh.traffic.fields import Table
 
 
-def confined(kind: str, namespace: str, spec: Json, cluster: Cluster) -> Json:
+def confine_to_namespace(kind: str, namespace: str, spec: Json, cluster: Cluster) -> Json:
     """Return a spec that stays within its namespace. Raise ConfigError if it names another one."""
     if namespace in cluster.mesh_wide_namespaces:
         return spec

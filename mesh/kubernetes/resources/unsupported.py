@@ -5,7 +5,7 @@ from typing import Final
 
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.resources.cluster import objects_at
-from mesh.kubernetes.resources.gateway_api import SERVICE, GatewayObjects, referenced
+from mesh.kubernetes.resources.gateway_api import SERVICE, GatewayObjects, resolve_reference
 from mesh.kubernetes.resources.kinds import CustomKind, Resource
 from mesh.resources import consul_crds
 from mesh.resources.gateway_api.parents import GATEWAY, GROUP
@@ -50,6 +50,6 @@ def unsupported_objects(
 def _is_for_mesh(resource: Resource, own: GatewayObjects, backends: frozenset[Key]) -> bool:
     """Return whether an object of the Gateway API attaches to a parent or a backend of Mesh's routes."""
     references = (one for path in ("parentRef", "targetRefs") for one in objects_at(resource.spec, path))
-    targets = (referenced(one, resource.metadata.namespace, GATEWAY) for one in references)
+    targets = (resolve_reference(one, resource.metadata.namespace, GATEWAY) for one in references)
     is_target = any(one in own.gateway_of or (one.kind == SERVICE and one.key in backends) for one in targets)
     return is_target or bool(own.parents(resource))

@@ -49,7 +49,7 @@ def resource_entry(origin: Origin) -> EntryKey:
     return RESOURCE, f"{origin.kind}/{origin.key.namespace or 'default'}/{origin.key.name}"
 
 
-def folded(entry: EntryKey) -> EntryKey:
+def folded_key(entry: EntryKey) -> EntryKey:
     """Return an entry's key as Mesh compares it."""
     return entry[0], fold(entry[1])
 

@@ -63,7 +63,7 @@ class Template:
                 parts = argument.items() if isinstance(argument.value, list) else [argument]
                 return self._reference(argument, ".".join(map(self._text, parts)))
             case "ImportValue":
-                return self._given(argument, self._text(argument), "the export")
+                return self._parameter_value(argument, self._text(argument), "the export")
             case "Sub":
                 return self._sub(argument)
             case "Join":
@@ -94,7 +94,7 @@ class Template:
     def _text(self, field: Field) -> str:
         return self.resolved(field).text()
 
-    def _cached(self, section: str, name: str, evaluate: Callable[[], Field]) -> Field:
+    def _evaluate_cached(self, section: str, name: str, evaluate: Callable[[], Field]) -> Field:
         if (section, name) not in self._known:
             self._known[section, name] = evaluate()
         return self._known[section, name]
@@ -103,10 +103,10 @@ class Template:
         definition = self._document["Conditions"][name.text()]
         if not definition:
             raise Unconvertible(name, f"the template has no condition {name.text()}")
-        return self._cached("Conditions", name.text(), lambda: self.resolved(definition))
+        return self._evaluate_cached("Conditions", name.text(), lambda: self.resolved(definition))
 
     def _reference(self, at: Field, name: str) -> object:
-        return self._cached("Resources", name, lambda: substitute(at, self._lookup(at, name))).value
+        return self._evaluate_cached("Resources", name, lambda: substitute(at, self._lookup(at, name))).value
 
     def _lookup(self, at: Field, name: str) -> object:
         """Return a parameter, or an attribute `Resource.Name` that repeats one of the resource's properties."""
@@ -125,10 +125,10 @@ class Template:
         if has_default and name not in self._parameters:
             value = parameter["Default"].text()
         else:
-            value = self._given(at, name, "the attribute" if resource else "the parameter")
+            value = self._parameter_value(at, name, "the attribute" if resource else "the parameter")
         return [one.strip() for one in value.split(",")] if kind.startswith(("List<", "CommaDelimited")) else value
 
-    def _given(self, at: Field, name: str, what: str) -> str:
+    def _parameter_value(self, at: Field, name: str, what: str) -> str:
         self.parameter_names.add(name)
         if name not in self._parameters:
             raise Unconvertible(at, f"{what} {name} has no value; pass -parameter {name}=VALUE")

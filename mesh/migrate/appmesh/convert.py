@@ -36,7 +36,7 @@ def _nodes(inventory: Inventory, options: Options, report: Report) -> dict[Resou
             is_chosen = not options.services.keys().isdisjoint((node.name, node.host, first.name, first.host))
             is_one_service = all(is_kubernetes_host(each.host, each.namespace) for each in (first, node))
             if first.host != node.host and not (is_chosen or is_one_service):
-                raise Unconvertible(one.origin, _shared(node.host, first.host, node.service))
+                raise Unconvertible(one.origin, _name_conflict_message(node.host, first.host, node.service))
             if {each.reference.name for each in first.backends} != {each.reference.name for each in node.backends}:
                 report.warn(
                     one.spec["backends"],
@@ -48,7 +48,7 @@ def _nodes(inventory: Inventory, options: Options, report: Report) -> dict[Resou
     return nodes if len(nodes) == len(inventory.of_kind("virtualNode")) else None
 
 
-def _shared(name: str, other: str, service: Service) -> str:
+def _name_conflict_message(name: str, other: str, service: Service) -> str:
     return f"{name} and {other} would both be the service {service.catalog_name}; pass -service {name}=NAME"
 
 
@@ -127,7 +127,9 @@ class _Converter:
                     continue
                 first = first_of.setdefault(routing.service, routing)
                 if first.routes != routing.routes:
-                    raise Unconvertible(one.origin, _shared(one.name, first.resource.name, routing.service))
+                    raise Unconvertible(
+                        one.origin, _name_conflict_message(one.name, first.resource.name, routing.service)
+                    )
                 self._routings[one] = routing
                 if first is routing:
                     self._add_routing(routing)
@@ -172,7 +174,9 @@ class _Converter:
                 gateway = read_gateway(one, attached, self._inventory, self._resolve, self._options, self._report)
                 if gateway.service in taken:  # they would share an identity, and so each other's intentions
                     name = one.object_name or one.name
-                    raise Unconvertible(one.origin, _shared(name, taken[gateway.service], gateway.service))
+                    raise Unconvertible(
+                        one.origin, _name_conflict_message(name, taken[gateway.service], gateway.service)
+                    )
                 taken[gateway.service] = one.name
                 if not sum(self._report.unread(part.spec) for part in (one, *attached)):
                     self._add_gateway(gateway)

@@ -36,9 +36,9 @@ def add_destination(nodes: Sequence[Node], origination: Origination, report: Rep
     else:
         body = service_defaults(service, [one.protocol for one in listeners], origin, report)
         timeouts = [(one.field, one.request_timeout_ms) for one in listeners if one.protocol != "tcp"]
-        body["LocalRequestTimeoutMs"] = _loosest(timeouts, "request timeout", report)
+        body["LocalRequestTimeoutMs"] = _highest_limit(timeouts, "request timeout", report)
         limits = [(one.field, one.connections_max) for one in listeners]
-        body["MaxInboundConnections"] = _loosest(limits, "connection limit", report)
+        body["MaxInboundConnections"] = _highest_limit(limits, "connection limit", report)
         report.add(body, origin, title)
     whole = [(one, _policy(one, origination)) for one in nodes if not one.subset]
     for node, policy in whole:
@@ -55,7 +55,7 @@ def add_destination(nodes: Sequence[Node], origination: Origination, report: Rep
     report.add(resource(NETWORKING, "DestinationRule", name, service.namespace, rule), origin, comment)
 
 
-def _loosest(limits: Sequence[tuple[Field, int]], what: str, report: Report) -> int | None:
+def _highest_limit(limits: Sequence[tuple[Field, int]], what: str, report: Report) -> int | None:
     """Return the highest of the listeners' limits, or None if one of them has none."""
     values = [limit for _field, limit in limits]
     loosest = max(values) if values and all(values) else 0

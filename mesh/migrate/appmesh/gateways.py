@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple, cast
 
 from mesh.errors import InvalidRequest
 from mesh.migrate.appmesh.inventory import Inventory, Options, Reference, Resource
-from mesh.migrate.appmesh.matches import add_condition, escaped, one_of, port_in, precedence, request_match
+from mesh.migrate.appmesh.matches import add_condition, escape_regex, one_of, port_in, precedence, request_match
 from mesh.migrate.appmesh.names import Service, manifest_name, service_named
 from mesh.migrate.appmesh.nodes import client_tls, has_access_log
 from mesh.migrate.appmesh.routes import EVERY_PATH, Route, Target
@@ -161,7 +161,7 @@ def _match(given: Field, *, is_grpc: bool) -> Json:
     match = request_match(given, is_grpc=is_grpc)
     if given["hostname"]:
         kind, name = one_of(given["hostname"], "exact", "suffix")
-        match["authority"] = {"regex": f"(?i){'.*' if kind == 'suffix' else ''}{escaped(name.text())}(?::[0-9]+)?"}
+        match["authority"] = {"regex": f"(?i){'.*' if kind == 'suffix' else ''}{escape_regex(name.text())}(?::[0-9]+)?"}
     if given["port"]:
         match["port"] = port_in(given["port"])
     return match
@@ -190,13 +190,13 @@ def _rules(
     for outer in _paths(match, rewrite, is_grpc=bool(route.spec["grpcRoute"])):
         whole = match | {"uri": {outer.kind: outer.value}}
         for one in inner:
-            path, combined = _combined_path(outer, one.match["uri"], body), _combined(whole, one.match, body)
+            path, combined = _combined_path(outer, one.match["uri"], body), _combine_conditions(whole, one.match, body)
             if path is None or combined is None:
                 continue
             combined["uri"] = {path.kind: path.value}
             changes: Json = {} if keeps_host else {"authority": host}
             if outer.kind == "prefix" and path.kind == "regex" and outer.rewrite:
-                changes["uriRegexRewrite"] = {"match": f"^{escaped(outer.value)}", "rewrite": outer.rewrite}
+                changes["uriRegexRewrite"] = {"match": f"^{escape_regex(outer.value)}", "rewrite": outer.rewrite}
             elif path.rewrite:
                 changes["uri"] = path.rewrite
             yield one.rule(namespace, combined) | {"name": f"{name}.{one.name}", "rewrite": changes or None}
@@ -206,7 +206,7 @@ def _rules(
             yield {"name": f"{name}.no-route", "match": [whole], "directResponse": {"status": 404}}
 
 
-def _combined(outer: Json, inner: Json, at: Field) -> Json | None:
+def _combine_conditions(outer: Json, inner: Json, at: Field) -> Json | None:
     """Return the conditions of both matches except the path, or None if they exclude each other."""
     result = dict(outer)
     for name in ("method", "scheme"):
@@ -238,7 +238,7 @@ def _combined_path(outer: _Path, inner: Json, at: Field) -> _Path | None:
     if outer == ("prefix", "/", None):
         return _Path(kind, value, None)
     if outer.kind == "prefix" and forwarded == "/" and (rest := _ROOTED.fullmatch(value)):
-        return _Path(kind, escaped(outer.value) + rest[1], None)
+        return _Path(kind, escape_regex(outer.value) + rest[1], None)
     raise Unconvertible(at, f"its path cannot be combined with the router's {kind} {value!r}; use a prefix in both")
 
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple, cast
 
 from mesh.migrate.appmesh.cloudformation import TYPE_PREFIX, Template
-from mesh.migrate.appmesh.spelling import rendered, respelled, terraform_value
+from mesh.migrate.appmesh.spelling import terraform_value, unless_templated, with_api_field_names
 from mesh.migrate.conversion import UNKNOWN_FIELD, Field, Json, Report, Unconvertible
 from mesh.migrate.selectors import Labels, read_selector, text_map
 from mesh.resources.foreign import APP_MESH_GROUP, APP_MESH_KINDS
@@ -79,7 +79,7 @@ class Inventory:
         for document in sorted(
             documents, key=lambda one: cast(Json, one.value).get("kind") not in ("Namespace", "Mesh")
         ):
-            self._guarded(partial(self._read, document))
+            self._read_guarded(partial(self._read, document))
         if self._skipped and not self._by_name:
             meshes = ", ".join(sorted({one.mesh for one in self._skipped}))
             report.error(self._skipped[0].origin, f"-mesh {options.mesh} matches nothing; the input has {meshes}")
@@ -116,7 +116,7 @@ class Inventory:
             return Reference(given, name, namespace, found)
         return Reference(given, name, namespace, self._by_name.get((kind, "", name)))
 
-    def _guarded(self, read: partial[None]) -> None:
+    def _read_guarded(self, read: partial[None]) -> None:
         try:
             read()
         except Unconvertible as error:
@@ -138,7 +138,7 @@ class Inventory:
             self._template(document)
         elif "terraform_version" in value:
             for kind, attributes in _terraform_resources(document):
-                self._guarded(partial(self._terraform_resource, kind, attributes))
+                self._read_guarded(partial(self._terraform_resource, kind, attributes))
         else:
             self._api_resource(document)
 
@@ -147,7 +147,7 @@ class Inventory:
         for logical_id, resource in document["Resources"].members().items():
             kind = resource["Type"].text() if isinstance(resource.value, dict) else ""
             if kind.startswith(TYPE_PREFIX):
-                self._guarded(partial(self._stack_resource, template, logical_id, resource))
+                self._read_guarded(partial(self._stack_resource, template, logical_id, resource))
             elif kind in _NESTED_STACKS:
                 self._report.warn(resource, "a nested stack is not read; add its template if it has App Mesh resources")
             elif logical_id == "Fn::Transform" or (logical_id.startswith("Fn::") and _holds_app_mesh(resource)):
@@ -177,7 +177,7 @@ class Inventory:
             )
         for name in ("metadata", "tags", "clientToken", "meshOwner"):
             body[name].take()
-        name, mesh = rendered(body[f"{kind}Name"]).required().text(), body["meshName"].text()
+        name, mesh = unless_templated(body[f"{kind}Name"]).required().text(), body["meshName"].text()
         parent = body[f"{_PARENTS[kind]}Name"].required().text() if kind in _PARENTS else ""
         body["spec"].take()
         if body["status"]["status"].text() == "DELETED":
@@ -185,15 +185,15 @@ class Inventory:
         elif self._report.unread(body):
             self.is_complete = False
         else:
-            spec = respelled(body["spec"], rendered)
+            spec = with_api_field_names(body["spec"], unless_templated)
             self._add(Resource(kind, name, self._options.namespace, spec, body, mesh, parent))
 
     def _custom_resource(self, document: Field) -> None:
         version = document["apiVersion"].choice(f"{APP_MESH_GROUP}/v1beta1", f"{APP_MESH_GROUP}/v1beta2")[-7:]
         kind = _kind(document["kind"], document["kind"].text(), "backendGroup")
-        metadata, spec = document["metadata"], respelled(document["spec"], rendered)
-        object_name = rendered(metadata["name"]).required().text()
-        namespace = rendered(metadata["namespace"]).text(self._options.namespace)
+        metadata, spec = document["metadata"], with_api_field_names(document["spec"], unless_templated)
+        object_name = unless_templated(metadata["name"]).required().text()
+        namespace = unless_templated(metadata["namespace"]).text(self._options.namespace)
         if kind == "mesh" or (version, kind) == ("v1beta1", "virtualService"):
             name = object_name
         else:
@@ -233,12 +233,12 @@ class Inventory:
         parent = ""
         if kind in _PARENTS:
             parent = template.resolved(properties[f"V{_PARENTS[kind][1:]}Name"]).required().text()
-        spec = respelled(properties["Spec"], template.prepare)
+        spec = with_api_field_names(properties["Spec"], template.prepare)
         self._add(Resource(kind, name, self._options.namespace, spec, resource, mesh, parent))
 
     def _terraform_resource(self, resource_type: Field, attributes: Field) -> None:
         kind = _kind(resource_type, resource_type.text().removeprefix(_TERRAFORM).title().replace("_", ""))
-        name, spec = attributes["name"].required().text(), respelled(attributes["spec"], terraform_value)
+        name, spec = attributes["name"].required().text(), with_api_field_names(attributes["spec"], terraform_value)
         parent = ""
         if kind in _PARENTS:
             parent = attributes["virtual_router_name" if kind == "route" else "virtual_gateway_name"].required().text()

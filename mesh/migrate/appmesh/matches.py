@@ -24,7 +24,7 @@ def one_of(field: Field, *names: str) -> tuple[str, Field]:
     return found[0], field[found[0]]
 
 
-def escaped(text: str) -> str:
+def escape_regex(text: str) -> str:
     """Return a regular expression for exactly this text."""
     return re.sub(r"[\\.^$|?*+()\[\]{}]", r"\\\g<0>", text)
 
@@ -76,7 +76,7 @@ def _http_path(match: Field) -> Json:
     if match["prefix"]:
         raise Unconvertible(match["path"], "path and prefix are mutually exclusive")
     kind, value = one_of(match["path"], "exact", "regex")
-    return _compared(kind, value.required())
+    return _comparison(kind, value.required())
 
 
 def _grpc_path(match: Field) -> Json:
@@ -94,10 +94,10 @@ def _string_match(match: Field) -> Json:
         if start >= end:
             raise Unconvertible(value, "the range is empty; its end must be greater than its start")
         return {"regex": range_pattern(start, end)}
-    return {"regex": f".*{escaped(value.text())}"} if kind == "suffix" else _compared(kind, value)
+    return {"regex": f".*{escape_regex(value.text())}"} if kind == "suffix" else _comparison(kind, value)
 
 
-def _compared(kind: str, value: Field) -> Json:
+def _comparison(kind: str, value: Field) -> Json:
     """Return a comparison. An invalid regex must fail here, before an intention allows calls through its router."""
     if kind == "regex" and (problem := leaf_problem(Leaf("regex"), value.text())):
         raise Unconvertible(value, problem)

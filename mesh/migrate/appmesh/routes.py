@@ -96,11 +96,11 @@ class RouteReader:
         routes: Sequence[Route] = ()
         if resource.version == "v1beta1":
             spec["virtualRouter"]["name"].take()
-            routes = self._ordered(spec["virtualRouter"], spec, resource)
+            routes = self._ordered_routes(spec["virtualRouter"], spec, resource)
         elif any(spec["provider"].members().values()):
             kind, provider = one_of(spec["provider"], "virtualNode", "virtualRouter")
             reference = self._inventory.reference(kind, provider, resource)
-            routes = self._of_router(reference) if kind == "virtualRouter" else self._of_node(reference)
+            routes = self._router_routes(reference) if kind == "virtualRouter" else self._node_routes(reference)
         if not routes:
             self._report.warn(resource.origin, f"{resource.title} has no routes, so no caller is allowed through it")
         return Routing(resource, service, tuple(routes))
@@ -141,7 +141,7 @@ class RouteReader:
         node = self._nodes[reference.resource]
         return Target(node.service, node)
 
-    def _of_node(self, reference: Reference) -> list[Route]:
+    def _node_routes(self, reference: Reference) -> list[Route]:
         if reference.resource is None:
             raise Unconvertible(reference.field, f"the virtual node {reference.name} is not in the input; add its file")
         node = self._nodes[reference.resource]
@@ -149,7 +149,7 @@ class RouteReader:
         targets = ((one.protocol, Target(node.service, node, one.port if has_several else 0)) for one in node.listeners)
         return [self.default_route(*one) for one in targets]
 
-    def _of_router(self, reference: Reference) -> tuple[Route, ...]:
+    def _router_routes(self, reference: Reference) -> tuple[Route, ...]:
         router = reference.resource
         if router is None:
             raise Unconvertible(
@@ -158,7 +158,7 @@ class RouteReader:
         if router not in self._routers:
             self._routers[router] = None
             with self._report.catching():
-                routes = self._ordered(router.spec, router.spec, router)
+                routes = self._ordered_routes(router.spec, router.spec, router)
                 specs = (router.spec, *(one.spec for one in self._routes.get(router.name, ())))
                 if not sum(map(self._report.unread, specs)):
                     self._routers[router] = routes
@@ -167,7 +167,7 @@ class RouteReader:
             raise Unconvertible(reference.field, f"{router.title} has errors, so this service is not converted")
         return found
 
-    def _ordered(self, router: Field, holder: Field, owner: Resource) -> tuple[Route, ...]:
+    def _ordered_routes(self, router: Field, holder: Field, owner: Resource) -> tuple[Route, ...]:
         ports = set()
         for listener in router["listeners"].items():
             ports.add(port_in(listener["portMapping"]["port"].required()))
@@ -189,7 +189,7 @@ class RouteReader:
         key, body = one_of(spec, *(f"{protocol}{suffix}" for protocol in PROTOCOLS))
         protocol, port = key.removesuffix("Route"), port_in(body["match"]["port"])
         priority = spec["priority"].integer(most=1000) if spec["priority"] else None
-        targets = self._weighted(body["action"]["weightedTargets"], owner)
+        targets = self._weighted_targets(body["action"]["weightedTargets"], owner)
         if protocol == "tcp":
             if idle := body["timeout"]["idle"]:
                 self._report.warn(idle, "a TCP route has no idle timeout of its own; the node's applies, or 1 hour")
@@ -202,7 +202,7 @@ class RouteReader:
         match = request_match(body["match"], is_grpc=protocol == "grpc")
         return Route(name, protocol, port, match, targets, settings, priority)
 
-    def _weighted(self, given: Field, owner: Resource) -> tuple[Target, ...]:
+    def _weighted_targets(self, given: Field, owner: Resource) -> tuple[Target, ...]:
         targets = []
         for one in given.items():
             target = self._target(self._inventory.reference("virtualNode", one, owner))

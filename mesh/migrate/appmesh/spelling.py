@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from mesh.migrate.conversion import Field, Place, Unconvertible
+from mesh.migrate.conversion import Field, InputPosition, Unconvertible
 from mesh.resources.schema import Keys, path_of
 
 # Returns the field to read instead of the given one, whose path in the API's spelling is the second argument.
@@ -27,7 +27,7 @@ _UNSET_IF_ZERO: Final = ("maxPendingRequests", "port", "priority")
 _VARIABLE: Final = re.compile(r"\$\{[A-Za-z_]\w*\}|^\$[A-Z_]{2,}$")
 
 
-def respelled(source: Field, prepare: Prepare) -> Field:
+def with_api_field_names(source: Field, prepare: Prepare) -> Field:
     """Return a copy with the API's field names. Its fields report their positions and names in the source."""
     origins: dict[Keys, Field] = {}
 
@@ -49,7 +49,7 @@ def respelled(source: Field, prepare: Prepare) -> Field:
             members[name] = copy(member, (*keys, name))
         return members
 
-    def locate(keys: Keys) -> Place:
+    def locate(keys: Keys) -> InputPosition:
         known = next(length for length in range(len(keys), -1, -1) if keys[:length] in origins)
         place = origins[keys[:known]].place
         return place._replace(field=path_of((place.field, *keys[known:])).removeprefix("."))
@@ -62,7 +62,7 @@ def substitute(field: Field, value: object) -> Field:
     return Field(value, lambda _keys: field.place)
 
 
-def rendered(field: Field, keys: Keys = ()) -> Field:
+def unless_templated(field: Field, keys: Keys = ()) -> Field:
     """Return the field unless it has a shell variable, which many published manifests leave to `envsubst`."""
     if "acm" in keys or not isinstance(field.value, str):  # the ARNs of certificates are not converted
         return field

@@ -57,7 +57,7 @@ def key_item(fields: Body) -> Item:
 
 def acl_item(kind: Kind, fields: Body) -> Item:
     """Convert an ACL object, whose timestamps are in RFC 3339."""
-    body, problem = _cleaned(fields), ""
+    body, problem = _clean_object(fields), ""
     for name in ("Policies", "Roles"):
         if name in body:
             body[name] = [{"ID": link["ID"]} for link in body[name]]
@@ -75,7 +75,7 @@ def acl_item(kind: Kind, fields: Body) -> Item:
 def query_item(fields: Body) -> Item:
     """Convert a prepared query."""
     skip = "it ends with its session, and sessions are not imported" if fields.get("Session") else ""
-    body = _cleaned(fields)
+    body = _clean_object(fields)
     _rename_peers(body.get("Service", {}).get("Failover", {}).get("Targets", ()))
     return _item("query", name_of("query", fields), body, fields, skip=skip)
 
@@ -87,7 +87,7 @@ def entry_item(kind: str, fields: Body) -> Item:
         if fields.get("Namespace") == "*" and not _tenant({**fields, "Namespace": ""}):
             return _item("entry", f"{kind}/*/{name}", {}, {}, problem=_ALL_NAMESPACES)
         fields = {**fields, "Sources": _in_one_namespace(fields.get("Sources") or ())}
-    body = {**_cleaned(fields, keeps_zeros=True), "Kind": kind, "Name": name}
+    body = {**_clean_object(fields, keeps_zeros=True), "Kind": kind, "Name": name}
     body.pop("Status", None)
     problem = note = ""
     if kind == "proxy-defaults":
@@ -156,7 +156,7 @@ def node_item(node: Body, services: Iterable[Body], checks: Iterable[Body]) -> I
         skip = "`mesh migrate mirror` wrote it"
     elif SYNTHETIC_META in meta:
         skip = "consul-k8s registers pods on it; `mesh migrate mirror` shares them meanwhile"
-    body = {} if skip else _cleaned({**{name: node.get(name) for name in _NODE_FIELDS}, "NodeMeta": meta, **rows})
+    body = {} if skip else _clean_object({**{name: node.get(name) for name in _NODE_FIELDS}, "NodeMeta": meta, **rows})
     tenant = next(filter(_tenant, (node, *rows["Services"])), node)
     return _item("node", node["Node"], body, tenant, skip=skip)
 
@@ -220,16 +220,16 @@ def _item(kind: Kind, name: str, body: Body, fields: Body, *, problem: str = "",
     return Item(kind, name, {} if problem or skip else body, index, "" if skip else problem, skip)
 
 
-def _cleaned(fields: Body, *, keeps_zeros: bool = False) -> Body:
+def _clean_object(fields: Body, *, keeps_zeros: bool = False) -> Body:
     """Return an object without derived fields, default namespaces, nulls and, unless `keeps_zeros`, zero values."""
     result: Body = {}
     for name, value in fields.items():
         if name in _DERIVED or value is None or (name in _TENANCY and value in ("", "default")):
             continue
         if isinstance(value, dict):
-            value = _verbatim(value) if name in _VERBATIM else _cleaned(value, keeps_zeros=keeps_zeros)
+            value = _verbatim(value) if name in _VERBATIM else _clean_object(value, keeps_zeros=keeps_zeros)
         elif isinstance(value, list):
-            value = [_cleaned(one, keeps_zeros=keeps_zeros) if isinstance(one, dict) else one for one in value]
+            value = [_clean_object(one, keeps_zeros=keeps_zeros) if isinstance(one, dict) else one for one in value]
         if value or (keeps_zeros and value != []):
             result[name] = value
     return result

@@ -150,13 +150,15 @@ def _convert_server(inputs: Inputs, server: Server) -> None:
         report.warn(server.problem[0], f"all ports of all pods that may be meant are denied: {server.problem[1]}")
     allowed: list[tuple[Sources, list[Part]]] = []
     with report.catching():
-        allowed = [] if server.is_closed or inputs.is_closed(resource.namespace) else list(_allowed(inputs, server))
+        allowed = (
+            [] if server.is_closed or inputs.is_closed(resource.namespace) else list(_allowed_requests(inputs, server))
+        )
     for labels, port in server.scopes:
         rules = [callers(sources) | one for sources, parts in allowed for one in rule_conditions(parts, port)]
         write_policy(inputs, resource, resource.name, labels, [] if port == UNKNOWN_PORT else rules)
 
 
-def _allowed(inputs: Inputs, server: Server) -> Iterator[tuple[Sources, list[Part]]]:
+def _allowed_requests(inputs: Inputs, server: Server) -> Iterator[tuple[Sources, list[Part]]]:
     """Yield the requests that each set of callers may send. A Server with routes denies all other requests."""
     routes: dict[str, tuple[Sources, set[Resource]]] = {}
     for sources, route in server.grants:

@@ -23,7 +23,7 @@ def default_sources(policy: str, settings: Settings) -> Sources:
     if policy == "deny":
         return []
     source: Json = {"principals": ["*"]} if policy.endswith("-authenticated") else {}
-    return _both([source], _within(settings.cluster_networks) if policy.startswith("cluster-") else [{}])
+    return _intersect([source], _within(settings.cluster_networks) if policy.startswith("cluster-") else [{}])
 
 
 def admits_plaintext(sources: Sources) -> bool:
@@ -42,11 +42,11 @@ def client_sources(inputs: Inputs, authorization: Resource) -> Sources:
     if tls["unauthenticatedTLS"].flag():
         tls.take()
         inputs.report.warn(tls["unauthenticatedTLS"], "Mesh requires a client certificate, and admits any valid one")
-        return _both([{"principals": ["*"]}], networks)
+        return _intersect([{"principals": ["*"]}], networks)
     accounts = [_account(one, authorization.namespace) for one in tls["serviceAccounts"].items()]
     if not accounts and not tls["identities"].items():
         raise Unconvertible(client, "it admits no client; set `unauthenticated`, or list identities in `meshTLS`")
-    return _both(_identities(inputs, tls["identities"], accounts), networks)
+    return _intersect(_identities(inputs, tls["identities"], accounts), networks)
 
 
 def required_sources(inputs: Inputs, policy: Resource) -> Sources:
@@ -59,7 +59,7 @@ def required_sources(inputs: Inputs, policy: Resource) -> Sources:
             raise Unconvertible(reference, "Linkerd ignores a policy that requires two identities or two networks")
         if kind == "ServiceAccount":
             reference["group"].choice("", "core")
-            found[is_network] = _grouped([_account(reference, policy.namespace)])
+            found[is_network] = _sources_by_namespace([_account(reference, policy.namespace)])
         else:
             reference["group"].required().choice(POLICY_GROUP)
             namespace = valid_name(reference["namespace"], policy.namespace)
@@ -68,7 +68,7 @@ def required_sources(inputs: Inputs, policy: Resource) -> Sources:
             if required is None:  # Linkerd ignores such a policy too
                 reason = f"the {kind} {namespace}/{reference['name'].text()} is not in the input"
                 inputs.report.warn(reference["name"], f"{reason}, so this policy allows nothing; add its file")
-    return _both(found.get(False, [{}]), found.get(True, [{}]))
+    return _intersect(found.get(False, [{}]), found.get(True, [{}]))
 
 
 def authentication(inputs: Inputs, resource: Resource) -> Sources:
@@ -109,10 +109,10 @@ def _identities(inputs: Inputs, identities: Field, accounts: list[tuple[str, str
         else:
             reason = f"{text!r} is not ACCOUNT.NAMESPACE{suffix}, so it is denied; check -identity-domain"
             inputs.report.error(identity, reason)
-    return [*sources, *_grouped(named)]
+    return [*sources, *_sources_by_namespace(named)]
 
 
-def _grouped(accounts: list[tuple[str, str]]) -> Sources:
+def _sources_by_namespace(accounts: list[tuple[str, str]]) -> Sources:
     """Return a source for each namespace. A principal alone would also match a service that declares no namespace."""
     principals: dict[str, list[str]] = {}
     for namespace, name in dict.fromkeys(accounts):
@@ -149,5 +149,5 @@ def _cidr(given: Field) -> str:
         raise Unconvertible(given, f"{given.text()!r} is not an address or a network such as 192.0.2.0/24") from None
 
 
-def _both(identities: Sources, networks: Sources) -> Sources:
+def _intersect(identities: Sources, networks: Sources) -> Sources:
     return [identity | network for identity in identities for network in networks]

@@ -109,7 +109,7 @@ def _host(service: Key) -> str:
     return f"{service[1]}.{service[0]}.svc.cluster.local"
 
 
-def _authority(given: Field) -> tuple[Key, int]:
+def _parse_authority(given: Field) -> tuple[Key, int]:
     found = _AUTHORITY.fullmatch(given.required().text())
     if found is None:
         reason = f"{given.text()!r} is not NAME.NAMESPACE.svc.cluster.local; route other hosts with a ServiceEntry"
@@ -146,8 +146,10 @@ def _read_split(resource: Resource) -> Profile:
 
 def _read_profile(resource: Resource, report: Report) -> Profile:
     spec = resource.spec
-    profile = Profile(resource, _authority(resource.document["metadata"]["name"])[0])
-    overrides = [Backend(*_authority(one["authority"]), _weight(one["weight"])) for one in spec["dstOverrides"].items()]
+    profile = Profile(resource, _parse_authority(resource.document["metadata"]["name"])[0])
+    overrides = [
+        Backend(*_parse_authority(one["authority"]), _weight(one["weight"])) for one in spec["dstOverrides"].items()
+    ]
     profile.backends = _require_weight(overrides, spec["dstOverrides"])
     # One invalid route rejects the profile. Otherwise its requests could match a later route, and be retried.
     profile.rules = [rule for route in spec["routes"].items() for rule in _rule(route, report)]
@@ -209,27 +211,27 @@ def _alternatives(condition: Field, report: Report, *, negated: bool) -> list[_A
         terms.append([_Alternative("", frozenset(_METHODS) - {method} if negated else frozenset((method,)))])
     for name in ("all", "any"):
         if inner := [_alternatives(one, report, negated=negated) for one in condition[name].items()]:
-            terms.append(_combined(inner, condition[name], is_all=(name == "all") != negated))
+            terms.append(_combine_terms(inner, condition[name], is_all=(name == "all") != negated))
     if inverse := condition["not"]:
         # The CRD declares a list here, although Linkerd reads an object.
         for one in inverse.items() if isinstance(inverse.value, list) else [inverse]:
             terms.append(_alternatives(one, report, negated=not negated))
     if not terms:
         raise Unconvertible(condition, "a condition needs pathRegex, method, all, any or not")
-    return _combined(terms, condition, is_all=not negated)
+    return _combine_terms(terms, condition, is_all=not negated)
 
 
-def _combined(terms: list[list[_Alternative]], where: Field, *, is_all: bool) -> list[_Alternative]:
+def _combine_terms(terms: list[list[_Alternative]], where: Field, *, is_all: bool) -> list[_Alternative]:
     found = terms[0]
     for term in terms[1:]:
-        both = (one for pair in product(found, term) for one in _both(*pair, where))
+        both = (one for pair in product(found, term) for one in _intersect(*pair, where))
         found = list(dict.fromkeys(both if is_all else (*found, *term)))
         if len(found) > ALTERNATIVES_MAX:
             raise Unconvertible(where, f"the condition has more than {ALTERNATIVES_MAX} alternatives; split the route")
     return found
 
 
-def _both(first: _Alternative, second: _Alternative, where: Field) -> Iterator[_Alternative]:
+def _intersect(first: _Alternative, second: _Alternative, where: Field) -> Iterator[_Alternative]:
     if first.path and second.path and first.path != second.path:
         raise Unconvertible(where, "a match can have only one pathRegex; combine them into one expression")
     methods = first.methods & second.methods if first.methods and second.methods else first.methods or second.methods

@@ -177,7 +177,7 @@ def _may_win(other: Match, match: Match) -> bool:
 def _remainder(match: Match, winners: Sequence[Match], report: Report) -> list[Part]:
     parts = [Part(match.conditions)]
     for other in winners:
-        if all(_is_apart(part, other.conditions) for part in parts):
+        if all(_never_overlap(part, other.conditions) for part in parts):
             continue
         subject = f"the route {match.route.name} does not allow"
         for field in other.inexact:
@@ -185,21 +185,21 @@ def _remainder(match: Match, winners: Sequence[Match], report: Report) -> list[P
         if other.rank == match.rank and other.route is not match.route and not match.route.created:
             reason = f"{other.route.name} has an equally specific match and may be older, so {subject} its requests"
             report.warn(match.route.document["metadata"]["name"], reason)
-        parts = [rest for part in parts for rest in _without(part, other.conditions)]
+        parts = [rest for part in parts for rest in _subtract(part, other.conditions)]
         if len(parts) > PARTS_MAX:
             raise Unconvertible(match.route.spec, "too many routes overlap with this one; simplify their matches")
     return parts
 
 
-def _without(part: Part, other: Conditions) -> list[Part]:
+def _subtract(part: Part, other: Conditions) -> list[Part]:
     """Return the requests of `part` that fail at least one condition of `other`."""
-    if _is_apart(part, other):
+    if _never_overlap(part, other):
         return [part]
     failing = (one for one in other.items() if not _covers(one[1], part.conditions.get(one[0], "*")))
     return [Part(part.conditions, (*part.exclusions, one)) for one in failing]
 
 
-def _is_apart(part: Part, other: Conditions) -> bool:
+def _never_overlap(part: Part, other: Conditions) -> bool:
     """Return True if no request is in both. False may also mean that this is unknown."""
     return any(name in other and _covers(value, other[name]) for name, value in part.exclusions) or any(
         _are_disjoint(value, other[name]) for name, value in part.conditions.items() if name in other

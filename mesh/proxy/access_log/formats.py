@@ -12,7 +12,7 @@ import msgspec
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.operators import compile_operator
 from mesh.proxy.access_log.record import Line, LogContext, LoggedExchange, Named, Reader
-from mesh.proxy.access_log.text import as_text, json_text, json_value, shown
+from mesh.proxy.access_log.text import as_text, format_value, json_text, json_value
 from mesh.proxy.access_log.usual import consul_line, envoy_line
 
 FORMAT_CHARACTERS_MAX = 16 * 1024
@@ -122,7 +122,7 @@ def compile_text(given: str, surroundings: LogContext) -> Line:
 
     def line(exchange: LoggedExchange, ended_at: float, offset_s: float) -> bytes:
         named = named_headers(exchange)
-        return template % tuple([shown(read(exchange, ended_at, offset_s, named)) for read in readers])
+        return template % tuple([format_value(read(exchange, ended_at, offset_s, named)) for read in readers])
 
     return line
 
@@ -157,7 +157,7 @@ def compile_json(given: str, surroundings: LogContext) -> Line:
         raise ConfigError(f"the JSON format is not valid JSON: {error}") from error
     if not isinstance(decoded, dict):
         raise ConfigError("the JSON format is not an object")
-    parts = _merged(_json_parts(decoded, "", 0, surroundings))
+    parts = _merge_literals(_json_parts(decoded, "", 0, surroundings))
     template = "".join(part.replace("%", "%%") if isinstance(part, str) else "%s" for part in parts) + "\n"
     values = tuple(_json_reader(part) for part in parts if not isinstance(part, str))
 
@@ -195,7 +195,7 @@ def _json_parts(value: object, where: str, depth: int, context: LogContext) -> l
     return [msgspec.json.encode(value).decode()]
 
 
-def _merged(parts: list[_Part]) -> list[_Part]:
+def _merge_literals(parts: list[_Part]) -> list[_Part]:
     """Join adjacent literal parts."""
     merged: list[_Part] = []
     for part in parts:

@@ -50,10 +50,10 @@ def request_header(argument: str) -> Reader:
     """Return a reader for `NAME` or `NAME?ALTERNATIVE`. The alternative is used if `NAME` has no value."""
     main, alternative = _names(argument)
     read = request_value(main)
-    return _either(read, request_value(alternative)) if alternative else read
+    return _first_present(read, request_value(alternative)) if alternative else read
 
 
-def _either(first: Reader, second: Reader) -> Reader:
+def _first_present(first: Reader, second: Reader) -> Reader:
     def read(exchange: LoggedExchange, ended_at: float, offset_s: float, named: Named) -> Value:
         value = first(exchange, ended_at, offset_s, named)
         return value if value or value == 0 else second(exchange, ended_at, offset_s, named)
@@ -91,7 +91,7 @@ def response_header(argument: str) -> Reader:
     """Return a reader like `request_header` for the response that was sent to the caller."""
     main, alternative = _names(argument)
     read = reader(_response_value(main))
-    return _either(read, reader(_response_value(alternative))) if alternative else read
+    return _first_present(read, reader(_response_value(alternative))) if alternative else read
 
 
 def trailer(argument: str) -> Reader:

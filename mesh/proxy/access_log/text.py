@@ -25,7 +25,7 @@ def escaped(value: bytes) -> bytes:
     return value.decode("latin-1").encode("unicode_escape").replace(b'"', b'\\"')
 
 
-def shown(value: Value) -> bytes:
+def format_value(value: Value) -> bytes:
     """Format a value for a text line. A missing value becomes `-`."""
     if type(value) is bytes:
         return escaped(value) if value else b"-"

@@ -23,7 +23,7 @@ _LOGGED: Final = frozenset((b"x-request-id", b"user-agent", b"x-forwarded-for", 
 _TAMED: Final = bytes(code if 0x20 <= code < 0x7F and code not in b'"\\' else 0x3F for code in range(256))
 
 
-def _from_outside(head: RequestHead) -> tuple[bytes, bytes, bytes, bytes]:
+def _client_fields(head: RequestHead) -> tuple[bytes, bytes, bytes, bytes]:
     """Return the path, x-forwarded-for, user-agent and x-request-id, using the first of repeated headers."""
     original_path = forwarded_for = agent = request_id = b""
     for name, value in head.headers[::-1]:
@@ -46,7 +46,7 @@ def envoy_line() -> Line:
     def line(exchange: LoggedExchange, ended_at: float, offset_s: float) -> bytes:
         head = exchange.forwarded
         method, authority = head.method, head.authority
-        path, forwarded_for, agent, request_id = _from_outside(head)
+        path, forwarded_for, agent, request_id = _client_fields(head)
         outside = b"".join((method, path, forwarded_for, agent, request_id, authority))
         if outside.translate(_TAMED) != outside:
             method, authority = escaped(method), escaped(authority)
@@ -73,22 +73,25 @@ def envoy_line() -> Line:
     return line
 
 
-def _quoted(value: bytes) -> bytes:
+def _json_string(value: bytes) -> bytes:
     """Encode untrusted bytes as a JSON string, or as null if they are empty."""
     if value.translate(_TAMED) == value:
         return b'"' + value + b'"' if value else b"null"
     return json_text(as_text(value)).encode()
 
 
-def _named(*fields: tuple[str, str | bytes]) -> bytes:
+def _json_members(*fields: tuple[str, str | bytes]) -> bytes:
     """Encode members of a JSON object, each preceded by a comma."""
     texts: list[bytes] = []
     for name, value in fields:
-        texts += (f',"{name}":'.encode(), _quoted(value) if isinstance(value, bytes) else json_value(value).encode())
+        texts += (
+            f',"{name}":'.encode(),
+            _json_string(value) if isinstance(value, bytes) else json_value(value).encode(),
+        )
     return b"".join(texts)
 
 
-class _Known:
+class _MemberCache:
     """A cache of encoded groups of JSON members, keyed by their values."""
 
     def __init__(self) -> None:
@@ -113,21 +116,27 @@ def consul_line(of_others: Line) -> Line:
     `of_others` is that compiled format. It handles the entries that are not requests.
     """
     stamp = Stamp('{"start_time":"%Y-%m-%dT%H:%M:%S.', 'Z"')
-    request_members, response_members, agents, upstreams, downstreams = _Known(), _Known(), _Known(), _Known(), _Known()
+    request_members, response_members, agents, upstreams, downstreams = (
+        _MemberCache(),
+        _MemberCache(),
+        _MemberCache(),
+        _MemberCache(),
+        _MemberCache(),
+    )
 
     def line(exchange: LoggedExchange, ended_at: float, offset_s: float) -> bytes:
         if not isinstance(exchange, Exchange):  # compiled code reads its fields ten times faster
             return of_others(exchange, ended_at, offset_s)
         head = exchange.forwarded
         method, authority = head.method, head.authority
-        path, forwarded_for, agent, request_id = _from_outside(head)
+        path, forwarded_for, agent, request_id = _client_fields(head)
         started_at, response_at = exchange.started_at, exchange.response_at
 
         key: tuple[str | bytes, ...] = (exchange.route_name, method)
         request = request_members.get(key)
         if request is None:
             request = request_members.keep(
-                key, _named(("route_name", exchange.route_name), ("method", method)) + b',"path":'
+                key, _json_members(("route_name", exchange.route_name), ("method", method)) + b',"path":'
             )
 
         result = exchange.response_head
@@ -137,7 +146,7 @@ def consul_line(of_others: Line) -> Line:
         key = (status, flags, details)
         response = response_members.get(key)
         if response is None:
-            flag_members = _named(("response_flags", flags or "-"), ("response_code_details", details))
+            flag_members = _json_members(("response_flags", flags or "-"), ("response_code_details", details))
             response = response_members.keep(
                 key, status + flag_members + b',"connection_termination_details":null,"bytes_received":'
             )
@@ -145,7 +154,7 @@ def consul_line(of_others: Line) -> Line:
         key = (forwarded_for, agent)
         client = agents.get(key)
         if client is None:
-            client = agents.keep(key, _named(("x_forwarded_for", forwarded_for), ("user_agent", agent)))
+            client = agents.keep(key, _json_members(("x_forwarded_for", forwarded_for), ("user_agent", agent)))
 
         upstream_address: str = getattr(exchange.far, "local_address", "")
         key = (authority, exchange.endpoint_host, exchange.target_name, upstream_address)
@@ -154,7 +163,8 @@ def consul_line(of_others: Line) -> Line:
             host = ("upstream_host", exchange.endpoint_host)
             cluster = ("upstream_cluster", exchange.target_name)
             upstream = upstreams.keep(
-                key, _named(("authority", authority), host, cluster, ("upstream_local_address", upstream_address))
+                key,
+                _json_members(("authority", authority), host, cluster, ("upstream_local_address", upstream_address)),
             )
 
         caller = exchange.caller
@@ -166,20 +176,22 @@ def consul_line(of_others: Line) -> Line:
         key = (downstream_address, remote_address, server_name, failure)
         downstream = downstreams.get(key)
         if downstream is None:
-            ends = _named(
+            ends = _json_members(
                 ("downstream_local_address", downstream_address), ("downstream_remote_address", remote_address)
             )
-            reason = _named(("upstream_transport_failure_reason", failure.replace(" ", "_")))
-            downstream = downstreams.keep(key, ends + _named(("requested_server_name", server_name)) + reason + b"}\n")
+            reason = _json_members(("upstream_transport_failure_reason", failure.replace(" ", "_")))
+            downstream = downstreams.keep(
+                key, ends + _json_members(("requested_server_name", server_name)) + reason + b"}\n"
+            )
 
         return b"".join(
             (
-                stamp.text(started_at + offset_s), request, _quoted(path),
+                stamp.text(started_at + offset_s), request, _json_string(path),
                 _HTTP2 if exchange.request.http2 else _MODERN if exchange.request.http_minor else _OLD, response,
                 decimal(exchange.bytes_received), b',"bytes_sent":', decimal(exchange.bytes_sent),
                 b',"duration":', decimal(int((ended_at - started_at) * 1000.0)),
                 _NO_SERVICE_TIME if not response_at else _service_time(milliseconds(exchange.asked_at, response_at)),
-                client, b',"request_id":', _quoted(request_id), upstream, downstream,
+                client, b',"request_id":', _json_string(request_id), upstream, downstream,
             )
         )  # fmt: skip
 

@@ -13,10 +13,10 @@ from typing import Generic
 
 from mesh.errors import ConfigError
 from mesh.proxy.balancing.candidate import E
-from mesh.proxy.balancing.choices import Draw, LeastLoaded, LessLoaded, Quicker
+from mesh.proxy.balancing.choices import Draw, LeastLoaded, LessLoaded, LowerLatency
 from mesh.proxy.balancing.levels import divide, into_levels, locality_groups, locality_shares
 from mesh.proxy.balancing.schedule import Schedule, Turns, by_load, by_weight
-from mesh.proxy.balancing.slow_start import ramped, ramps_until
+from mesh.proxy.balancing.slow_start import ramps_until, with_slow_start
 from mesh.proxy.balancing.tables import Hashed, LazyTable
 from mesh.traffic.policy import LoadBalancing
 
@@ -73,7 +73,7 @@ def _prime(number: int) -> bool:
     return number > 1 and all(number % divisor for divisor in range(2, int(number**0.5) + 1))
 
 
-def _nobody(_now: float, _request_hash: int | None) -> None:
+def _pick_none(_now: float, _request_hash: int | None) -> None:
     """Pick no endpoint. Used when none is usable and the balancer is not in panic mode."""
 
 
@@ -110,7 +110,7 @@ class Balancer(Generic[E]):
         self._usable: list[bool] = []
         self._hosts: list[tuple[E, ...]] = []  # by level: the endpoints that may be picked now
         self._panics: list[bool] = []
-        self._pick: Pick[E] = _nobody
+        self._pick: Pick[E] = _pick_none
         self._compose([endpoint.usable for endpoint in self.endpoints], now)
 
     def choose(self, now: float, request_hash: int | None = None, tried: Sequence[object] = ()) -> E | None:
@@ -141,7 +141,7 @@ class Balancer(Generic[E]):
         self._usable = usable
         self._hosts = []
         self._panics = []
-        self._pick = _nobody
+        self._pick = _pick_none
         if not self.endpoints:
             return
         if len(self._levels) == 1 and all(usable):  # the common case
@@ -161,9 +161,9 @@ class Balancer(Generic[E]):
             self._hosts.append(self._levels[at] if share.panic else allowed[at])
             if share.load:
                 parts.append((share.load, self._picker(at, self._hosts[at], now)))
-        self._pick = self._among(parts, by_hash=self._policy.kind in _HASHING)
+        self._pick = self._weighted_picker(parts, by_hash=self._policy.kind in _HASHING)
 
-    def _among(self, parts: Sequence[tuple[float, Pick[E]]], *, by_hash: bool = False) -> Pick[E]:
+    def _weighted_picker(self, parts: Sequence[tuple[float, Pick[E]]], *, by_hash: bool = False) -> Pick[E]:
         """Combine pickers by weight. With `by_hash` the weights are percentages and the request hash decides."""
         if len(parts) == 1:
             return parts[0][1]
@@ -183,15 +183,17 @@ class Balancer(Generic[E]):
         """Return the policy's picker for `hosts`, a subset of one level."""
         policy = self._policy
         if len(hosts) < 2:
-            return (lambda _now, _request_hash: hosts[0]) if hosts else _nobody
+            return (lambda _now, _request_hash: hosts[0]) if hosts else _pick_none
         weighted = policy.locality == "weighted" and not self._panics[level]
         if policy.kind in _HASHING:
             return Hashed(self._tables[level], hosts, self._rng).pick
         if weighted:
             groups = locality_groups(self._levels[level], hosts, policy)
             if groups:
-                return self._among([(weight, self._ramping(members, now)) for weight, members in groups])
-        return self._ramping(hosts, now)
+                return self._weighted_picker(
+                    [(weight, self._slow_start_picker(members, now)) for weight, members in groups]
+                )
+        return self._slow_start_picker(hosts, now)
 
     def _shares(self, members: Sequence[E]) -> Sequence[float]:
         """Return the hash table weight of each endpoint of a level."""
@@ -199,7 +201,7 @@ class Balancer(Generic[E]):
             return locality_shares(members, self._policy)
         return [float(endpoint.weight) for endpoint in members]
 
-    def _ramping(self, hosts: tuple[E, ...], now: float) -> Pick[E]:
+    def _slow_start_picker(self, hosts: tuple[E, ...], now: float) -> Pick[E]:
         """Return a picker that applies slow start until all endpoints have their full weight."""
         policy = self._policy
         plain = self._plain(hosts, now)
@@ -209,7 +211,7 @@ class Balancer(Generic[E]):
         if now >= until:
             return plain
         weigh = by_weight if policy.kind == "round_robin" else by_load(policy.active_request_bias)
-        ramp = Schedule(hosts, ramped(weigh, policy.slow_start), self._rng, now).pick
+        ramp = Schedule(hosts, with_slow_start(weigh, policy.slow_start), self._rng, now).pick
         return lambda now, request_hash: ramp(now) if now < until else plain(now, request_hash)
 
     def _plain(self, hosts: tuple[E, ...], now: float) -> Pick[E]:
@@ -222,7 +224,7 @@ class Balancer(Generic[E]):
             case "random":
                 return Draw(hosts, rng).pick
             case "peak_ewma":
-                return Quicker(hosts, policy.ewma_initial_s, rng).pick
+                return LowerLatency(hosts, policy.ewma_initial_s, rng).pick
             case "round_robin":
                 return Turns(hosts, rng).pick if equal else Schedule(hosts, by_weight, rng, now).pick
         if not equal:

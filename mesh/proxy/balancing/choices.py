@@ -71,7 +71,7 @@ class LeastLoaded(Generic[E]):
         return best
 
 
-class Quicker(Generic[E]):
+class LowerLatency(Generic[E]):
     """Power of two choices by the cost rtt * (in flight + 1) / weight. The two candidates are always different."""
 
     __slots__ = ("_count", "_draw", "_endpoints", "_initial_s")

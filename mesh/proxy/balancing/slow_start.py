@@ -10,7 +10,7 @@ AGE_MIN_S = 0.001  # as in Envoy; age 0 would give weight 0 when min_percent is 
 Weigh = Callable[[Candidate, float], float]  # (endpoint, now) -> its weight
 
 
-def ramped(weigh: Weigh, policy: SlowStart) -> Weigh:
+def with_slow_start(weigh: Weigh, policy: SlowStart) -> Weigh:
     """Wrap `weigh` to reduce the weight of endpoints that are younger than the window."""
     window_s, exponent, least = policy.window_s, 1.0 / policy.aggression, policy.min_percent / 100.0
 

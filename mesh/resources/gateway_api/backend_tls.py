@@ -9,7 +9,7 @@ from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.parents import CORE_GROUPS, ISTIO_GROUP, SERVICE_ENTRY
 from mesh.resources.names import NameScope
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted
+from mesh.resources.schema import ByName, Fields, Leaf, Many, WithNote
 from mesh.traffic.client_tls import BackendTls, ClientTls
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.external_hosts import entry_label, is_host_name
@@ -44,7 +44,7 @@ SCHEMA: Final = Fields(
             required=("hostname",),
             essential=("*",),
         ),
-        "options": Noted(ByName(_TEXT), "this field has no effect: Mesh defines no options", waits=True),
+        "options": WithNote(ByName(_TEXT), "this field has no effect: Mesh defines no options", waits=True),
     },
     required=("targetRefs", "validation"),
     essential=("targetRefs", "validation"),

@@ -72,9 +72,9 @@ def gateway_caveats(document: Document) -> Iterator[Caveat]:
     if (name := spec.text("gatewayClassName")) in _WAYPOINT_CLASSES:
         text = f"the class {name} is for Istio's ambient mode or its multicluster setup, which Mesh does not support"
         yield Caveat("error", ("spec", "gatewayClassName"), text)
-    yield from _listeners(spec)
-    yield from _addresses(spec.tables("addresses"))
-    yield from _namespaces(spec.table("allowedListeners"), ("spec", "allowedListeners"))
+    yield from _check_listeners(spec)
+    yield from _check_addresses(spec.tables("addresses"))
+    yield from _check_namespaces(spec.table("allowedListeners"), ("spec", "allowedListeners"))
     frontend, at = spec.table("tls").table("frontend"), ("spec", "tls", "frontend")
     yield from _client_validation(frontend.table("default"), (*at, "default"))
     for number, one in enumerate(frontend.tables("perPort")):
@@ -89,7 +89,7 @@ def gateway_caveats(document: Document) -> Iterator[Caveat]:
 def listener_set_caveats(document: Document) -> Iterator[Caveat]:
     """Yield the caveats of a ListenerSet."""
     yield from reference_errors(document.table.table("parentRef"), ("spec", "parentRef"))
-    yield from _listeners(document.table)
+    yield from _check_listeners(document.table)
 
 
 def gateway_class_caveats(document: Document) -> Iterator[Caveat]:
@@ -114,7 +114,7 @@ def namespace_caveats(document: Document) -> Iterator[Caveat]:
             yield Caveat("note", ("metadata", "labels", name), text)
 
 
-def _listeners(spec: Table) -> Iterator[Caveat]:
+def _check_listeners(spec: Table) -> Iterator[Caveat]:
     listeners, at = spec.tables("listeners"), ("spec", "listeners")
     if not 0 < len(listeners) <= LISTENERS_MAX:
         yield Caveat("error", at, f"the list must have 1 to {LISTENERS_MAX} listeners; add more with a ListenerSet")
@@ -122,10 +122,10 @@ def _listeners(spec: Table) -> Iterator[Caveat]:
     sockets = ((one.integer("port"), one.text("protocol"), one.text("hostname")) for one in listeners)
     yield from duplicates(sockets, at, "an earlier listener has the same port, protocol and hostname")
     for number, listener in enumerate(listeners):
-        yield from _listener(listener, (*at, number))
+        yield from _check_listener(listener, (*at, number))
 
 
-def _listener(listener: Table, at: Keys) -> Iterator[Caveat]:
+def _check_listener(listener: Table, at: Keys) -> Iterator[Caveat]:
     protocol, allowed = listener.text("protocol"), listener.table("allowedRoutes")
     yield from field_errors(listener, at, name="section", hostname="hostname", protocol="protocol")
     if protocol not in PROTOCOLS:
@@ -134,17 +134,17 @@ def _listener(listener: Table, at: Keys) -> Iterator[Caveat]:
     if protocol in ("TCP", "UDP") and "hostname" in listener:
         yield Caveat("error", (*at, "hostname"), f"a {protocol} listener cannot have a hostname")
     if "tls" in listener:
-        yield from _tls(listener.table("tls"), protocol, (*at, "tls"))
+        yield from _check_tls(listener.table("tls"), protocol, (*at, "tls"))
     elif protocol == "TLS":
         yield Caveat("error", at, "a TLS listener needs `tls` with the mode Passthrough or Terminate")
     elif protocol == "HTTPS":
         yield Caveat("note", at, "the listener is NOT served until it has `tls.certificateRefs`")
-    yield from _namespaces(allowed, (*at, "allowedRoutes"))
+    yield from _check_namespaces(allowed, (*at, "allowedRoutes"))
     for number, kind in enumerate(allowed.tables("kinds")):
         yield from reference_errors(kind, (*at, "allowedRoutes", "kinds", number))
 
 
-def _tls(tls: Table, protocol: str, at: Keys) -> Iterator[Caveat]:
+def _check_tls(tls: Table, protocol: str, at: Keys) -> Iterator[Caveat]:
     certificates, mode = tls.tables("certificateRefs"), tls.table("options").text(TERMINATE_MODE)
     if protocol in ("HTTP", "TCP", "UDP"):
         yield Caveat("error", at, f"a listener of protocol {protocol} cannot have `tls`; use HTTPS or TLS")
@@ -172,7 +172,7 @@ def _client_validation(tls: Table, at: Keys) -> Iterator[Caveat]:
         yield from reference_errors(reference, (*at, number))
 
 
-def _namespaces(allowed: Table, at: Keys) -> Iterator[Caveat]:
+def _check_namespaces(allowed: Table, at: Keys) -> Iterator[Caveat]:
     namespaces, at = allowed.table("namespaces"), (*at, "namespaces")
     if namespaces.text("from") == "Selector" and "selector" not in namespaces:
         yield Caveat("note", at, "`from: Selector` without a selector matches no namespace")
@@ -184,7 +184,7 @@ def _namespaces(allowed: Table, at: Keys) -> Iterator[Caveat]:
             yield Caveat("error", (*at, "selector", "matchExpressions", number), text)
 
 
-def _addresses(addresses: tuple[Table, ...]) -> Iterator[Caveat]:
+def _check_addresses(addresses: tuple[Table, ...]) -> Iterator[Caveat]:
     at: Keys = ("spec", "addresses")
     yield from duplicates((one.text("value") or None for one in addresses), at, "an earlier address has the same value")
     for number, address in enumerate(addresses):

@@ -6,7 +6,7 @@ Every field is essential: a listener or a grant that has lost a part could admit
 from typing import Final
 
 from mesh.resources.gateway_api.parents import GATEWAY, GROUP
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote
 
 TEXT, PORT = Leaf("text"), Leaf("port")
 NAMESPACE: Final = "Namespace"
@@ -80,8 +80,8 @@ GATEWAY_SPEC = _object(
         backend=Unsupported("set the client certificate for an external backend in the `tls` of its DestinationRule"),
     ),
     infrastructure=_object(
-        labels=Noted(ByName(TEXT), _NOT_DEPLOYED, waits=True),
-        annotations=Noted(ByName(TEXT), _NOT_DEPLOYED, waits=True),
+        labels=WithNote(ByName(TEXT), _NOT_DEPLOYED, waits=True),
+        annotations=WithNote(ByName(TEXT), _NOT_DEPLOYED, waits=True),
         parametersRef=_object("kind", "name", group=TEXT, kind=TEXT, name=TEXT),
     ),
     defaultScope=Unsupported("default gateways are not supported; name the Gateway in each route", harmless=("None",)),
@@ -100,9 +100,9 @@ LISTENER_SET_SPEC = _object(
 )
 GATEWAY_CLASS_SPEC = _object(
     "controllerName",
-    controllerName=Noted(TEXT, "Mesh serves the Gateways of every class, whatever its controller"),
-    description=Noted(TEXT, "it is only stored", told=False),
-    parametersRef=Noted(
+    controllerName=WithNote(TEXT, "Mesh serves the Gateways of every class, whatever its controller"),
+    description=WithNote(TEXT, "it is only stored", told=False),
+    parametersRef=WithNote(
         _object("kind", "name", **_REFERENCE.fields),
         "this field has no effect; a gateway's settings are in the `Proxy.Config` of its registration",
         waits=True,

@@ -52,13 +52,13 @@ class Part(NamedTuple):
     port_name: str = ""
 
 
-def parts(
+def parts_by_parent(
     spec: Table, name: str, speaker: NameScope, *, grpc: bool = False, annotations: Mapping[str, str] | None = None
 ) -> dict[str, tuple[Part, ...]]:
     """Return a route's parts by parent service, in the order of the manifest. Raises ConfigError."""
     found: dict[str, tuple[Part, ...]] = {}
     ranked = [
-        (rank, linkerd.annotated(rule, annotations or {}))
+        (rank, linkerd.apply_annotations(rule, annotations or {}))
         for number, table in enumerate(spec.tables("rules"))
         for rank, rule in ranked_rules(table, f"{name}-{number}", partial(backend_target, speaker), grpc=grpc)
     ]
@@ -88,7 +88,7 @@ def _on_port(rule: Rule, port: int) -> Rule:
     return rule
 
 
-def merged(service: str, parts: Iterable[Part]) -> tuple[Rule, ...]:
+def merge_rules(service: str, parts: Iterable[Part]) -> tuple[Rule, ...]:
     """Return all rules of a service. Parts of equal rank keep their order, which has the oldest route first.
 
     A request that matches no route for its port gets 404. Callers with consumer routes therefore never use the
@@ -99,9 +99,13 @@ def merged(service: str, parts: Iterable[Part]) -> tuple[Rule, ...]:
     rules: list[Rule] = []
     for namespace, grpc in sorted({(part.namespace, part.grpc) for part in ordered}, reverse=True):
         mine = [part for part in ordered if (part.namespace, part.grpc) == (namespace, grpc)]
-        rules += [replace(part.rule, matches=tuple(_at(one, part) for one in part.rule.matches)) for part in mine]
+        rules += [
+            replace(part.rule, matches=tuple(_limit_match(one, part) for one in part.rule.matches)) for part in mine
+        ]
         whole = [part for part in mine if not part.port and not part.port_name]
-        rules.append(replace(no_route, matches=tuple(dict.fromkeys(_at(RouteMatch(), one) for one in whole or mine))))
+        rules.append(
+            replace(no_route, matches=tuple(dict.fromkeys(_limit_match(RouteMatch(), one) for one in whole or mine)))
+        )
         if whole and not namespace:
             return tuple(rules)  # no request is left for further rules
     return (*rules, Rule(Forward((WeightedTarget(service),)), name=service))
@@ -118,7 +122,7 @@ def hides(first: Iterable[Part], second: Iterable[Part]) -> bool:
     )
 
 
-def _at(match: RouteMatch, part: Part) -> RouteMatch:
+def _limit_match(match: RouteMatch, part: Part) -> RouteMatch:
     """Limit a match to the callers and the port of a part's parent."""
     return replace(
         match,

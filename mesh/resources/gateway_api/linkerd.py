@@ -25,7 +25,7 @@ _NAMED_RANGES = {"5xx": "500-599", "gateway-error": "502-504"}
 _RANGE = re.compile(r"([1-5][0-9][0-9])(?:-([1-5][0-9][0-9]))?")
 
 
-def annotated(rule: Rule, annotations: Mapping[str, str]) -> Rule:
+def apply_annotations(rule: Rule, annotations: Mapping[str, str]) -> Rule:
     """Return the rule with the annotations applied. Raises ConfigError for an invalid value.
 
     As in Linkerd, the annotation overrides a rule's request timeout. A rule's own retry policy stays.
@@ -46,9 +46,9 @@ def _retry(annotations: Mapping[str, str]) -> RetryPolicy | None:
     limit = annotations.get(_LIMIT, "1")
     if not re.fullmatch(r"[0-9]{1,5}", limit):
         raise ConfigError(f"{limit!r} is not a number of retries")
-    statuses = {status for word in _words(annotations.get(_HTTP, "")) for status in _statuses(word)}
+    statuses = {status for word in _split_list(annotations.get(_HTTP, "")) for status in _statuses(word)}
     per_try_s = _duration_s(annotations.get(_PER_TRY, "0"))
-    conditions = [*RetryPolicy().conditions, *map(_grpc_status, _words(annotations.get(_GRPC, "")))]
+    conditions = [*RetryPolicy().conditions, *map(_grpc_status, _split_list(annotations.get(_GRPC, "")))]
     if statuses:
         conditions.append("retriable-status-codes")
     if per_try_s:
@@ -56,7 +56,7 @@ def _retry(annotations: Mapping[str, str]) -> RetryPolicy | None:
     return RetryPolicy(tuple(conditions), int(limit), tuple(sorted(statuses)), per_try_timeout_s=per_try_s)
 
 
-def _words(text: str) -> list[str]:
+def _split_list(text: str) -> list[str]:
     return list(dict.fromkeys(filter(None, map(str.strip, text.lower().split(",")))))
 
 

@@ -33,7 +33,7 @@ def parent_caveats(document: Document) -> Iterator[Caveat]:
     """Yield the caveats of a route of any kind."""
     spec = document.table
     for number, parent in enumerate(spec.tables("parentRefs")):
-        yield from _parent(parent, ("spec", "parentRefs", number))
+        yield from _check_parent(parent, ("spec", "parentRefs", number))
     at_service = bool(service_parents(spec))
     at_gateway = bool(gateway_parents(spec)) or not at_service
     for at, backend in backend_references(spec):
@@ -51,13 +51,13 @@ def parent_caveats(document: Document) -> Iterator[Caveat]:
             yield Caveat("error", at, "port is missing; a route at a gateway must name the port of each service")
         yield from reference_errors(backend, at) if at_gateway else ()
     if at_gateway:
-        yield from _at_gateway(spec)
+        yield from _check_at_gateway(spec)
     elif "hostnames" in spec and document.kind != "TLSRoute":
         text = "this field has no effect on a route for a service; match the `Host` header instead"
         yield Caveat("note", ("spec", "hostnames"), text)
 
 
-def _parent(parent: Table, at: Keys) -> Iterator[Caveat]:
+def _check_parent(parent: Table, at: Keys) -> Iterator[Caveat]:
     if not is_gateway(parent):
         if parent.text("kind") == SERVICE_ENTRY:
             if parent.text("group") != ISTIO_GROUP:
@@ -71,7 +71,7 @@ def _parent(parent: Table, at: Keys) -> Iterator[Caveat]:
     yield from field_errors(parent, at, name="name", namespace="namespace", sectionName="section")
 
 
-def _at_gateway(spec: Table) -> Iterator[Caveat]:
+def _check_at_gateway(spec: Table) -> Iterator[Caveat]:
     for number, hostname in enumerate(spec.texts("hostnames")):
         yield from syntax_errors(hostname, "hostname", ("spec", "hostnames", number))
     fields = ("kind", "namespace", "name", "sectionName", "port")
@@ -83,7 +83,7 @@ def _at_gateway(spec: Table) -> Iterator[Caveat]:
         at: Keys = ("spec", "rules", number)
         yield from field_errors(rule, at, name="section")
         for position, match in enumerate(rule.tables("matches")):
-            yield from _path(match.table("path"), (*at, "matches", position, "path", "value"))
+            yield from _check_path(match.table("path"), (*at, "matches", position, "path", "value"))
             yield from _repeated_names(match, ("headers", "queryParams"), (*at, "matches", position))
         for position, one in enumerate(rule.tables("filters")):
             for field in ("requestHeaderModifier", "responseHeaderModifier"):
@@ -101,7 +101,7 @@ def _repeated_names(owner: Table, fields: tuple[str, ...], at: Keys) -> Iterator
         yield from duplicates((one.text("name") for one in owner.tables(field)), (*at, field), _SAME_NAME)
 
 
-def _path(path: Table, at: Keys) -> Iterator[Caveat]:
+def _check_path(path: Table, at: Keys) -> Iterator[Caveat]:
     value = path.text("value")
     if "value" not in path or path.text("type") == "RegularExpression":
         return

@@ -27,9 +27,9 @@ def caveats(document: Document) -> Iterator[Caveat]:
     yield from _empty_lists(spec)
     for number, rule in enumerate(spec.tables("rules")):
         at: Keys = ("spec", "rules", number)
-        found = [*_timeouts(rule, at), *_backends(rule, at), *(_calls(rule, at) if grpc else ())]
+        found = [*_check_timeouts(rule, at), *_check_backends(rule, at), *(_check_calls(rule, at) if grpc else ())]
         for position, one in enumerate(rule.tables("matches")):
-            found += _repeated(one, ("headers", "queryParams"), (*at, "matches", position))
+            found += _repeated_fields(one, ("headers", "queryParams"), (*at, "matches", position))
         for position, one in enumerate(rule.tables("filters")):
             found += _filter(rule, one, (*at, "filters", position))
         yield from found
@@ -44,7 +44,7 @@ def connection_route_caveats(document: Document) -> Iterator[Caveat]:
     yield from _empty_lists(document.table)
     for number, rule in enumerate(document.table.tables("rules")):
         at: Keys = ("spec", "rules", number)
-        yield from _backends(rule, at, traffic="connections")
+        yield from _check_backends(rule, at, traffic="connections")
         if number:
             yield Caveat("note", at, "the rule has no effect, because the first rule takes all connections; remove it")
 
@@ -59,7 +59,7 @@ def _has_filter(rule: Table, field: str) -> bool:
     return any(field in one for one in rule.tables("filters"))
 
 
-def _repeated(owner: Table, fields: tuple[str, ...], at: Keys) -> Iterator[Caveat]:
+def _repeated_fields(owner: Table, fields: tuple[str, ...], at: Keys) -> Iterator[Caveat]:
     for field in fields:
         names = [one.text("name") for one in owner.tables(field)]
         if len(set(names if field == "queryParams" else map(str.lower, names))) < len(names):
@@ -67,7 +67,7 @@ def _repeated(owner: Table, fields: tuple[str, ...], at: Keys) -> Iterator[Cavea
             yield Caveat("change", (*at, field), "only the first entry for a name counts (earlier releases used all)")
 
 
-def _timeouts(rule: Table, at: Keys) -> Iterator[Caveat]:
+def _check_timeouts(rule: Table, at: Keys) -> Iterator[Caveat]:
     request_s, backend_s = (rule.table("timeouts").duration_s(field) for field in ("request", "backendRequest"))
     if 0 < request_s < backend_s:
         yield Caveat("error", (*at, "timeouts", "backendRequest"), "it must not be longer than `request`")
@@ -83,7 +83,7 @@ def _timeouts(rule: Table, at: Keys) -> Iterator[Caveat]:
         yield Caveat("change", (*at, "retry"), "resets and timeouts are retried (earlier releases ignored the field)")
 
 
-def _backends(rule: Table, at: Keys, traffic: str = "requests") -> Iterator[Caveat]:
+def _check_backends(rule: Table, at: Keys, traffic: str = "requests") -> Iterator[Caveat]:
     backends = rule.tables("backendRefs")
     for number, backend in enumerate(backends):
         subset, dot, service = backend.text("name").rpartition(".")
@@ -99,7 +99,7 @@ def _backends(rule: Table, at: Keys, traffic: str = "requests") -> Iterator[Cave
         yield Caveat("error", (*at, "backendRefs"), "a rule with a RequestRedirect filter cannot have backends")
 
 
-def _calls(rule: Table, at: Keys) -> Iterator[Caveat]:
+def _check_calls(rule: Table, at: Keys) -> Iterator[Caveat]:
     for number, match in enumerate(rule.tables("matches")):
         method, here = match.table("method"), (*at, "matches", number, "method")
         is_regex = method.text("type") == "RegularExpression"
@@ -116,7 +116,7 @@ def _filter(rule: Table, given: Table, at: Keys) -> Iterator[Caveat]:
     settings, at = given.table(field), (*at, field)
     if field in ("urlRewrite", "requestMirror") and _has_filter(rule, "requestRedirect"):
         yield Caveat("error", at, "it has no effect beside a RequestRedirect filter; remove one of the two")
-    yield from _repeated(settings, ("set", "add"), at)
+    yield from _repeated_fields(settings, ("set", "add"), at)
     if "path" in settings:
         yield from _new_path(rule, settings.table("path"), (*at, "path"))
     if field == "requestRedirect" and "port" not in settings and ("scheme" in settings or "hostname" in settings):
@@ -128,7 +128,7 @@ def _filter(rule: Table, given: Table, at: Keys) -> Iterator[Caveat]:
         if fraction.integer("numerator") > (fraction.integer("denominator") or 100):
             yield Caveat("error", (*at, "fraction"), "the numerator must not be greater than the denominator")
     if field == "cors":
-        yield from _cors(settings, at)
+        yield from _check_cors(settings, at)
 
 
 def _new_path(rule: Table, path: Table, at: Keys) -> Iterator[Caveat]:
@@ -140,7 +140,7 @@ def _new_path(rule: Table, path: Table, at: Keys) -> Iterator[Caveat]:
         yield Caveat("error", (*at, wanted), "it requires a PathPrefix match; use ReplaceFullPath with other types")
 
 
-def _cors(cors: Table, at: Keys) -> Iterator[Caveat]:
+def _check_cors(cors: Table, at: Keys) -> Iterator[Caveat]:
     yield Caveat("change", at, "the sidecar denies preflights from other origins (earlier releases forwarded them)")
     yield from wildcard_changes(cors, at)
     for field in ("allowMethods", "allowHeaders"):

@@ -2,7 +2,7 @@
 
 from mesh.filters.ext_authz.gateway_api import filter_schema
 from mesh.resources.gateway_api.parents import GATEWAY, LISTENER_SET
-from mesh.resources.schema import Fields, Leaf, Many, Noted, Schema, Unsupported
+from mesh.resources.schema import Fields, Leaf, Many, Schema, Unsupported, WithNote
 
 TEXT, REGEX, DURATION, PORT, FLAG = (Leaf(kind) for kind in ("text", "regex", "duration", "port", "flag"))
 _WEIGHT = Leaf("integer", most=1_000_000)
@@ -17,7 +17,7 @@ _EDITS = Fields({"set": _PAIRS, "add": _PAIRS, "remove": Many(TEXT)})
 _MATCHING_TYPE = "the type must correspond to the field that is set beside it"
 _NEW_PATH = Fields(
     {
-        "type": Noted(Leaf("text", choices=("ReplaceFullPath", "ReplacePrefixMatch")), _MATCHING_TYPE, told=False),
+        "type": WithNote(Leaf("text", choices=("ReplaceFullPath", "ReplacePrefixMatch")), _MATCHING_TYPE, told=False),
         "replaceFullPath": _PATH,
         "replacePrefixMatch": _PATH,
     },
@@ -27,7 +27,7 @@ _NEW_PATH = Fields(
 )
 
 
-def _compared(value: Leaf) -> Schema:
+def _match_list_schema(value: Leaf) -> Schema:
     """Return the schema of a list of header or query parameter matches."""
     types = Leaf("text", choices=("Exact", "RegularExpression"))
     fields = {"type": types, "name": TEXT, "value": value}
@@ -84,7 +84,7 @@ _BACKEND_FILTERS: dict[str, Schema] = {
 
 def _filters(schemas: dict[str, Schema]) -> Many:
     types = Leaf("text", choices=tuple(FILTER_TYPES[name] for name in schemas))
-    given = Noted(types, _MATCHING_TYPE, told=False)
+    given = WithNote(types, _MATCHING_TYPE, told=False)
     one = Fields({"type": given, **schemas}, required=("type",), one_of=tuple(schemas), essential=("*",))
     return Many(one, whole=True)  # the Gateway API forbids skipping a filter
 
@@ -126,8 +126,8 @@ HTTP_ROUTE = Fields(
                                     },
                                     essential=("*",),
                                 ),
-                                "headers": _compared(TEXT),
-                                "queryParams": _compared(TEXT),
+                                "headers": _match_list_schema(TEXT),
+                                "queryParams": _match_list_schema(TEXT),
                                 "method": Leaf("text", choices=_METHODS),
                             },
                             essential=("*",),
@@ -191,7 +191,7 @@ GRPC_ROUTE = Fields(
                                     },
                                     essential=("*",),
                                 ),
-                                "headers": _compared(TEXT),
+                                "headers": _match_list_schema(TEXT),
                             },
                             essential=("*",),
                         )

@@ -29,7 +29,7 @@ def admission_faults(document: Document) -> Iterator[Remark]:
     """Yield the reasons why Istio would reject the resource. Their keys are relative to `spec`."""
     check = _CHECKS.get(document.kind)
     if check is not None:
-        yield from _selector(document.spec)
+        yield from _check_selector(document.spec)
         yield from _export_to(document)
         yield from check(document.spec)
 
@@ -43,7 +43,7 @@ def has_mesh_wide_selector(document: Document) -> bool:
     return bool(labels) and "namespace" not in labels
 
 
-def admitted(document: Document) -> Document:
+def stored_form(document: Document) -> Document:
     """Return the resource as it is stored.
 
     In Istio, the selector of a Sidecar or Telemetry in the root namespace reaches only that namespace. Earlier releases
@@ -61,7 +61,7 @@ def admitted(document: Document) -> Document:
     return replace(document, spec={**document.spec, field: {member: labels}}, notes=(*document.notes, note))
 
 
-def _selector(spec: _Spec) -> Iterator[Remark]:
+def _check_selector(spec: _Spec) -> Iterator[Remark]:
     for field, member in _SELECTORS:
         for name, value in spec.get(field, {}).get(member, {}).items():
             if not name or "*" in f"{name}{value}":
@@ -79,7 +79,7 @@ def _export_to(document: Document) -> Iterator[Remark]:
             yield Remark(("exportTo", number), f"{one!r} is not a namespace; use a namespace's name, `.` or `*`")
 
 
-def _duplicates(items: Sequence[_Spec], at: Keys, field: str) -> Iterator[Remark]:
+def _check_duplicates(items: Sequence[_Spec], at: Keys, field: str) -> Iterator[Remark]:
     seen = set()
     for number, item in enumerate(items):
         if field in item and item[field] in seen:
@@ -89,7 +89,7 @@ def _duplicates(items: Sequence[_Spec], at: Keys, field: str) -> Iterator[Remark
 
 def _destination_rule(spec: _Spec) -> Iterator[Remark]:
     subsets = spec.get("subsets", ())
-    yield from _duplicates(subsets, ("subsets",), "name")
+    yield from _check_duplicates(subsets, ("subsets",), "name")
     yield from _traffic_policy(spec.get("trafficPolicy", {}), ("trafficPolicy",))
     for number, subset in enumerate(subsets):
         if not subset.get("name"):
@@ -123,8 +123,8 @@ def _service_entry(spec: _Spec) -> Iterator[Remark]:
         elif spec.get("resolution") == "DYNAMIC_DNS" and not host.startswith("*."):
             yield Remark(("hosts", number), "DYNAMIC_DNS is for wildcards; use `resolution: DNS` for this host")
     ports, endpoints, resolution = spec.get("ports", ()), spec.get("endpoints", ()), spec.get("resolution")
-    yield from _duplicates(ports, ("ports",), "name")
-    yield from _duplicates(ports, ("ports",), "number")
+    yield from _check_duplicates(ports, ("ports",), "name")
+    yield from _check_duplicates(ports, ("ports",), "number")
     if endpoints and resolution in ("NONE", "DYNAMIC_DNS"):
         text = f"{resolution} cannot have endpoints; use STATIC for IP addresses, or DNS for host names"
         yield Remark(("resolution",), text)
@@ -188,7 +188,7 @@ def _authorization_policy(spec: _Spec) -> Iterator[Remark]:
                 yield Remark(("rules", number, "from", position, "source"), text)
 
 
-def _sidecar(spec: _Spec) -> Iterator[Remark]:
+def _check_sidecar(spec: _Spec) -> Iterator[Remark]:
     for number, listener in enumerate(spec.get("egress", ())):
         if not listener["hosts"]:
             yield Remark(("egress", number, "hosts"), "the list is empty; to hide every host, write `~/*`")
@@ -200,7 +200,7 @@ def _sidecar(spec: _Spec) -> Iterator[Remark]:
                 )
 
 
-def _telemetry(spec: _Spec) -> Iterator[Remark]:
+def _check_telemetry(spec: _Spec) -> Iterator[Remark]:
     for field in ("accessLogging", "tracing"):
         for number, entry in enumerate(spec.get(field, ())):
             if not all(provider.get("name") for provider in entry.get("providers", ())):
@@ -213,8 +213,8 @@ _CHECKS: Final[Mapping[str, Callable[[_Spec], Iterator[Remark]]]] = {
     "PeerAuthentication": _peer_authentication,
     "RequestAuthentication": _request_authentication,
     "ServiceEntry": _service_entry,
-    "Sidecar": _sidecar,
-    "Telemetry": _telemetry,
+    "Sidecar": _check_sidecar,
+    "Telemetry": _check_telemetry,
     "VirtualService": lambda _spec: iter(()),  # its rules are checked in `virtual_service_caveats`
     "WorkloadEntry": _workload_entry,
 }

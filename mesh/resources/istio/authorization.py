@@ -11,7 +11,6 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.authz import SourceRule
-from mesh.authz.policy_rules import NOBODY as NOBODY
 from mesh.authz.policy_rules import Callers as Callers
 from mesh.authz.policy_rules import PolicyRule as PolicyRule
 from mesh.authz.policy_rules import PolicyRules
@@ -25,7 +24,7 @@ from mesh.resources.istio.authorization_fallback import closed_rules
 from mesh.resources.istio.authorization_rules import rule_of
 from mesh.resources.istio.schemas import AUTHORIZATION_POLICY
 from mesh.resources.istio.target_refs import require_targets, target_services
-from mesh.resources.names import ROOT_NAMESPACE, is_among, selects
+from mesh.resources.names import ROOT_NAMESPACE, matches_any_name, selects
 from mesh.resources.schema import validate_schema
 from mesh.traffic.sources import Source
 
@@ -44,7 +43,7 @@ class AccessPolicy(msgspec.Struct, frozen=True):
 
     def is_for(self, service: str, labels: Mapping[str, str]) -> bool:
         """Return whether the policy selects a service with these labels."""
-        named = not self.services or is_among(service, labels, self.services)
+        named = not self.services or matches_any_name(service, labels, self.services)
         return named and selects(self.labels, labels)
 
 

@@ -20,11 +20,11 @@ _MEMBERS: Final = {"from": "source", "to": "operation"}  # a `when` entry has it
 def closed_rules(rules: list[_Object], *, is_allow: bool) -> list[_Object]:
     """Return valid rules that allow no request that any interpretation of the given rules would deny."""
     if is_allow:
-        return [narrowed for rule in rules if (narrowed := _narrowed(rule)) is not None]
-    return [dict(_widened(rule)) for rule in rules]
+        return [narrowed for rule in rules if (narrowed := _narrow_allow(rule)) is not None]
+    return [dict(_widen_deny(rule)) for rule in rules]
 
 
-def _widened(rule: _Object) -> Iterator[tuple[str, list[_Object]]]:
+def _widen_deny(rule: _Object) -> Iterator[tuple[str, list[_Object]]]:
     """Yield the parts of a DENY rule that still restrict it."""
     for part, entries in _parts(rule):
         valid = [entry for entry in entries if _is_valid(part, entry)]
@@ -33,7 +33,7 @@ def _widened(rule: _Object) -> Iterator[tuple[str, list[_Object]]]:
             yield part, valid
 
 
-def _narrowed(rule: _Object) -> _Object | None:
+def _narrow_allow(rule: _Object) -> _Object | None:
     """Return an ALLOW rule without its invalid alternatives, or None if it can no longer match."""
     narrowed: _Object = {}
     for part, entries in _parts(rule):

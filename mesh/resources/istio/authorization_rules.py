@@ -93,7 +93,7 @@ def _callers(source: Table, readers: Mapping[str, Callable[[str], Principal]]) -
 
 
 def _principals(table: Table, field: str, read: Callable[[str], Principal]) -> Iterator[PrincipalList]:
-    return (PrincipalList(values, negated) for values, negated in _both(table, field, read))
+    return (PrincipalList(values, negated) for values, negated in _values_and_negations(table, field, read))
 
 
 def _operation(operation: Table) -> tuple[ValueList, ...]:
@@ -134,10 +134,12 @@ def _attribute(key: str, where: str) -> str:
 
 
 def _lists(table: Table, field: str, attribute: str, read: _Reader) -> Iterator[ValueList]:
-    return (ValueList(attribute, values, negated) for values, negated in _both(table, field, read))
+    return (ValueList(attribute, values, negated) for values, negated in _values_and_negations(table, field, read))
 
 
-def _both(table: Table, field: str, read: Callable[[str], _Value]) -> Iterator[tuple[tuple[_Value, ...], bool]]:
+def _values_and_negations(
+    table: Table, field: str, read: Callable[[str], _Value]
+) -> Iterator[tuple[tuple[_Value, ...], bool]]:
     """Yield (values, negated) for a field such as `paths`, and for its counterpart `notPaths`."""
     for name, negated in ((field, False), (f"not{field[0].upper()}{field[1:]}", True)):
         if values := _values(table, name, read):

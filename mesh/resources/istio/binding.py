@@ -94,7 +94,7 @@ def rules_at(spec: Table, field: str, proxy: str, namespace: str, port: int = 0)
         if "delegate" in rule:
             continue
         matches = [
-            _remaining(match, field, proxy)
+            _remaining_fields(match, field, proxy)
             for match in rule.tables("match")
             if proxy in (gateway_names(match, namespace) or (proxy,))
             and (proxy == MESH or match.integer("port") in (0, port))
@@ -110,7 +110,7 @@ def ignores_source(match: Table, field: str) -> bool:
     return field != "http" or bool(match.texts("gateways"))
 
 
-def _remaining(match: Table, field: str, proxy: str) -> dict[str, object]:
+def _remaining_fields(match: Table, field: str, proxy: str) -> dict[str, object]:
     decided = ["gateways"]
     if proxy != MESH:
         decided += ("port", *(SOURCE_FIELDS if ignores_source(match, field) else ()))

@@ -37,7 +37,7 @@ def _key(rule: Table, namespace: str) -> str:
     return f"VirtualService/{reference.text('namespace') or namespace}/{reference.text('name')}"
 
 
-def expanded(root: Document, delegates: Mapping[str, Document]) -> Expansion:
+def expand_delegates(root: Document, delegates: Mapping[str, Document]) -> Expansion:
     """Replace each delegating rule. As in Istio, one whose delegate cannot be used matches no request."""
     rules: list[_Object] = []
     problems: list[str] = []
@@ -50,7 +50,7 @@ def expanded(root: Document, delegates: Mapping[str, Document]) -> Expansion:
         key = _key(rule, root.namespace)
         label = f"{rule.where}.delegate: {key.replace('/', ' ', 1)}"
         try:
-            delegate = _usable(delegates.get(key), root.namespace)
+            delegate = _usable_delegate(delegates.get(key), root.namespace)
             size = max(len(rule.tables("match")), 1) * _size(delegate)
             if size > budget:
                 raise ConfigError(f"would make the routes exceed {DESTINATIONS_MAX} destinations")
@@ -66,7 +66,7 @@ def expanded(root: Document, delegates: Mapping[str, Document]) -> Expansion:
     return Expansion(replace(root, spec={**root.spec, "http": rules}), tuple(problems))
 
 
-def _usable(delegate: Document | None, namespace: str) -> Document:
+def _usable_delegate(delegate: Document | None, namespace: str) -> Document:
     if delegate is None:
         raise ConfigError("does not exist")
     if delegate.table.texts("hosts") or delegate_keys(delegate):

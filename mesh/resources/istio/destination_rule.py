@@ -120,7 +120,7 @@ def _without_groups(policy: Table) -> dict[str, object]:
     return {name: value for name, value in policy.plain().items() if name in ("retryBudget", "retries")}
 
 
-def speaks_http(spec: Table) -> bool:
+def has_http_settings(spec: Table) -> bool:
     """Return whether the rule has settings that apply only to HTTP."""
     given = [spec.table("trafficPolicy"), *(one.table("trafficPolicy") for one in spec.tables("subsets"))]
     return any("retries" in one or "http" in one.table("connectionPool") for one in given)

@@ -45,17 +45,17 @@ class _Parser:
         return found
 
     def _all(self, depth: int) -> frozenset[int]:
-        found = self._one(depth)
+        found = self._parse_term(depth)
         while self._tokens[:1] == ["&&"]:
             self._tokens.pop(0)
-            found &= self._one(depth)
+            found &= self._parse_term(depth)
         return found
 
-    def _one(self, depth: int) -> frozenset[int]:
+    def _parse_term(self, depth: int) -> frozenset[int]:
         first = self._next()
         if first in ("!", "(") and depth < _DEPTH_MAX:
             if first == "!":
-                return frozenset(STATUSES) - self._one(depth + 1)
+                return frozenset(STATUSES) - self._parse_term(depth + 1)
             found = self._any(depth + 1)
             if self._next() != ")":
                 raise _unknown("(")

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from mesh.filters.ext_authz.istio import PROVIDER_REFERENCE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote
 
 TEXT, FLAG, DURATION, REGEX, PORT = (Leaf(kind) for kind in ("text", "flag", "duration", "regex", "port"))
 WHOLE, PERCENT = Leaf("integer"), Leaf("number", most=100.0)
@@ -38,7 +38,9 @@ _RETRIES = Fields(
         "retryOn": TEXT,
         "backoff": DURATION,
         "retryIgnorePreviousHosts": FLAG,
-        "retryRemoteLocalities": Noted(FLAG, "this field has no effect: a retry can go to an instance in any locality"),
+        "retryRemoteLocalities": WithNote(
+            FLAG, "this field has no effect: a retry can go to an instance in any locality"
+        ),
     }
 )
 _MATCH = Fields(
@@ -90,7 +92,10 @@ _HTTP_ROUTE = Fields(
             {
                 "status": Leaf("integer", least=200, most=599),
                 "body": Fields(
-                    {"string": TEXT, "bytes": Noted(TEXT, "the value must be base64-encoded UTF-8 text", told=False)},
+                    {
+                        "string": TEXT,
+                        "bytes": WithNote(TEXT, "the value must be base64-encoded UTF-8 text", told=False),
+                    },
                     one_of=("string", "bytes"),
                 ),
             },
@@ -274,8 +279,8 @@ _CONNECTION_POOL = Fields(
                 "maxRetries": WHOLE,
                 "idleTimeout": DURATION,
                 "h2UpgradePolicy": Leaf("text", choices=("DEFAULT", "DO_NOT_UPGRADE", "UPGRADE")),
-                "useClientProtocol": Noted(FLAG, _BY_PROTOCOL, waits=True),
-                "maxConcurrentStreams": Noted(
+                "useClientProtocol": WithNote(FLAG, _BY_PROTOCOL, waits=True),
+                "maxConcurrentStreams": WithNote(
                     WHOLE, "this field has no effect: sidecars open more connections as needed", waits=True
                 ),
                 "http2KeepAlive": Fields({"interval": DURATION, "timeout": DURATION}),
@@ -329,7 +334,7 @@ def _traffic_policy(*, of_subset: bool) -> Fields:
                 "budgetInterval": Unsupported("the budget is based on the requests in flight; remove this field"),
             }
         ),
-        "retries": Noted(
+        "retries": WithNote(
             _RETRIES, "this field is a Mesh extension: it applies to routes that have no retry policy of their own"
         ),
         "portLevelSettings": Many(

@@ -13,14 +13,14 @@ from mesh.names import ServiceRef, fold, is_certified_name, qualified_name
 from mesh.resources.document import Document
 from mesh.resources.istio.authorization_principals import NAMED
 from mesh.resources.names import DEFAULT_NAMESPACE, NameScope
-from mesh.traffic.external_hosts import canonical_host, entry_label, host_label, shown, wildcards_over
+from mesh.traffic.external_hosts import canonical_host, display_name, entry_label, host_label, wildcards_over
 from mesh.traffic.fields import Table
 
 _PROTOCOLS = {"http": "http", "http2": "http2", "grpc": "grpc", "grpc-web": "http2", "https": "tls", "tls": "tls"}
 TLS_MODE = "security.istio.io/tlsMode"  # the label of an endpoint that has a sidecar (`istio`) or none (`disabled`)
 
 
-class Place(msgspec.Struct, frozen=True):
+class ExternalEndpoint(msgspec.Struct, frozen=True):
     """The destination of connections: an IP address, or a host name that sidecars resolve periodically."""
 
     address: str
@@ -30,7 +30,7 @@ class Place(msgspec.Struct, frozen=True):
     labels: tuple[tuple[str, str], ...] = ()
 
 
-class Outside(msgspec.Struct, frozen=True):
+class ExternalPort(msgspec.Struct, frozen=True):
     """One port of an external service.
 
     `address` is the IP address or network that applications dial, or empty for the addresses that the names resolve
@@ -42,7 +42,7 @@ class Outside(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
     address: str
     port: int
-    places: tuple[Place, ...]
+    places: tuple[ExternalEndpoint, ...]
     namespace: str = DEFAULT_NAMESPACE
     export_to: tuple[str, ...] | None = None
     entry: str = ""  # the name of the ServiceEntry
@@ -56,7 +56,7 @@ class Outside(msgspec.Struct, frozen=True):
 
     def is_named_by(self, label: str) -> bool:
         """Return whether the label of an external host stands for the entry, or overlaps with one of its hosts."""
-        host = shown(label)
+        host = display_name(label)
         return label == entry_label(self.entry, self.namespace) or any(
             name == host or name in wildcards_over(host) or host in wildcards_over(name)
             for name in map(canonical_host, self.names)
@@ -77,10 +77,10 @@ class Endpoint(msgspec.Struct, frozen=True):
     locality: str
     service_account: str = ""
 
-    def place(self, port: Table) -> Place:
+    def place(self, port: Table) -> ExternalEndpoint:
         """Return the endpoint's destination for one port of a ServiceEntry."""
         number = self.ports.get(port.text("name")) or port.integer("targetPort") or port.integer("number")
-        return Place(self.address, number, self.weight, self.locality, tuple(sorted(self.labels.items())))
+        return ExternalEndpoint(self.address, number, self.weight, self.locality, tuple(sorted(self.labels.items())))
 
 
 def endpoint_of(entry: Table) -> Endpoint:
@@ -97,7 +97,7 @@ def endpoint_of(entry: Table) -> Endpoint:
     )
 
 
-def outside_of(document: Document, workloads: Iterable[Endpoint] = ()) -> tuple[Outside, ...]:
+def external_ports(document: Document, workloads: Iterable[Endpoint] = ()) -> tuple[ExternalPort, ...]:
     """Return the ports of a ServiceEntry. `workloads` are the WorkloadEntries of its namespace.
 
     Raises ConfigError, naming the field.
@@ -122,10 +122,10 @@ def outside_of(document: Document, workloads: Iterable[Endpoint] = ()) -> tuple[
             "set `addresses` or `endpoints`, or use `resolution: DNS` with a host that has no wildcard, or "
             "DYNAMIC_DNS with a wildcard",
         )
-    found: list[Outside] = []
+    found: list[ExternalPort] = []
     for port in spec.tables("ports"):
         number, target = port.integer("number"), port.integer("targetPort") or port.integer("number")
-        common = Outside(
+        common = ExternalPort(
             hosts,
             "",
             number,
@@ -170,10 +170,10 @@ def _service_in(spiffe_id: re.Match[str]) -> ServiceRef:
     return ServiceRef(fold(spiffe_id["name"]), namespace[1] if namespace else "")
 
 
-def _leading_to(outside: Outside, address: str) -> Outside:
+def _leading_to(outside: ExternalPort, address: str) -> ExternalPort:
     if outside.has_endpoints or "*" in address or "/" in address:
         return outside
-    return replace(outside, places=(Place(address, outside.target_port),))
+    return replace(outside, places=(ExternalEndpoint(address, outside.target_port),))
 
 
 def protocol_of(port: Table) -> str:

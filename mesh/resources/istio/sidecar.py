@@ -30,14 +30,14 @@ def _hosts(listener: Table, own: str) -> Iterator[tuple[str, str]]:
         given, _slash, host = (text if "/" in text else f"*/{text}").rpartition("/")
         sign, namespace = (_EXCLUDED, given[1:]) if given.startswith(_EXCLUDED) else ("", given)
         namespace = own if namespace == _OWN else WILDCARD if given == _EXCLUDED else namespace
-        name, stated = _shortened(host)
+        name, stated = _shorten_host(host)
         if not stated or namespace in (WILDCARD, stated):
             yield f"{sign}{stated or namespace}", name
         elif namespace == _OWN:
             yield f"{sign}{_OWN}", f"{name}.{stated}{_DOMAIN}"
 
 
-def _shortened(host: str) -> tuple[str, str]:
+def _shorten_host(host: str) -> tuple[str, str]:
     """Return the name and namespace in a service's host, or any other host unchanged and without a namespace."""
     with suppress(ConfigError):
         return service_of(fold(host), "")
@@ -66,7 +66,7 @@ def includes_service(scope: EgressScope, service: str, namespace: str) -> bool:
             return host == name or _is_match(host, f"{name}.{namespace_in_host}{_DOMAIN}")
         return wanted in (WILDCARD, namespace) and (host == name or _is_match(host, f"{name}.{namespace}{_DOMAIN}"))
 
-    included, excluded = _divided(scope)
+    included, excluded = _split_included_excluded(scope)
     return any(matches(*one, name) for one in included for name in names) and (
         namespace == WILDCARD or not any(matches(*one, name) for one in excluded for name in names)
     )
@@ -74,17 +74,17 @@ def includes_service(scope: EgressScope, service: str, namespace: str) -> bool:
 
 def includes_external(scope: EgressScope, host: str, namespace: str) -> bool:
     """Return whether a host of a ServiceEntry in `namespace` is visible."""
-    names = (fold(host), _shortened(host)[0])
+    names = (fold(host), _shorten_host(host)[0])
 
     def matches(entries: Iterable[tuple[str, str]]) -> bool:
         patterns = (pattern for wanted, pattern in entries if wanted in (WILDCARD, namespace))
         return any(_is_match(pattern, name) for pattern in patterns for name in names)
 
-    included, excluded = _divided(scope)
+    included, excluded = _split_included_excluded(scope)
     return matches(included) and not matches(excluded)
 
 
-def _divided(scope: EgressScope) -> tuple[Iterator[tuple[str, str]], Iterator[tuple[str, str]]]:
+def _split_included_excluded(scope: EgressScope) -> tuple[Iterator[tuple[str, str]], Iterator[tuple[str, str]]]:
     """Return the included and the excluded entries."""
     return (
         (one for one in scope if not one[0].startswith(_EXCLUDED)),

@@ -12,7 +12,7 @@ from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.model.matching import compile_string
 from mesh.resources.istio.binding import MESH, rules_at
 from mesh.resources.names import NameScope
-from mesh.resources.route_headers import combined, split_host
+from mesh.resources.route_headers import combine_edits, split_host
 from mesh.traffic.consul import RETRY_CONDITIONS
 from mesh.traffic.fields import Table
 from mesh.traffic.policy import RetryCondition, RetryPolicy, Timeouts
@@ -96,8 +96,8 @@ def _with_destination_last(rule: Rule) -> Rule:
     return replace(
         rule,
         action=replace(rule.action, targets=(plain,)),
-        request_headers=combined(rule.request_headers, target.request_headers),
-        response_headers=combined(rule.response_headers, target.response_headers),
+        request_headers=combine_edits(rule.request_headers, target.request_headers),
+        response_headers=combine_edits(rule.response_headers, target.response_headers),
     )
 
 
@@ -153,10 +153,10 @@ def weighted_targets(route: Table, speaker: NameScope) -> tuple[WeightedTarget, 
     shares = [(one.integer("weight") or int(len(routes) == 1), one) for one in routes]
     if not any(weight for weight, _one in shares):
         raise InvalidField(f"{route.where}.route", "no destination has a weight, so none would get a request")
-    return tuple(_weighted(one, weight, speaker) for weight, one in shares if weight)
+    return tuple(_weighted_target(one, weight, speaker) for weight, one in shares if weight)
 
 
-def _weighted(route: Table, weight: int, scope: NameScope) -> WeightedTarget:
+def _weighted_target(route: Table, weight: int, scope: NameScope) -> WeightedTarget:
     request_headers, host = split_host(_edits(route, "request"))
     return WeightedTarget(
         _target(route.table("destination"), scope),
@@ -269,7 +269,7 @@ def _match(match: Table) -> RouteMatch:
     present = match.named_tables("headers").items()
     headers = [NamedMatch(claim_attribute(name) or name.lower(), _text(one)) for name, one in present]
     for name, one in match.named_tables("withoutHeaders").items():
-        headers += _without(name, one)
+        headers += _without_header_matches(name, one)
     method = match.table("method").text("exact")
     methods = (method,) if method.isupper() else ()
     if "method" in match and not methods:
@@ -301,7 +301,7 @@ def source_labels(match: Table) -> tuple[tuple[str, str], ...]:
     return (*match.text_map("sourceLabels"), *((("namespace", namespace),) if namespace else ()))
 
 
-def _without(name: str, table: Table) -> Iterator[NamedMatch]:
+def _without_header_matches(name: str, table: Table) -> Iterator[NamedMatch]:
     """Yield the conditions for an entry of `withoutHeaders`, in which Istio reads a missing header as an empty one."""
     claim = claim_attribute(name)
     yield NamedMatch(claim or name.lower(), replace(_text(table), invert=True))

@@ -20,16 +20,21 @@ def caveats(document: Document) -> Iterator[Caveat]:
     """Yield the caveats of a VirtualService that can be translated."""
     spec = document.table
     if not spec.texts("hosts"):
-        yield from _delegate(spec)
+        yield from _check_delegate(spec)
     if not any(spec.tables(field) for field in ("http", "tcp", "tls")):
         yield Caveat("note", ("spec",), "the resource has no rules, so it has no effect")
-    yield from _bindings(spec, document.namespace)
+    yield from _check_bindings(spec, document.namespace)
     for number, given in enumerate(spec.tables("http")):
         at: Keys = ("spec", "http", number)
         route = Table({**given.plain(), "route": _ANY_ROUTE}, given.where) if "delegate" in given else given
-        found = [*_actions(route, at), *_faults(route, at), *_headers(route, at), *_cors(route, at)]
+        found = [
+            *_check_actions(route, at),
+            *_fault_caveats(route, at),
+            *_check_headers(route, at),
+            *_check_cors(route, at),
+        ]
         if "retries" in route:
-            found += (*_attempts(route.table("retries"), (*at, "retries")), *_codes(route, at))
+            found += (*_check_attempts(route.table("retries"), (*at, "retries")), *_check_codes(route, at))
         for position, match in enumerate(route.tables("match")):
             found += _match(match, (*at, "match", position))
         yield from found
@@ -39,12 +44,12 @@ def caveats(document: Document) -> Iterator[Caveat]:
 
 def destination_rule_caveats(document: Document) -> Iterator[Caveat]:
     """Yield the caveats of a DestinationRule's `retries`, which have the syntax of a VirtualService's."""
-    yield from _codes(document.table.table("trafficPolicy"), ("spec", "trafficPolicy"))
+    yield from _check_codes(document.table.table("trafficPolicy"), ("spec", "trafficPolicy"))
     for number, subset in enumerate(document.table.tables("subsets")):
-        yield from _codes(subset.table("trafficPolicy"), ("spec", "subsets", number, "trafficPolicy"))
+        yield from _check_codes(subset.table("trafficPolicy"), ("spec", "subsets", number, "trafficPolicy"))
 
 
-def _delegate(spec: Table) -> Iterator[Caveat]:
+def _check_delegate(spec: Table) -> Iterator[Caveat]:
     """Yield the caveats of a VirtualService without hosts, which can only be the delegate of another."""
     rules = spec.tables("http")
     if "hosts" in spec or not rules or spec.texts("gateways") or spec.tables("tcp") or spec.tables("tls"):
@@ -54,7 +59,7 @@ def _delegate(spec: Table) -> Iterator[Caveat]:
     yield Caveat("note", ("spec",), "without `hosts`, the rules apply only where a VirtualService delegates to them")
 
 
-def _bindings(spec: Table, namespace: str) -> Iterator[Caveat]:
+def _check_bindings(spec: Table, namespace: str) -> Iterator[Caveat]:
     """Yield a note for each host and match that `gateways` keeps from some of the proxies that it seems to be for."""
     listed = binding.gateway_names(spec, namespace) or (binding.MESH,)
     for number, host in enumerate(spec.texts("hosts")):
@@ -78,12 +83,12 @@ def _bindings(spec: Table, namespace: str) -> Iterator[Caveat]:
                 yield Caveat("note", ("spec", *keys, field), "gateways ignore this condition, as in Istio")
 
 
-def _changed(keys: Keys, now: str, before: str) -> Iterator[Caveat]:
+def _changed_meaning(keys: Keys, now: str, before: str) -> Iterator[Caveat]:
     yield Caveat("note", keys, now)
     yield Caveat("change", keys, f"{now} (earlier releases {before})")
 
 
-def _actions(route: Table, at: Keys) -> Iterator[Caveat]:
+def _check_actions(route: Table, at: Keys) -> Iterator[Caveat]:
     for field in _ONLY_FORWARDED:
         if field in route and "route" not in route:
             yield Caveat("error", (*at, field), "it has no effect on a redirect or a direct response; remove it")
@@ -106,17 +111,17 @@ def _actions(route: Table, at: Keys) -> Iterator[Caveat]:
             yield Caveat("note", (*at, field), "this field has no effect without `mirror`")
 
 
-def _faults(route: Table, at: Keys) -> Iterator[Caveat]:
+def _fault_caveats(route: Table, at: Keys) -> Iterator[Caveat]:
     fault = route.table("fault")
     if "fault" in route and not fault.plain():
         yield Caveat("note", (*at, "fault"), "this field has no effect without `delay` or `abort`")
     for field in fault.plain():
         if fault.table(field).plain().keys().isdisjoint(("percentage", "percent")):
             now = "without `percentage` it applies to no request, as in Istio"
-            yield from _changed((*at, "fault", field), now, "applied it to every request")
+            yield from _changed_meaning((*at, "fault", field), now, "applied it to every request")
 
 
-def _attempts(retries: Table, at: Keys) -> Iterator[Caveat]:
+def _check_attempts(retries: Table, at: Keys) -> Iterator[Caveat]:
     if retries.integer("attempts"):
         return
     if unused := [field for field in retries.plain() if field != "attempts"]:
@@ -124,33 +129,33 @@ def _attempts(retries: Table, at: Keys) -> Iterator[Caveat]:
             "error", (*at, unused[0]), "retries are disabled; set `attempts` to 1 or more, or remove this field"
         )
     if "attempts" not in retries:
-        yield from _changed(at, "without `attempts` no request is retried, as in Istio", "retried twice")
+        yield from _changed_meaning(at, "without `attempts` no request is retried, as in Istio", "retried twice")
 
 
-def _codes(owner: Table, at: Keys) -> Iterator[Caveat]:
+def _check_codes(owner: Table, at: Keys) -> Iterator[Caveat]:
     words = [word.strip() for word in owner.table("retries").text("retryOn").split(",")]
     if "retriable-status-codes" in words and not any(word.isdecimal() for word in words):
         now = "retriable-status-codes retries only the codes in this list, and it has none, such as 503"
-        yield from _changed((*at, "retries", "retryOn"), now, "retried 503")
+        yield from _changed_meaning((*at, "retries", "retryOn"), now, "retried 503")
 
 
-def _edited(owner: Table, direction: str) -> set[str]:
+def _edited_headers(owner: Table, direction: str) -> set[str]:
     edits = owner.table("headers").table(direction)
     names = (*edits.texts("remove"), *(name for verb in ("set", "add") for name, _value in edits.text_map(verb)))
     return {name.lower() for name in names}
 
 
-def _headers(route: Table, at: Keys) -> Iterator[Caveat]:
-    if route.table("rewrite").text("authority") and not _edited(route, "request").isdisjoint(HOST_HEADERS):
+def _check_headers(route: Table, at: Keys) -> Iterator[Caveat]:
+    if route.table("rewrite").text("authority") and not _edited_headers(route, "request").isdisjoint(HOST_HEADERS):
         yield Caveat("error", (*at, "rewrite", "authority"), "`headers` also sets the host; remove one of the two")
     destinations = route.tables("route")
     for direction in ("request", "response") if len(destinations) == 1 else ():
-        if both := _edited(route, direction) & _edited(destinations[0], direction):
+        if both := _edited_headers(route, direction) & _edited_headers(destinations[0], direction):
             text = f"the destination's value of {min(both)} wins (earlier releases applied the rule's edits last)"
             yield Caveat("change", (*at, "route", 0, "headers", direction), text)
 
 
-def _cors(route: Table, at: Keys) -> Iterator[Caveat]:
+def _check_cors(route: Table, at: Keys) -> Iterator[Caveat]:
     cors, at = route.table("corsPolicy"), (*at, "corsPolicy")
     for number, method in enumerate(cors.texts("allowMethods")):
         if method not in _CORS_METHODS:
@@ -164,11 +169,11 @@ def _cors(route: Table, at: Keys) -> Iterator[Caveat]:
 def _match(match: Table, at: Keys) -> Iterator[Caveat]:
     if match.flag("ignoreUriCase") and "regex" in match.table("uri"):
         now = "it does not apply to a regex, as in Istio; start the regex with (?i)"
-        yield from _changed((*at, "ignoreUriCase"), now, "applied it")
+        yield from _changed_meaning((*at, "ignoreUriCase"), now, "applied it")
     method = match.table("method").text("exact")
     if method != method.upper():
         now = f"methods are case-sensitive, so {method!r} does not match {method.upper()}"
-        yield from _changed((*at, "method", "exact"), now, "converted it to upper case")
+        yield from _changed_meaning((*at, "method", "exact"), now, "converted it to upper case")
     if "authority" in match:
         text = "it matches the whole Host header (earlier releases ignored its port and its case)"
         yield Caveat("change", (*at, "authority"), text)

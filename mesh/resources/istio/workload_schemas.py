@@ -3,7 +3,7 @@
 from mesh.filters.ext_authz.istio import PROVIDERS
 from mesh.resources.istio.schemas import FLAG, LABELS, PERCENT, PORT, TEXT, TEXTS, WHOLE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Unsupported, WithNote
 
 _POLICY = Fields(
     {
@@ -50,7 +50,7 @@ SIDECAR = Fields(
 )
 
 _PLAINTEXT = "without a service account or a SPIFFE ID, `mesh apply` notes that calls are in plaintext"
-_IDENTITY = Noted(TEXT, "it needs `location: MESH_INTERNAL`", told=False)  # `mtls_note` reports both
+_IDENTITY = WithNote(TEXT, "it needs `location: MESH_INTERNAL`", told=False)  # `mtls_note` reports both
 _PORTS = ByName(PORT)
 SERVICE_ENTRY = Fields(
     {
@@ -68,7 +68,7 @@ SERVICE_ENTRY = Fields(
                 essential=("*",),
             )
         ),
-        "location": Noted(Leaf("text", choices=("MESH_EXTERNAL", "MESH_INTERNAL")), _PLAINTEXT, told=False),
+        "location": WithNote(Leaf("text", choices=("MESH_EXTERNAL", "MESH_INTERNAL")), _PLAINTEXT, told=False),
         "resolution": Leaf("text", choices=("NONE", "DNS_ROUND_ROBIN", "STATIC", "DNS", "DYNAMIC_DNS")),
         "endpoints": Many(
             Fields(
@@ -117,11 +117,11 @@ TELEMETRY = Fields(
             Fields(
                 {
                     "disabled": FLAG,
-                    "providers": Noted(_PROVIDERS, "logs go to the mesh-wide access log, or else to `worker.log`"),
+                    "providers": WithNote(_PROVIDERS, "logs go to the mesh-wide access log, or else to `worker.log`"),
                     "match": Fields({"mode": _SIDES}, essential=("*",)),
                     "filter": Fields(
                         {
-                            "expression": Noted(
+                            "expression": WithNote(
                                 TEXT, "only `response.code` can be compared, as in `response.code >= 400`", told=False
                             )
                         },
@@ -137,7 +137,7 @@ TELEMETRY = Fields(
                 {
                     "randomSamplingPercentage": PERCENT,
                     "disableSpanReporting": FLAG,
-                    "providers": Noted(
+                    "providers": WithNote(
                         _PROVIDERS, "this field has no effect: spans go to each agent's `OTEL_EXPORTER_OTLP_ENDPOINT`"
                     ),
                     "match": Unsupported(

@@ -10,7 +10,7 @@ import trio.testing
 from agent.api.discovery.catalog import CatalogApi
 from agent.api.discovery.coordinates import CoordinatesApi
 from agent.api.discovery.health import HealthApi
-from agent.rpc.calls import Place
+from agent.rpc.calls import ServerCoordinate
 from agent.state.coordinates import CoordinateBatch, CoordinateSender
 from mesh.coordinate import Coordinate
 from mesh.model.catalog import Node, Service
@@ -25,7 +25,7 @@ def at(seconds):
 
 
 async def places():
-    return Place("dc2", "s1", at(0.2)), Place("dc1", "s1", at(0.0))
+    return ServerCoordinate("dc2", "s1", at(0.2)), ServerCoordinate("dc1", "s1", at(0.0))
 
 
 @pytest.fixture

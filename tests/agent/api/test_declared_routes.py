@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.middleware.permissions import guarded
-from agent.http.permission import ANYBODY, by_agent
+from agent.api.middleware.permissions import with_permission_checks
+from agent.http.permission import PUBLIC, by_agent
 from agent.http.request import Route
 from tests.support.state.declared_routes import PERMISSIONS
 from tests.tools.record_release import checkout
@@ -18,7 +18,7 @@ class Things(Endpoints):
     def __init__(self, name):
         self._name = name
 
-    @route("GET /v1/things", "List things", ANYBODY)
+    @route("GET /v1/things", "List things", PUBLIC)
     @route("GET /v1/things/:name", "Read a thing", by_agent("mesh", "read"))
     def _get(self, request):
         return self._name, request
@@ -33,7 +33,7 @@ class MoreThings(Things):
 def test_each_route_of_a_handler_has_its_own_permission_and_calls_its_own_object():
     found = [(one.pattern, one.permission, one.handler("request")) for one in Things("first").routes()]
     assert found == [
-        ("/v1/things", ANYBODY, ("first", "request")),
+        ("/v1/things", PUBLIC, ("first", "request")),
         ("/v1/things/:name", by_agent("mesh", "read"), ("first", "request")),
     ]
 
@@ -45,7 +45,7 @@ def test_a_subclass_adds_routes_without_changing_its_base():
 
 def test_a_route_without_a_permission_cannot_be_served():
     with pytest.raises(KeyError, match="GET /v1/things declares no permission"):
-        guarded([Route("GET", "/v1/things", print)], None, "n1")
+        with_permission_checks([Route("GET", "/v1/things", print)], None, "n1")
 
 
 def test_a_permission_names_only_parameters_of_its_own_path():

@@ -1,6 +1,6 @@
 """Answers that are made once for all who ask until something changes."""
 
-from agent.api.common.family import KEPT_BYTES_MAX, KEPT_MIN, REQUESTED_MAX, RESPONSE_OVERHEAD_BYTES, Given
+from agent.api.common.family import KEPT_BYTES_MAX, KEPT_MIN, REQUESTED_MAX, RESPONSE_OVERHEAD_BYTES, ResponseCache
 
 HEADERS = (("X-Consul-Index", "7"),)
 
@@ -18,7 +18,7 @@ class Shapes:
 
 
 def test_the_response_for_a_repeated_object_is_cached_with_its_headers():
-    given, shape, value = Given(), Shapes(), ("a", "b")
+    given, shape, value = ResponseCache(), Shapes(), ("a", "b")
     responses = [given.response(value, HEADERS, shape) for _ in range(4)]
     assert {response.body for response in responses} == {b'["a","b",""]'}
     assert responses[1] is responses[2] is responses[3]
@@ -28,7 +28,7 @@ def test_the_response_for_a_repeated_object_is_cached_with_its_headers():
 
 
 def test_the_oldest_responses_are_evicted_above_the_size_limit():
-    given, shape = Given(), Shapes(4 * RESPONSE_OVERHEAD_BYTES)
+    given, shape = ResponseCache(), Shapes(4 * RESPONSE_OVERHEAD_BYTES)
     values = [(number,) for number in range(KEPT_BYTES_MAX // RESPONSE_OVERHEAD_BYTES // 9 + 1)]
     for value in values * 2:
         given.response(value, HEADERS, shape)
@@ -40,7 +40,7 @@ def test_the_oldest_responses_are_evicted_above_the_size_limit():
 
 
 def test_a_minimum_number_of_responses_is_cached_regardless_of_size():
-    given, shape = Given(), Shapes(60 * RESPONSE_OVERHEAD_BYTES)
+    given, shape = ResponseCache(), Shapes(60 * RESPONSE_OVERHEAD_BYTES)
     values = [(number,) for number in range(KEPT_MIN)]
     for value in values * 3:
         given.response(value, HEADERS, shape)
@@ -48,7 +48,7 @@ def test_a_minimum_number_of_responses_is_cached_regardless_of_size():
 
 
 def test_nothing_is_cached_when_more_objects_alternate_than_fit():
-    given, shape = Given(), Shapes()
+    given, shape = ResponseCache(), Shapes()
     values = [(number,) for number in range(REQUESTED_MAX + 1)]
     for value in values * 2:
         given.response(value, HEADERS, shape)

@@ -99,7 +99,7 @@ async def test_services_and_nodes_that_a_caller_may_not_read_are_not_in_the_sums
     every_node = Rule("node", "", True, "read")
 
     def seen(*rules: Rule) -> dict[str, tuple[int, int]]:
-        found = answers.seen(store, AclAuthorizer(rules), GetCatalogSummary(), whole)
+        found = answers.filter_result(store, AclAuthorizer(rules), GetCatalogSummary(), whole)
         return {one.name: (one.instances.total, one.instances.critical) for one in found.services}
 
     assert seen(every_node, Rule("service", "", True, "read")) == {"api": (2, 1), "db": (1, 0)}

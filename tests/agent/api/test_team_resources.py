@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from agent.api.middleware.permissions import guarded
+from agent.api.middleware.permissions import with_permission_checks
 from agent.api.service_mesh.config_entries import ConfigApi
 from agent.api.service_mesh.resources import ResourcesApi
 from agent.http.server import HttpServer, TcpListen
@@ -73,7 +73,7 @@ async def send(server, nursery):
     resources = ResourcesApi(
         server.backend, "dc1", runtime, lambda name: server.backend.ask(EdgesGatherCall(0.0, name)), default_allow=False
     )
-    routes = guarded(
+    routes = with_permission_checks(
         (*resources.routes(), *ConfigApi(server.backend, "dc1", runtime).routes()), server.cluster.judge, "s1"
     )
     api = HttpServer(routes, (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), runtime)

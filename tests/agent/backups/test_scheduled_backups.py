@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-from agent.analysis.checks.servers import ServerBackups, of_backups
+from agent.analysis.checks.servers import ServerBackups, check_backups
 from agent.api.operations.diagnostics import DiagnosticsApi
 from agent.backups.archives import Captured
 from agent.backups.folder import BackupFolder
@@ -178,7 +178,7 @@ async def test_a_new_leaders_backup_restores_and_check_names_the_server_without_
         (route,) = (one for one in routes if one.pattern == "/v1/operator/backups")
         response = await route.handler(ApiRequest("GET", route.pattern, Params("")))
         servers = msgspec.json.decode(response.body, type=list[ServerBackups])
-        well, warning = of_backups(servers, max(one.last_success for one in servers))
+        well, warning = check_backups(servers, max(one.last_success for one in servers))
         assert (well.level, warning.level) == ("well", "warning")
         assert f"on {name}, 0 min old" in well.text
         assert "not scheduled on s3" in warning.text
@@ -203,4 +203,4 @@ def reported(**changes: object) -> ServerBackups:
     ],
 )
 def test_check_reports_failing_overdue_and_partly_configured_backups(servers, age_s, levels):
-    assert [one.level for one in of_backups(servers, datetime.fromtimestamp(START_S + age_s, UTC))] == levels
+    assert [one.level for one in check_backups(servers, datetime.fromtimestamp(START_S + age_s, UTC))] == levels

@@ -17,7 +17,7 @@ from mesh.acl.agents import AgentAuthorizer
 from mesh.acl.builtin import service_identity
 from mesh.acl.rights import AclAuthorizer
 from mesh.acl.suggestion import least_rules
-from mesh.acl.usage import Note
+from mesh.acl.usage import UsageRecord
 from mesh.ca.authority import trust_domain
 from mesh.ca.leaf import create_csr, pem_to_der, stated_in
 from mesh.ca.subject import subject_of
@@ -152,7 +152,7 @@ async def test_only_a_token_with_the_permission_obtains_a_namespace(servers, rig
 
 def test_a_suggested_policy_does_not_merge_namespaces_with_services():
     names = [*(f"shop-{number}" for number in range(9)), "/ns/prod/sa/web"]
-    rules = least_rules(Note("a", "service", "write", name, is_prefix=False, refused=True) for name in names)
+    rules = least_rules(UsageRecord("a", "service", "write", name, is_prefix=False, refused=True) for name in names)
     assert rules == (write("/ns/prod/sa/web"), write("shop-", is_prefix=True))
 
 

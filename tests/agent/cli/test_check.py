@@ -13,13 +13,13 @@ from click.testing import CliRunner
 
 from agent.analysis.checks import cluster
 from agent.analysis.checks.cluster import (
+    AgentSelf,
     AgentsTls,
     Certified,
     Health,
     Member,
     Mode,
     Overview,
-    Own,
     Problem,
     Proxies,
     Replication,
@@ -44,12 +44,12 @@ def server(name: str, *, healthy: bool = True) -> Server:
     return Server(name, healthy, voter=True, serf_status="alive" if healthy else "failed")
 
 
-def own(**runtime: str) -> Own:
-    return Own({}, {"runtime": {"files_max": "65536", **runtime}, "serf_lan": {"health_score": "0"}})
+def own(**runtime: str) -> AgentSelf:
+    return AgentSelf({}, {"runtime": {"files_max": "65536", **runtime}, "serf_lan": {"health_score": "0"}})
 
 
-def certified(days: int, *, is_given: str = "false") -> Own:
-    return Own({}, {"certificate": {"not_after": (NOW + timedelta(days=days)).isoformat(), "is_given": is_given}})
+def certified(days: int, *, is_given: str = "false") -> AgentSelf:
+    return AgentSelf({}, {"certificate": {"not_after": (NOW + timedelta(days=days)).isoformat(), "is_given": is_given}})
 
 
 def copies(*, enabled: bool = True, last_error: datetime = NOW) -> Replication:
@@ -73,72 +73,74 @@ SILENT = Traffic(
 @pytest.mark.parametrize(
     ("found", "levels", "said"),
     [
-        (cluster.of_agent(own()), "well well well", ""),
-        (cluster.of_agent(own(clock_behind_s="-90")), "failure well well", "90 s ahead of"),
-        (cluster.of_agent(own(files_max="1024")), "well warning well", "1024"),
-        (cluster.of_agent(Own({}, {})), "well well well", ""),  # an agent of another version
-        ([cluster.of_disk("agent", Usage(1000 * GIB, 50 * GIB, "/d"))], "well", "50.0 GiB"),
-        ([cluster.of_disk("agent", Usage(20 * GIB, GIB, "/d"))], "warning", "1.0 GiB"),
-        ([cluster.of_disk("agent", Usage(20 * GIB, GIB // 10, "/d"))], "failure", "0.1 GiB"),
-        ([cluster.of_disk("agent", Usage(20 * GIB, 10 * GIB, "/d", 1000, 1))], "failure", "inode"),
-        ([cluster.of_leader("")], "failure", "writes fail"),
+        (cluster.check_agent(own()), "well well well", ""),
+        (cluster.check_agent(own(clock_behind_s="-90")), "failure well well", "90 s ahead of"),
+        (cluster.check_agent(own(files_max="1024")), "well warning well", "1024"),
+        (cluster.check_agent(AgentSelf({}, {})), "well well well", ""),  # an agent of another version
+        ([cluster.check_disk("agent", Usage(1000 * GIB, 50 * GIB, "/d"))], "well", "50.0 GiB"),
+        ([cluster.check_disk("agent", Usage(20 * GIB, GIB, "/d"))], "warning", "1.0 GiB"),
+        ([cluster.check_disk("agent", Usage(20 * GIB, GIB // 10, "/d"))], "failure", "0.1 GiB"),
+        ([cluster.check_disk("agent", Usage(20 * GIB, 10 * GIB, "/d", 1000, 1))], "failure", "inode"),
+        ([cluster.check_leader("")], "failure", "writes fail"),
         (
-            cluster.of_servers(Health(0, (server("a"), server("b", healthy=False), server("c"))), is_for_trying=False),
+            cluster.check_servers(
+                Health(0, (server("a"), server("b", healthy=False), server("c"))), is_for_trying=False
+            ),
             "failure warning",
             "b: down",
         ),
-        (cluster.of_servers(Health(0, (server("a"),)), is_for_trying=True), "well", ""),
+        (cluster.check_servers(Health(0, (server("a"),)), is_for_trying=True), "well", ""),
         (
-            cluster.of_members([Member(f"n{i}", 4 if i else 1, {"mesh": "1"}) for i in range(15)]),
+            cluster.check_members([Member(f"n{i}", 4 if i else 1, {"mesh": "1"}) for i in range(15)]),
             "warning well",
             "14 failed: n1, n10, n11, n12, n13, n14, n2, n3, n4, n5 and 4 more",
         ),
         (
-            cluster.of_members([Member("a", 1, {"mesh": "1"}), Member("b", 1, {"mesh": "2"})]),
+            cluster.check_members([Member("a", 1, {"mesh": "1"}), Member("b", 1, {"mesh": "2"})]),
             "well warning",
             "1 on 1, 1 on 2",
         ),
-        (cluster.of_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=())), "well well", ""),
+        (cluster.check_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=())), "well well", ""),
         (
-            cluster.of_agents_tls(
+            cluster.check_agents_tls(
                 AgentsTls(required=False, gossip_encrypted=False, members=(Certified("old", "alive", "plain"),))
             ),
             "warning warning",
             "no certificate yet: old",
         ),
         (
-            cluster.of_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=(), guards_servers=False)),
+            cluster.check_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=(), guards_servers=False)),
             "warning well",
             "enough to add a server",
         ),
-        ([cluster.of_mode(Mode("deny", "allow"))], "warning", "default policy is allow"),
-        ([cluster.of_mode(Mode(mode)) for mode in ("off", "warn", "deny")], "warning warning well", "port 8500"),
-        (cluster.of_replication(copies(enabled=False)), "", ""),
-        (cluster.of_replication(copies()), "well", "replicated from dc1"),
-        (cluster.of_replication(copies(last_error=NOW + timedelta(1))), "warning", "may be stale: away"),
-        ([cluster.of_roots(root(days), NOW) for days in (900, 10, -1)], "well warning failure", "in 10 days"),
-        ([cluster.of_roots(Roots(None), NOW)], "failure", "no CA"),
+        ([cluster.check_acl_mode(Mode("deny", "allow"))], "warning", "default policy is allow"),
+        ([cluster.check_acl_mode(Mode(mode)) for mode in ("off", "warn", "deny")], "warning warning well", "port 8500"),
+        (cluster.check_replication(copies(enabled=False)), "", ""),
+        (cluster.check_replication(copies()), "well", "replicated from dc1"),
+        (cluster.check_replication(copies(last_error=NOW + timedelta(1))), "warning", "may be stale: away"),
+        ([cluster.check_roots(root(days), NOW) for days in (900, 10, -1)], "well warning failure", "in 10 days"),
+        ([cluster.check_roots(Roots(None), NOW)], "failure", "no CA"),
         (
-            [one for days in (20, 5, -1) for one in cluster.of_own_certificate(certified(days), NOW)],
+            [one for days in (20, 5, -1) for one in cluster.check_own_certificate(certified(days), NOW)],
             "well warning failure",
             "in 5 days",
         ),
-        (cluster.of_own_certificate(certified(20, is_given="true"), NOW), "warning", "in 20 days"),
-        (cluster.of_own_certificate(own(), NOW), "", ""),
-        ([cluster.of_https(NOW + timedelta(days=20), NOW)], "warning", "the API's certificate expires"),
+        (cluster.check_own_certificate(certified(20, is_given="true"), NOW), "warning", "in 20 days"),
+        (cluster.check_own_certificate(own(), NOW), "", ""),
+        ([cluster.check_https(NOW + timedelta(days=20), NOW)], "warning", "the API's certificate expires"),
         (
-            cluster.of_services(
+            cluster.check_services(
                 Overview((Service("a", 1, 2, "why a"), Service("b", 1, 1, ""), Service("c", 0, 1, "")))
             ),
             "warning failure",
             "why a",
         ),
         (
-            cluster.of_proxies(Proxies((Problem("web-sidecar-proxy", "port 80 is taken"),))),
+            cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", "port 80 is taken"),))),
             "warning",
             "port 80 is taken",
         ),
-        (cluster.of_silent(SILENT, SOME), "failure warning warning", "nothing listens at 127.0.0.1:80 on n1"),
+        (cluster.check_not_listening(SILENT, SOME), "failure warning warning", "nothing listens at 127.0.0.1:80 on n1"),
     ],
 )
 def test_each_fault_is_reported_with_its_fix(found, levels: str, said: str) -> None:
@@ -188,7 +190,7 @@ def test_a_host_without_an_agent_gets_local_checks(tmp_path) -> None:
 
 
 def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_back():
-    (finding,) = cluster.of_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED),)))
+    (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED),)))
     assert "`mesh connect envoy -proxy-id web-sidecar-proxy`" in finding.mend
     assert "-release" in finding.mend
 
@@ -197,7 +199,7 @@ def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_b
 def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, is_cause):
     why = "check 'Connect Sidecar Listening' on n1: TCP connect 10.0.0.1:21000: Connection refused"
     local = (Problem("web-sidecar-proxy", NOT_CONNECTED, "web"),)
-    (finding,) = cluster.of_services(Overview((Service("web", 1, 1, why),)), local, node)
+    (finding,) = cluster.check_services(Overview((Service("web", 1, 1, why),)), local, node)
     assert finding.mend.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
     assert ("alias_service" in finding.mend) != is_cause
 
@@ -215,12 +217,12 @@ def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, 
 def test_the_fix_follows_the_failing_check_and_not_its_output(name, fix):
     older = Service("web", 1, 1, f"1 of 1 instances critical: check '{name}' on n1: check 'Node Maintenance Mode' on x")
     current = Service("web", 1, 1, "reworded", failing_check=name, failing_node="n1")
-    assert [one.mend.endswith(fix) for one in cluster.of_services(Overview((older, current)))] == [True, True]
+    assert [one.mend.endswith(fix) for one in cluster.check_services(Overview((older, current)))] == [True, True]
 
 
 @pytest.mark.parametrize(
     ("reason", "is_port"), [("port 80: Address already in use", True), ("the previous contents stay in use", False)]
 )
 def test_only_a_port_that_is_in_use_is_reported_as_one(reason, is_port):
-    (finding,) = cluster.of_proxies(Proxies((Problem("web-sidecar-proxy", reason),)))
+    (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", reason),)))
     assert (finding.level == "failure", "stop the program" in finding.mend) == (is_port, is_port)

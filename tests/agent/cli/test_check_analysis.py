@@ -5,16 +5,16 @@ from pathlib import Path
 
 import pytest
 
-from agent.analysis.checks.cluster import Analyzed, of_policies
+from agent.analysis.checks.cluster import Analyzed, check_policies
 from agent.analysis.checks.finding import Finding, config_finding
-from agent.cli.diagnosis.check import ranked
+from agent.cli.diagnosis.check import sort_findings
 
 MANUAL = (Path(__file__).parents[3] / "docs/reference/resources.md").read_text()
 LEVELS = dict(re.findall(r"^\| `([a-z-]+)` \|.*\| (warning|failure|unknown) \|$", MANUAL, re.MULTILINE))
 
 
 def reported(code):
-    return [one for one in ranked(of_policies([Analyzed(code, "api", "text", "fix")])) if one.level != "well"]
+    return [one for one in sort_findings(check_policies([Analyzed(code, "api", "text", "fix")])) if one.level != "well"]
 
 
 def test_every_documented_code_is_reported_with_its_level():
@@ -28,12 +28,12 @@ def test_a_code_of_a_later_release_is_a_warning():
 
 def test_configuration_warnings_follow_those_about_live_traffic():
     denied, unused = Finding("services", "api", "warning", "denied"), config_finding("no-effect", "api", "", "")
-    assert ranked([unused, denied]) == [denied, unused]
+    assert sort_findings([unused, denied]) == [denied, unused]
 
 
 @pytest.mark.parametrize(("code", "is_ok"), [("no-effect", True), ("no-workload", False)])
 def test_policies_are_ok_unless_a_finding_is_about_access(code, is_ok):
-    found = of_policies([Analyzed(code, "api", "", "")])
+    found = check_policies([Analyzed(code, "api", "", "")])
     assert any((one.name, one.level) == ("policies", "well") for one in found) == is_ok
 
 

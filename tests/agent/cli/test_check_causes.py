@@ -7,14 +7,14 @@ import httpx
 import pytest
 
 from agent.analysis.checks import cluster, connection
-from agent.analysis.checks.cluster import Analyzed, Health, Member, Overview, Own, Server, Service
-from agent.analysis.checks.connection import Gauge, Metrics, has_subscriptions, of_connection
+from agent.analysis.checks.cluster import AgentSelf, Analyzed, Health, Member, Overview, Server, Service
+from agent.analysis.checks.connection import Gauge, Metrics, check_connection, has_subscriptions
 from agent.analysis.checks.finding import Finding
-from agent.analysis.checks.servers import of_raft_membership
-from agent.analysis.checks.traffic import Call, ExternalCalls, ObservedEgress, of_egress, of_traffic
+from agent.analysis.checks.servers import check_raft_membership
+from agent.analysis.checks.traffic import Call, ExternalCalls, ObservedEgress, check_egress, check_traffic
 from agent.analysis.traffic_metrics import EdgeRow, Silent, Traffic
 from agent.cli.common.client import Api, CallFailed
-from agent.cli.diagnosis.check import ranked
+from agent.cli.diagnosis.check import sort_findings
 from agent.cli.diagnosis.check_queries import Queries
 
 ALIVE, FAILED = 1, 4
@@ -27,8 +27,8 @@ def server(name: str, status: int = ALIVE, **tags: str) -> Member:
     return Member(name, status, {"role": "consul", "port": "8300", **tags})
 
 
-def own(**join: str) -> Own:
-    return Own({"RetryJoinLAN": ["10.0.0.1"]}, {"join": join, "consul": {"server": "false"}})
+def own(**join: str) -> AgentSelf:
+    return AgentSelf({"RetryJoinLAN": ["10.0.0.1"]}, {"join": join, "consul": {"server": "false"}})
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def own(**join: str) -> Own:
     ],
 )
 def test_the_first_finding_names_why_the_cluster_is_unusable(agent, members, leader, cause, fix):
-    first = ranked(of_connection(agent, members, leader))[0]
+    first = sort_findings(check_connection(agent, members, leader))[0]
     assert first.level == "failure"
     assert cause in first.text
     assert fix in first.mend
@@ -59,20 +59,20 @@ def test_the_first_finding_names_why_the_cluster_is_unusable(agent, members, lea
 
 def test_a_failed_join_matters_only_while_the_agent_is_alone_and_meant_to_join():
     def levels(agent, *members):
-        return [one.level for one in of_connection(agent, members, "10.0.0.2:8300")]
+        return [one.level for one in check_connection(agent, members, "10.0.0.2:8300")]
 
     failed = own(last_error="Connection refused")
     assert levels(failed, server("s1")) == ["warning", "well"]
     assert levels(failed, server("s1"), CLIENT) == ["well"]
-    assert levels(Own({}, failed.stats), server("s1")) == ["well"]
+    assert levels(AgentSelf({}, failed.stats), server("s1")) == ["well"]
 
 
 def test_a_subscription_stream_that_is_down_is_reported_if_the_servers_offer_one():
     assert has_subscriptions(own(), [server("s1", ft_sub="1"), server("s2", FAILED)])
     assert not has_subscriptions(own(), [server("s1", ft_sub="1"), server("s2")])
-    assert not has_subscriptions(Own({}, {"consul": {"server": "true"}}), [server("s1", ft_sub="1")])
+    assert not has_subscriptions(AgentSelf({}, {"consul": {"server": "true"}}), [server("s1", ft_sub="1")])
     gauges = [("mesh.subscriptions.current", 0), ("mesh.host1.subscriptions.current", 1), ("other", 0)]
-    found = [list(connection.of_subscriptions(Metrics((Gauge(*one),)))) for one in gauges]
+    found = [list(connection.check_subscriptions(Metrics((Gauge(*one),)))) for one in gauges]
     assert [[one.level for one in each] for each in found] == [["warning"], ["well"], []]
 
 
@@ -85,7 +85,7 @@ def diagnosed(*edges, outbound=(), inbound=(), analysis=(), silent=(), gateways=
     overview = Overview((*services, Service("ill", 1, 1, "why"), Service("plain", 0, 1, "", in_mesh=False)))
     calls = {"outbound": outbound, "inbound": inbound}
     traffic = Traffic(60, (), edges, (), silent)
-    found = of_traffic(
+    found = check_traffic(
         traffic, overview, analysis, lambda wanted: calls[wanted["direction"]], find_gateways=lambda _: gateways
     )
     return [one for one in found if one.level != "well"]
@@ -138,8 +138,8 @@ def test_a_failed_host_precedes_the_services_that_fail_with_it(instances, level)
     why = f"1 of {instances} instances critical: check 'Serf Health Status' on b: Agent not live or unreachable"
     overview = Overview(tuple(Service(name, 1, instances, why) for name in ("api", "db")))
     members = [CLIENT, Member("a", FAILED, {}), Member("b", FAILED, {})]
-    found = cluster.with_node_outages([*cluster.of_members(members), *cluster.of_services(overview)])
-    host, api, db, *_ = ranked(found)
+    found = cluster.with_node_outages([*cluster.check_members(members), *cluster.check_services(overview)])
+    host, api, db, *_ = sort_findings(found)
     assert [(one.name, one.level) for one in (host, api, db)] == [("members", level), ("api", level), ("db", level)]
     assert api.mend.endswith("mesh force-leave b")
     if level == "failure":
@@ -168,8 +168,8 @@ def test_failing_calls_that_another_finding_explains_are_not_repeated():
 def test_a_live_server_that_is_not_in_raft_is_named():
     health = Health(0, (Server("s1", healthy=True, voter=True, serf_status="alive"),))
     members = [CLIENT, server("s1"), server("s3", FAILED)]
-    assert not list(of_raft_membership(health, members))
-    (found,) = of_raft_membership(health, [*members, server("s2")])
+    assert not list(check_raft_membership(health, members))
+    (found,) = check_raft_membership(health, [*members, server("s2")])
     assert found.level == "warning"
     assert found.text == "s2: running as a server, but the leader has not added it to Raft"
 
@@ -183,7 +183,7 @@ def test_failures_precede_faults_and_faults_precede_advice():
         Finding("agent", "host", "unknown", ""),
         Finding("host", "clock", "well", ""),
     ]
-    assert ranked(reversed(order)) == order
+    assert sort_findings(reversed(order)) == order
 
 
 def responding(status: int, body: str) -> Queries:
@@ -192,7 +192,9 @@ def responding(status: int, body: str) -> Queries:
 
 
 def of_health(queries: Queries) -> list[Finding]:
-    return list(queries.evaluate("cluster", HEALTH, Health, lambda one: cluster.of_servers(one, is_for_trying=False)))
+    return list(
+        queries.evaluate("cluster", HEALTH, Health, lambda one: cluster.check_servers(one, is_for_trying=False))
+    )
 
 
 def test_the_429_of_unhealthy_servers_is_read_as_their_health():
@@ -234,7 +236,7 @@ def test_one_denied_essential_check_is_tolerated_but_not_two():
     assert queries.obstacle() is None
     of_health(queries)
     assert list(queries.coverage()) == []
-    list(queries.evaluate("agent", "/v1/agent/self", Own, cluster.of_agent))
+    list(queries.evaluate("agent", "/v1/agent/self", AgentSelf, cluster.check_agent))
     (found,) = queries.coverage()
     assert (found.level, found.text) == (
         "failure",
@@ -249,9 +251,9 @@ def test_a_token_that_only_the_agent_knows_limits_the_checks_without_a_failure()
         return httpx.Response(403, text="ACL not found")
 
     queries = Queries(Api(httpx.Client(transport=httpx.MockTransport(respond), base_url="http://agent"), "agent", {}))
-    list(queries.evaluate("agent", "/v1/agent/self", Own, lambda _: ()))
+    list(queries.evaluate("agent", "/v1/agent/self", AgentSelf, lambda _: ()))
     assert of_health(queries) == []
-    assert list(queries.evaluate("services", "/v1/mesh/overview", Overview, cluster.of_services)) == []
+    assert list(queries.evaluate("services", "/v1/mesh/overview", Overview, cluster.check_services)) == []
     (found,) = queries.coverage()
     assert found.level == "unknown"
     assert "recovery token" in found.text
@@ -270,8 +272,8 @@ def test_another_cluster_with_this_datacenters_name_is_a_failure():
         server("former.dc1", FAILED, dc="dc1", cid="b"),
         server("s1.dc2", dc="dc2", cid="c"),
     ]
-    assert not list(connection.of_datacenter_name(members, harmless))
-    (found,) = connection.of_datacenter_name(members, [*harmless, server("other.dc1", dc="dc1", cid="b")])
+    assert not list(connection.check_datacenter_name(members, harmless))
+    (found,) = connection.check_datacenter_name(members, [*harmless, server("other.dc1", dc="dc1", cid="b")])
     assert (found.level, found.text.rpartition(": ")[2]) == ("failure", "other.dc1")
 
 
@@ -279,6 +281,6 @@ def test_a_blocked_external_host_is_reported_until_it_is_allowed_or_no_longer_ca
     now = datetime(2030, 1, 1, tzinfo=UTC)
     rows = [("git", "blocked", 1), ("old", "blocked", 60), ("fixed", "blocked", 2), ("fixed", "listed", 1)]
     calls = (ExternalCalls("shop", host, 22, outcome, now - timedelta(minutes=ago)) for host, outcome, ago in rows)
-    (finding,) = of_egress(ObservedEgress(tuple(calls)), now)
+    (finding,) = check_egress(ObservedEgress(tuple(calls)), now)
     assert (finding.name, finding.level) == ("shop", "warning")
     assert "to git:22 were blocked" in finding.text

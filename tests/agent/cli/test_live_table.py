@@ -10,10 +10,10 @@ from agent.cli.observability.signals_view import (
     State,
     duration,
     edges_table,
-    fitted,
-    ordered,
+    fit_to_width,
     rate,
     services_table,
+    sort_rows,
 )
 
 
@@ -108,10 +108,10 @@ def test_the_table_fits_a_screen_of_any_size(live, width, height):
 
 def test_narrow_terminals_lose_columns_from_the_right_and_never_the_name():
     table = edges_table(Traffic(60, (), EDGES, ()))
-    rows = ordered(table.rows, "name")
-    assert fitted(table, rows, 200)[0].split()[-1] == "LAST"
-    assert fitted(table, rows, 28)[1].split() == ["api", "db", "10.0/s", "90.0%"]
-    assert fitted(table, rows, 3) == ["FRO", "api", "web", "x"]
+    rows = sort_rows(table.rows, "name")
+    assert fit_to_width(table, rows, 200)[0].split()[-1] == "LAST"
+    assert fit_to_width(table, rows, 28)[1].split() == ["api", "db", "10.0/s", "90.0%"]
+    assert fit_to_width(table, rows, 3) == ["FRO", "api", "web", "x"]
 
 
 def test_numbers_are_shown_with_no_false_precision():

@@ -2,11 +2,11 @@
 
 import pytest
 
-from agent.analysis.checks.proxies import Proxy, ProxyList, StaleAgent, of_updates
+from agent.analysis.checks.proxies import Proxy, ProxyList, StaleAgent, check_updates
 
 
 def problems(*proxies, stale=()):
-    found = of_updates(ProxyList(proxies, stale), own_node="here")
+    found = check_updates(ProxyList(proxies, stale), own_node="here")
     return [(one.level, one.text.partition(":")[0]) for one in found if one.level != "well"]
 
 
@@ -29,7 +29,7 @@ def test_a_proxy_on_another_host_is_named_if_it_is_behind(state, age_s, level):
 
 
 def test_agents_that_the_servers_cannot_track_are_not_reported_as_current():
-    (found,) = of_updates(ProxyList((), (), untracked_agents=("c1",)))
+    (found,) = check_updates(ProxyList((), (), untracked_agents=("c1",)))
     assert (found.level, found.text.partition(":")[0]) == ("unknown", "not checked for c1")
 
 
@@ -39,5 +39,5 @@ def test_a_proxy_that_is_starting_or_has_an_older_agent_is_no_problem():
 
 def test_a_revoked_node_is_not_reported_as_cut_off_from_the_servers():
     found = ProxyList((proxy("pending", 200),), (StaleAgent("c1", 200), StaleAgent("c2", 90)))
-    ((text, fix),) = ((one.text, one.mend) for one in of_updates(found, revoked=("c1",)))
+    ((text, fix),) = ((one.text, one.mend) for one in check_updates(found, revoked=("c1",)))
     assert ("c1" in text + fix, "port 8300 to c2" in fix) == (False, True)

@@ -3,8 +3,8 @@
 import pytest
 
 from agent.analysis.checks.cluster import Overview
-from agent.analysis.checks.remote_clusters import Peering, RemoteCluster, of_remote_clusters
-from agent.analysis.checks.traffic import of_traffic
+from agent.analysis.checks.remote_clusters import Peering, RemoteCluster, check_remote_clusters
+from agent.analysis.checks.traffic import check_traffic
 from agent.analysis.traffic_metrics import EdgeRow, FailingHop, ServiceRow, Traffic
 from agent.cli.common.failing_hops import failing_hop
 from agent.cli.observability import signals_view
@@ -29,7 +29,7 @@ class Server:
 )
 def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
     problem = import_problem(servers)
-    (found,) = of_remote_clusters([RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=problem)], ())
+    (found,) = check_remote_clusters([RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=problem)], ())
     assert (found.name, found.level) == ("datacenter dc2", level)
     assert problem in found.text
     assert fix in found.mend
@@ -46,16 +46,16 @@ def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
 )
 def test_a_peering_is_reported_once_also_without_permission_to_read_it(state, problem, level):
     cluster = RemoteCluster("east", is_peer=True, is_trusted=True, problem=problem)
-    (found,) = of_remote_clusters([cluster], [Peering("east", state, problem)])
+    (found,) = check_remote_clusters([cluster], [Peering("east", state, problem)])
     assert (found.level, bool(found.mend)) == (level, level != "well")
-    assert [one.text for one in of_remote_clusters([cluster], ())] == ([problem] if problem else [])
+    assert [one.text for one in check_remote_clusters([cluster], ())] == ([problem] if problem else [])
 
 
 def test_failing_remote_calls_name_their_hop_and_are_no_misspelled_upstream():
     hop = FailingHop("api@dc2", "remote gateway", "dc2 has no mesh gateway", "start one")
-    (found,) = of_traffic(TRAFFIC, Overview(()), (), lambda _: (), lambda *_: hop)
+    (found,) = check_traffic(TRAFFIC, Overview(()), (), lambda _: (), lambda *_: hop)
     assert found.text.endswith("api@dc2 fails at the hop `remote gateway`: dc2 has no mesh gateway")
-    (found,) = of_traffic(TRAFFIC, Overview(()), (), lambda _: ())
+    (found,) = check_traffic(TRAFFIC, Overview(()), (), lambda _: ())
     assert "mesh explain -from web -to api@dc2" in found.mend
     assert signals_view.services_table(TRAFFIC, signals_view.Overview(())).rows[0].cells[-1] == "in the datacenter dc2"
 

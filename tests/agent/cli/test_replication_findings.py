@@ -2,11 +2,11 @@
 
 import pytest
 
-from agent.analysis.checks.replication import EntryReplication, Restriction, of_entry_replication
+from agent.analysis.checks.replication import EntryReplication, Restriction, check_entry_replication
 
 
 def findings(primary="dc1", *, enabled=True, **fields):
-    return list(of_entry_replication(EntryReplication("dc2", primary, enabled, **fields)))
+    return list(check_entry_replication(EntryReplication("dc2", primary, enabled, **fields)))
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,13 @@
 
 import pytest
 
-from agent.analysis.checks.cluster import Member, Own
-from agent.analysis.checks.settings import AuthMethod, of_auth_method, of_intention_policies, of_server_settings
+from agent.analysis.checks.cluster import AgentSelf, Member
+from agent.analysis.checks.settings import (
+    AuthMethod,
+    check_auth_method,
+    check_intention_policies,
+    check_server_settings,
+)
 from agent.config import load
 from agent.gossip.security_tags import security_tags
 from agent.gossip.servers import CLIENT_ROLE, SERVER_ROLE, VERSION_TAG
@@ -42,16 +47,16 @@ def members(tmp_path):
     ],
 )
 def test_an_agent_with_another_default_than_the_cluster_is_named(members, cluster, settings, level, text):
-    own = Own({"NodeName": "s1"}, {"default_policy": {"cluster_intentions": cluster}})
-    found = list(of_intention_policies(own, members(**settings)))
+    own = AgentSelf({"NodeName": "s1"}, {"default_policy": {"cluster_intentions": cluster}})
+    found = list(check_intention_policies(own, members(**settings)))
     assert [one.level for one in found] == level.split()
     assert all(text in one.text and one.mend for one in found)
 
 
 @pytest.mark.parametrize(("policy", "levels"), [("allow", ["failure"]), ("deny", [])])
 def test_the_policy_of_an_older_agent_is_known_on_its_own_host(members, policy, levels):
-    own = Own({"NodeName": "c1", "DefaultIntentionPolicy": policy}, {})
-    assert [one.level for one in of_intention_policies(own, members(s1=DENY, c1=OLDER))] == levels
+    own = AgentSelf({"NodeName": "c1", "DefaultIntentionPolicy": policy}, {})
+    assert [one.level for one in check_intention_policies(own, members(s1=DENY, c1=OLDER))] == levels
 
 
 @pytest.mark.parametrize(
@@ -68,12 +73,12 @@ def test_the_policy_of_an_older_agent_is_known_on_its_own_host(members, policy, 
     ],
 )
 def test_servers_that_disagree_are_named(members, first, second, text):
-    found = list(of_server_settings(members(s1=first, s2=second, s3=OLDER, c1="")))
+    found = list(check_server_settings(members(s1=first, s2=second, s3=OLDER, c1="")))
     assert [text in one.text for one in found] == ([True] if text else [])
 
 
 def test_a_stored_auth_method_with_an_unknown_key_is_a_failure():
-    assert not list(of_auth_method(AuthMethod("corp", "jwt", {"BoundIssuer": "a"})))
-    (found,) = of_auth_method(AuthMethod("corp", "jwt", {"BoundIsuer": "a"}))
+    assert not list(check_auth_method(AuthMethod("corp", "jwt", {"BoundIssuer": "a"})))
+    (found,) = check_auth_method(AuthMethod("corp", "jwt", {"BoundIsuer": "a"}))
     assert (found.level, found.name) == ("failure", "auth method corp")
     assert "did you mean BoundIssuer" in found.text

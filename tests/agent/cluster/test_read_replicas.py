@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.analysis.checks.cluster import Health, Server, of_servers
+from agent.analysis.checks.cluster import Health, Server, check_servers
 from agent.config import load
 from agent.gossip import servers as membership
 from agent.leader import voters
@@ -116,7 +116,7 @@ def test_a_voter_is_demoted_only_if_the_others_keep_a_quorum(
 )
 def test_check_reports_replicas_apart_from_voters(is_healthy: bool, is_voter: bool, expected: str) -> None:
     replica = Server("r1", is_healthy, is_voter, "alive", read_replica=True)
-    found, _losses = of_servers(Health(failure_tolerance=1, servers=(replica,)), is_for_trying=False)
+    found, _losses = check_servers(Health(failure_tolerance=1, servers=(replica,)), is_for_trying=False)
     assert expected in found.text
 
 

@@ -5,7 +5,7 @@ import time
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from agent.analysis.checks.cluster import Member, of_members
+from agent.analysis.checks.cluster import Member, check_members
 from agent.cluster import voter_clocks
 from agent.cluster.voter_clocks import majority_time
 from agent.rpc import pool
@@ -92,7 +92,7 @@ async def test_a_leader_with_a_wrong_clock_hands_over_and_is_named_everywhere(mo
 
         def diagnosis():
             members = [Member(one.name, 1, dict(one.tags)) for one in client.cluster.gossip.members()]
-            return [one.text for one in of_members(members) if one.name == "clocks"]
+            return [one.text for one in check_members(members) if one.name == "clocks"]
 
         cluster.clock_shifts_s[name] = -2 * HOUR_S
         await until(lambda: cluster.leader() not in (None, wrong) and diagnosis())

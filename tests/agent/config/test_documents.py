@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from agent.config import AgentConfig, load
 from agent.config.hcl import MalformedHcl, parse_hcl
 from agent.definitions import check_definitions, configured_checks, configured_entries, configured_services
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from mesh.errors import ConfigError
 
 SAME = {
@@ -157,7 +157,7 @@ def test_a_yaml_number_in_place_of_a_string_is_rejected_unless_it_is_lossless(tm
 def test_ignored_files_in_a_folder_are_named(tmp_path: Path) -> None:
     for name in ("a.hcl", "b.conf", ".b.conf.swp"):
         written(tmp_path, name, "")
-    with collected(lenient=False) as notices:
+    with collect_warnings(lenient=False) as notices:
         load({"data-dir": "/d", "bind": "127.0.0.1"}, [tmp_path])
     assert notices == [
         f"{tmp_path}/b.conf: not read: its name ends in none of .hcl, .json, .toml, .yaml, .yml; rename it or set "
@@ -177,7 +177,7 @@ def test_durations_without_a_unit_are_rejected_except_in_files_of_an_earlier_rel
     assert refusal(path) == (
         'a.hcl:2: dns_config.node_ttl: 5 without a unit is nanoseconds; write "5s" if seconds are meant'
     )
-    with collected(lenient=True) as notices:
+    with collect_warnings(lenient=True) as notices:
         config = load({"bind": "127.0.0.1"}, [path])
         check_definitions(config)
     assert config.dns.node_ttl_s == 5e-9
@@ -264,7 +264,7 @@ def test_two_services_with_one_id_are_distinguished_or_rejected(tmp_path: Path) 
 def test_a_check_of_a_service_that_the_files_do_not_have_is_noted(tmp_path: Path) -> None:
     """It may have been registered through the API."""
     text = 'service { name = "web" }\ncheck { name = "up" service_id = "wbe" ttl = "30s" }'
-    with collected(lenient=False) as notices:
+    with collect_warnings(lenient=False) as notices:
         check_definitions(load({"data-dir": "/d", "bind": "127.0.0.1"}, [written(tmp_path, "a.hcl", text)]))
     assert notices == [f"{tmp_path}/a.hcl:2: check: no service of these files has the ID wbe; did you mean web?"]
 

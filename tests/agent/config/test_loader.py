@@ -14,7 +14,7 @@ from agent.config.values import RpcTls, TlsListener
 from agent.definitions import configured_checks, configured_services
 from agent.host.host import own_node
 from agent.logs.targets import LogFile
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from mesh.errors import ConfigError
 
 
@@ -328,7 +328,7 @@ def test_a_bad_value_gives_a_one_line_error_with_its_file_and_key(tree: object, 
 
 
 def test_an_empty_gossip_key_is_reported(tmp_path: Path) -> None:
-    with collected(lenient=False) as notices:
+    with collect_warnings(lenient=False) as notices:
         assert loaded({"encrypt": ""}, tmp_path).gossip_key == b""
     assert "gossip is not encrypted" in notices[0]
 
@@ -336,7 +336,7 @@ def test_an_empty_gossip_key_is_reported(tmp_path: Path) -> None:
 def test_the_configuration_of_consuls_test_kits_starts_an_agent(tmp_path: Path) -> None:
     """An HTTPS port without a certificate, as Consul's own kit has it."""
     tree = {"segments": None, "ports": {"https": 8501}, "peering": {"enabled": True}, "version": "1.21.0"}
-    with collected(lenient=True) as notices:
+    with collect_warnings(lenient=True) as notices:
         assert loaded(tree, tmp_path).ports.https == PORT_OFF
     assert len(notices) == 1
     assert "ports.https: needs tls.https.cert_file" in notices[0]
@@ -457,7 +457,7 @@ def test_the_default_certificate_opens_the_xds_port_only_on_request(tmp_path, mo
 def test_defaults_that_only_other_listeners_complete_still_load_without_xds(tmp_path, port):
     defaults = {"cert_file": "agent.pem", "key_file": "agent-key.pem", "verify_incoming": True}
     tls = {"defaults": defaults, "https": {"ca_file": "ca.pem"}, "internal_rpc": {"ca_file": "ca.pem"}}
-    with collected(lenient=True) as warnings:
+    with collect_warnings(lenient=True) as warnings:
         config = loaded({"tls": tls, "ports": {"grpc_tls": port}}, tmp_path)
     assert (config.tls_https.verify_incoming, config.client_binds("grpc_tls")) == (True, ())
     assert any("xDS over TLS stays off" in text for text in warnings) == (port != PORT_OFF)

@@ -3,13 +3,13 @@
 import pytest
 import trio
 
-from agent.dataplane.telemetry.signals import counted
+from agent.dataplane.telemetry.signals import count_calls
 from mesh.proxy.sidecar_config import LimitsConfig
 from tests.agent.dataplane.own_sidecars import until_end
 
 
 def counts_of(world):
-    return [one.counts for one in counted(world.tables._acceptors.values())]
+    return [one.counts for one in count_calls(world.tables._acceptors.values())]
 
 
 @pytest.mark.parametrize(

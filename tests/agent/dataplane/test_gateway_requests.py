@@ -10,7 +10,7 @@ import pytest
 
 from agent.dataplane.control import Describe
 from agent.dataplane.downstream.target_selection import STARTED_TARGETS_MAX
-from mesh.jwt.rules import TokenPlace, TokenRule
+from mesh.jwt.rules import JwtSource, TokenRule
 from mesh.model.match import PathMatch, RouteMatch, StringMatch
 from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, SourceRule, TerminatedTls
 from mesh.resources.istio.authorization import AccessPolicy, with_policies
@@ -266,7 +266,7 @@ def test_jwts_cors_and_route_limits_work_as_in_sidecars(edge):
 
 def test_a_request_that_the_gateway_rejects_early_is_logged_without_its_jwt(edge, tmp_path):
     log = AccessLogConfig(str(tmp_path / "access.log"), text_format="%RESPONSE_CODE% %REQ(:PATH)%")
-    tokens = (TokenRule(issuer=ISSUER, keys=jwks(), places=(TokenPlace("query", "jwt"),)),)
+    tokens = (TokenRule(issuer=ISSUER, keys=jwks(), places=(JwtSource("query", "jwt"),)),)
     edge.apply(edge.chain(routes=table(Rule(API)), tokens=tokens), sidecar={"access_log": log})
 
     assert ask(edge.client(), "/?jwt=secret&a=b", "x_odd: 1")[0] == 400

@@ -9,7 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.dataplane.describe import _state, _to
+from agent.dataplane.describe import _state, _targets_to
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.resolver import Names
 from agent.dataplane.telemetry.metrics import TargetMetrics
@@ -264,7 +264,7 @@ async def test_an_endpoint_is_reported_as_unreachable_until_a_probe_succeeds(aut
     target = PooledTarget(Reactor(), random.Random(0), TargetMetrics({"envoy_cluster_name": "api"}), Names())
     endpoints = (EndpointConfig("far", "192.0.2.1", 1),)
     target.update(TargetConfig("api@dc2", (), endpoints=endpoints, service="api", spans_clusters=True))
-    assert list(_to("api@dc2", [target])) == [target]
+    assert list(_targets_to("api@dc2", [target])) == [target]
     (endpoint,) = target.endpoints
     endpoint.suspend()
     assert endpoint.suspension.wake(endpoint.suspension.ends_at)

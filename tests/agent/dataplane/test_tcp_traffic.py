@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from agent.dataplane.downstream.tcp import spoken
+from agent.dataplane.downstream.tcp import detect_protocol
 from mesh.proxy.sidecar_config import EndpointConfig, SourceRule
 from tests.support.agents.workers import protocols
 
@@ -153,4 +153,4 @@ def test_tcp_connections_are_counted_by_their_detected_protocol(pair):
     ],
 )
 def test_a_protocol_is_detected_from_its_first_bytes(first, protocol):
-    assert spoken(first) == protocol
+    assert detect_protocol(first) == protocol

@@ -28,7 +28,7 @@ def connected(version=ssl.TLSVersion.TLSv1_3):
     client = records.wrap(context, server_side=False, server_name=None)
     server = records.wrap(context_of(server_context), server_side=True, server_name=None)
     for end in (client, server, client, server, client):
-        records.shake_hands(end, records.to_send())
+        records.continue_handshake(end, records.to_send())
     return client, server
 
 
@@ -97,7 +97,7 @@ def test_a_peer_that_negotiates_short_records_gets_all_of_a_long_read(tmp_path):
         command = ["openssl", "s_client", "-quiet", "-maxfraglen", "512", "-cert", identity, "-connect", address]
         with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output), listener.accept()[0] as sock:
             sock.settimeout(TIMEOUT_S)
-            while (data := sock.recv(RECORD_BYTES)) and records.shake_hands(server, data) is None:
+            while (data := sock.recv(RECORD_BYTES)) and records.continue_handshake(server, data) is None:
                 sock.sendall(records.to_send())
             sent = encrypt(server, read(text))
             sock.sendall(sent)

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from agent.definitions.config_entry import checked_config_entry
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, schema_of
-from agent.parsing.notices import collected
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, KeepZero, Named, schema_of
+from agent.parsing.notices import collect_warnings
 from agent.parsing.strict_json import MalformedJson
 from mesh.effective.upstream import upstream_config
 from mesh.envoy.options import options_for
@@ -106,7 +106,7 @@ def base():
 
 def fields(shape, path=()) -> Iterator[tuple[tuple[str | int, ...], str]]:
     """Yield the keys and the type of each leaf. A list stands for its first item, and a map for its key `v1`."""
-    if isinstance(shape, Always | Kept):
+    if isinstance(shape, Always | KeepZero):
         yield from fields(shape.shape, path)
     elif isinstance(shape, Named):
         yield from fields(shape.value, (*path, "v1"))
@@ -286,7 +286,7 @@ def effect(kind, keys, leaf):
     values = next((pair for end, pair in VALUES.items() if re.search(f"(?:{end})$", dotted(keys))), None)
     first, second = ({"Kind": kind, **with_value(base()[kind][0], keys, one)} for one in values or BY_TYPE[leaf])
     try:
-        with collected(lenient=False) as notices:
+        with collect_warnings(lenient=False) as notices:
             entry = checked_config_entry(first)
     except (MeshError, MalformedJson):
         return "rejected"

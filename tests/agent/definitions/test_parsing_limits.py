@@ -12,7 +12,7 @@ from agent.config.hcl import MalformedHcl, parse_hcl
 from agent.definitions.acl_rules import RULES_MAX, policy_rules
 from agent.definitions.config_entry import checked_config_entry
 from agent.definitions.resources import DOCUMENT_CHARACTERS_MAX, DOCUMENTS_MAX, read_resources
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX, has_more_values
 from agent.parsing.yaml_limits import ALIAS_VALUES_MAX, TooManyValues
 from mesh.errors import ConfigError, InvalidRequest, Refused
@@ -94,7 +94,7 @@ def test_a_series_of_costly_patterns_shares_one_limit():
 
 def test_a_config_file_keeps_its_costly_patterns():
     entry = {"Kind": "service-resolver", "Name": "web", "Subsets": {"a": {"Filter": r"Node.Node matches `\pL{50}`"}}}
-    with collected(lenient=True):
+    with collect_warnings(lenient=True):
         assert checked_config_entry(entry).name == "web"
     with pytest.raises((InvalidRequest, Refused), match="compile cost limit"):
         checked_config_entry(entry)

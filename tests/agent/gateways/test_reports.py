@@ -6,7 +6,7 @@ import trio.testing
 
 from agent.definitions import service_definition
 from agent.gateways.health import STARTING, GatewayCheck, Report
-from agent.services.entries import cut_output
+from agent.services.entries import truncate_output
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.ca.key_pairs import matching_key_pem
@@ -25,7 +25,7 @@ from tests.support.gateways.gateway_api import Cluster, gateway, listener
 
 def test_many_problems_do_not_cut_off_the_confirmation_of_challenges():
     report = Report("warning", ("a certificate has expired",) * 1000, confirmations=("confirmed",))
-    assert "confirmed" in cut_output(report.output, 4096).splitlines()
+    assert "confirmed" in truncate_output(report.output, 4096).splitlines()
 
 
 async def register_edge(state, port):

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from agent.gossip.driver import GossipDriver
-from agent.gossip.join import Joining, LastRun, pauses, retry_join, without_own
+from agent.gossip.join import Joining, LastRun, retry_delays, retry_join, without_own
 from mesh.errors import ConfigError
 from mesh.gossip.events import UserEventReceived
 from tests.support.agents.clusters import until, world
@@ -125,5 +125,5 @@ async def test_a_restarted_agent_finds_its_peers_and_receives_only_new_events(tm
 
 
 def test_agents_that_start_together_need_not_wait_a_whole_interval_for_each_other() -> None:
-    assert list(islice(pauses(30.0), 7)) == [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0]
-    assert list(islice(pauses(0.5), 2)) == [0.5, 0.5]
+    assert list(islice(retry_delays(30.0), 7)) == [1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0]
+    assert list(islice(retry_delays(0.5), 2)) == [0.5, 0.5]

@@ -6,12 +6,12 @@ from functools import partial
 import trio
 import trio.testing
 
-from agent.http.arrivals import Arrivals, Seen
+from agent.http.arrivals import IdlePoller, PollResult
 from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_an_external_event_wakes_the_waiter_but_not_after_shutdown(nursery):
-    arrivals, news = Arrivals(), []
+    arrivals, news = IdlePoller(), []
     ours, theirs = socket.socketpair()
     scope = trio.CancelScope()
     ended = trio.Event()
@@ -25,7 +25,7 @@ async def test_an_external_event_wakes_the_waiter_but_not_after_shutdown(nursery
     arrivals.add(ours.fileno())
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as waiters:
-            waiters.start_soon(arrivals.wait, ours.fileno(), lambda: Seen.END if news else Seen.NOTHING)
+            waiters.start_soon(arrivals.wait, ours.fileno(), lambda: PollResult.END if news else PollResult.NOTHING)
             await trio.testing.wait_all_tasks_blocked()
             news.append("a write was applied")
             arrivals.look_soon(ours.fileno())
@@ -38,16 +38,16 @@ async def test_an_external_event_wakes_the_waiter_but_not_after_shutdown(nursery
 
 
 async def test_an_end_of_input_after_data_is_noticed(nursery):
-    arrivals, received = Arrivals(), []
+    arrivals, received = IdlePoller(), []
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
 
-    def look() -> Seen:
+    def look() -> PollResult:
         try:
             received.append(ours.recv(100))
         except BlockingIOError:
-            return Seen.NOTHING
-        return Seen.ALL if received[-1] else Seen.END
+            return PollResult.NOTHING
+        return PollResult.ALL if received[-1] else PollResult.END
 
     nursery.start_soon(arrivals.run)
     arrivals.add(ours.fileno())
@@ -63,20 +63,20 @@ async def test_an_end_of_input_after_data_is_noticed(nursery):
 
 
 async def test_requests_that_arrive_during_a_batch_are_served_before_other_tasks_run(nursery):
-    arrivals, order = Arrivals(), []
+    arrivals, order = IdlePoller(), []
     pairs = [socket.socketpair() for _ in range(3)]
 
-    def look(position: int) -> Seen:
+    def look(position: int) -> PollResult:
         ours = pairs[position][0]
         try:
             ours.recv(100)
         except BlockingIOError:
-            return Seen.NOTHING
+            return PollResult.NOTHING
         order.append(position)
         if position == 0:
             pairs[2][1].send(b"meanwhile")
             trio.lowlevel.current_trio_token().run_sync_soon(order.append, "others")
-        return Seen.ALL
+        return PollResult.ALL
 
     async with trio.open_nursery() as waiters:
         for position, (ours, _) in enumerate(pairs):

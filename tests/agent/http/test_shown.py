@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.http.shown import shown
+from agent.http.shown import loggable_target
 
 UUID = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
 
@@ -25,15 +25,15 @@ UUID = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
     ],
 )
 def test_secrets_are_redacted(target, logged):
-    assert shown(target) == logged
+    assert loggable_target(target) == logged
 
 
 @pytest.mark.parametrize("target", ["/v1/acl/token/self", f"/v1/kv/{UUID}%0A", f"/v1/session/renew/{UUID}"])
 def test_other_targets_stay_whole(target):
-    assert shown(target) == target
+    assert loggable_target(target) == target
 
 
 def test_a_successful_request_keeps_its_accessor_but_no_credential():
-    assert shown(f"/v1/acl/token/{UUID}", succeeded=True) == f"/v1/acl/token/{UUID}"
-    assert UUID not in shown(f"/v1/query/{UUID}/execute", succeeded=True)
-    assert UUID not in shown(f"/v1/kv/a&token={UUID}", succeeded=True)
+    assert loggable_target(f"/v1/acl/token/{UUID}", succeeded=True) == f"/v1/acl/token/{UUID}"
+    assert UUID not in loggable_target(f"/v1/query/{UUID}/execute", succeeded=True)
+    assert UUID not in loggable_target(f"/v1/kv/a&token={UUID}", succeeded=True)

@@ -11,7 +11,7 @@ import trio
 from agent.leader.replication.control import ReplicationControl
 from agent.leader.replication.feed import EntryFeed
 from agent.leader.replication.follower import EntryFollower
-from agent.leader.token_copies import TokenCopies
+from agent.leader.token_copies import AclReplicator
 from agent.rpc.calls import CALLS, ReplicationCall, decode_result, encode_result
 from agent.rpc.failures import unknown_to_server
 from agent.state.watches import Watches
@@ -109,7 +109,7 @@ class Leader:
             self.store, self._watches, verify, _EPOCHS.__next__, datacenter=self.name, primary=follower.primary
         )
         clock = {"datacenter": self.name, "unix_time_s": trio.current_time}
-        tokens = TokenCopies(self.store, self._watches, None, None, random.Random(1), name=self.name, **clock)
+        tokens = AclReplicator(self.store, self._watches, None, None, random.Random(1), name=self.name, **clock)
         self._control = ReplicationControl(self.store, follower, verify, self._rights, **clock, tokens=tokens)
         await follower.begin()
         self.store.roots.cluster_id = self._cluster_id

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from agent.net.batch_listener import BatchListener
-from agent.net.spare_descriptors import AGENT_SPARES, spares_held, with_spares
+from agent.net.spare_descriptors import AGENT_SPARES, hold_spares, with_spares
 from agent.raft.store import SqliteRaftStore
 from agent.rpc.connection import open_connection
 from agent.rpc.frames import Purpose
@@ -26,7 +26,7 @@ META = SnapshotMeta(1, 1, Configuration((Server("a", "a:1"),)))
 
 
 def test_only_essential_calls_get_spares_and_each_leaves_those_that_are_kept():
-    with ExitStack() as opened, spares_held(3), no_free_descriptors():
+    with ExitStack() as opened, hold_spares(3), no_free_descriptors():
         for _ in range(2):
             with pytest.raises(OSError, match="Too many open files"):
                 socket.socket()
@@ -39,7 +39,7 @@ def test_only_essential_calls_get_spares_and_each_leaves_those_that_are_kept():
 def test_closing_a_file_returns_its_spare_descriptor_and_all_are_closed_at_exit(tmp_path):
     key = agents.new_key()
     pem, key_pem = agents.self_signed(key, "n", serial_number=1, now_s=1e9), agents.key_pem(key)
-    with spares_held(2):
+    with hold_spares(2):
         with no_free_descriptors():
             for number in range(5):
                 replace_file(tmp_path / "file", b"%d" % number)
@@ -55,7 +55,7 @@ def test_closing_a_file_returns_its_spare_descriptor_and_all_are_closed_at_exit(
 def test_raft_stores_a_snapshot_with_spares_and_names_the_limit_without_them(tmp_path):
     store = SqliteRaftStore(tmp_path)
     store.load()
-    with spares_held(2), no_free_descriptors():
+    with hold_spares(2), no_free_descriptors():
         store.save_snapshot(META, [b"state"])
         assert list(store.snapshot_chunks(1)) == [b"state"]
     with no_free_descriptors(), pytest.raises(StorageFailed, match="raise the limit of open files"):
@@ -65,7 +65,7 @@ def test_raft_stores_a_snapshot_with_spares_and_names_the_limit_without_them(tmp
 
 @pytest.mark.parametrize("is_server_host", [False, True])
 async def test_agents_still_dial_and_servers_accept_only_each_other(is_server_host):
-    with spares_held(AGENT_SPARES):
+    with hold_spares(AGENT_SPARES):
         async with running(is_server_host=lambda _: is_server_host) as (_, server, _pool, address):
             with no_free_descriptors():
                 if is_server_host:

@@ -23,7 +23,7 @@ from agent.rpc.calls import (
     StatusCall,
     decode_result,
     encode_result,
-    is_done_once,
+    is_unsafe_to_retry,
 )
 from mesh.model.ca import CaConfig
 from mesh.model.command import Applied, KvDelete
@@ -86,11 +86,11 @@ def test_the_wire_format_of_calls_is_stable(call, fields):
 
 def test_only_calls_with_side_effects_are_at_most_once():
     write, poll = ApplyCall(KvDelete("k")), EdgesPollCall("n")
-    assert is_done_once(CALLS.encode(write))
-    assert is_done_once(CALLS.encode(ElsewhereCall("dc2", CALLS.encode(write))))
-    assert not is_done_once(CALLS.encode(ReadCall(GetCaRoots(), ReadOptions())))
-    assert not is_done_once(CALLS.encode(poll))  # it waits for a minute
-    assert not is_done_once(b"of a later version")
+    assert is_unsafe_to_retry(CALLS.encode(write))
+    assert is_unsafe_to_retry(CALLS.encode(ElsewhereCall("dc2", CALLS.encode(write))))
+    assert not is_unsafe_to_retry(CALLS.encode(ReadCall(GetCaRoots(), ReadOptions())))
+    assert not is_unsafe_to_retry(CALLS.encode(poll))  # it waits for a minute
+    assert not is_unsafe_to_retry(b"of a later version")
 
 
 def test_responses_are_typed_by_their_call():

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from agent.definitions import ServiceDefinition, check_definition, service_definition
 from agent.services import local_files
-from agent.services.entries import cut_output
+from agent.services.entries import truncate_output
 from agent.services.local_state import LocalState
 from agent.services.sidecar_ports import HOLD_S
 from agent.sidecars.departures import OUTBOUND_S
@@ -325,7 +325,7 @@ async def test_check_output_can_be_discarded() -> None:
 @unhurried
 @given(st.text(), st.integers(1, 50))
 def test_cut_output_never_splits_a_character(output: str, limit: int) -> None:
-    cut = cut_output(output, limit)
+    cut = truncate_output(output, limit)
     cut.encode()
     assert cut == output or len(cut.partition(" ... (captured")[0].encode()) <= limit
 

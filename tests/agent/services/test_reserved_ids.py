@@ -5,7 +5,7 @@ import trio
 import trio.testing
 
 from agent.definitions import ServiceDefinition, check_definition, service_definition
-from agent.parsing.notices import collected
+from agent.parsing.notices import collect_warnings
 from agent.services.local_state import LocalState
 from agent.services.synchronizer import Synchronizer
 from agent.system.runtime import Runtime
@@ -45,7 +45,7 @@ def test_the_service_of_the_servers_is_rejected(body):
 
 
 def test_a_file_of_an_earlier_release_loads_with_its_check_renamed():
-    with collected(lenient=True) as notices:
+    with collect_warnings(lenient=True) as notices:
         definition = service_definition({"Name": "web", "Check": {"CheckID": "serfHealth", "TTL": "1m"}})
     assert [check.check_id for check in definition.checks] == ["renamed:serfHealth"]
     assert "is reserved" in notices[0]

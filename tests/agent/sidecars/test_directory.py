@@ -10,7 +10,7 @@ from agent.workers.usage import ServiceUsage
 from mesh.model.catalog import Node, ServiceAddress, ServicePort, TransparentProxy
 from mesh.model.command import ConfigEntrySet, EntriesApply, Register, VirtualIpsAssign, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
-from mesh.proxy.resources import difference, merged
+from mesh.proxy.resources import apply_change, difference
 from mesh.proxyconfig.virtual import PRELOAD_SERVICES
 from tests.support.sidecars.managed_sidecars import WEB, Agent, proxy_of, running, settle
 
@@ -58,8 +58,8 @@ async def test_a_new_service_changes_only_the_directory(autojump_clock, cluster)
         change = difference(before, after)
         assert (listeners(agent), change.sidecars) == ({}, ())
         assert {key for key in change.directory if key[:3] == "10."} == {"10.96.0.99", "10.244.0.99 8080"}
-        assert merged(before, change).directory == after.directory
-        assert merged(after, difference(after, before)).directory == before.directory
+        assert apply_change(before, change).directory == after.directory
+        assert apply_change(after, difference(after, before)).directory == before.directory
 
 
 async def test_a_used_service_has_its_ports_and_its_pods_even_if_intentions_deny_the_caller(autojump_clock, cluster):

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from agent.definitions.config_entry import SUBSET_FIELDS, checked_config_entry
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, Kept, Named, schema_of
+from agent.definitions.entry_shapes import KIND_CLASSES, Always, KeepZero, Named, schema_of
 from agent.parsing.strict_json import MalformedJson
 from agent.sidecars.chain_check import check_chains
-from agent.sidecars.render_cache import unserved
+from agent.sidecars.render_cache import upstreams_without_instances
 from mesh.authz import Policy, authorize
 from mesh.errors import Refused
 from mesh.http.path import PathPolicy
@@ -26,7 +26,7 @@ from mesh.model.intention import Intention
 from mesh.model.query import MatchIntentions, ReadOptions
 from mesh.names import parse_spiffe_id
 from mesh.proxy.sidecar_config import WorkerConfig
-from mesh.proxyconfig.endpoints import _filterable
+from mesh.proxyconfig.endpoints import _filterable_row
 from mesh.proxyconfig.facts import ExposedCheck
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
@@ -392,7 +392,7 @@ def test_an_upstream_redirected_to_an_unknown_datacenter_has_no_endpoints_and_a_
 
 def test_an_upstream_without_instances_is_reported():
     rendered = render(facts())
-    assert unserved(rendered.config) == {"api"}
+    assert upstreams_without_instances(rendered.config) == {"api"}
 
 
 PROBES = {
@@ -421,7 +421,7 @@ AROUND = {
 
 def probes(shape, name=""):
     """Every field of a shape by itself, with values that somebody may refuse; beside it what it cannot be without."""
-    if isinstance(shape, Always | Kept):
+    if isinstance(shape, Always | KeepZero):
         yield from probes(shape.shape, name)
     elif isinstance(shape, str):
         yield from PROBES.get(shape, ())
@@ -465,7 +465,7 @@ def test_a_subset_filter_can_use_every_field_of_an_instance():
         return [names(value[0])] if isinstance(value, list) and value and isinstance(value[0], dict) else None
 
     row = ServiceHealth(Node("n", "a"), Service("api", "api"), (Check("n", "c", "c"),))
-    assert names(_filterable(row, "dc1")) == names(SUBSET_FIELDS)
+    assert names(_filterable_row(row, "dc1")) == names(SUBSET_FIELDS)
 
 
 def test_every_setting_of_a_proxy_is_in_the_documentation():

@@ -7,7 +7,7 @@ import trio
 from agent.acl.resolver import ServerResolver
 from agent.rpc import result_parts
 from agent.rpc.calls import OWN, Part, ReadResponse, decode_read_response, encode_read
-from agent.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, not_held
+from agent.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, missing_part_error
 from agent.state.guard import AuthorizerLookup, Guard
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.rights import AclAuthorizer
@@ -39,7 +39,7 @@ class Line:
             await trio.sleep(self.pause_s if self.pauses >= 0 else 0)
             response = await self.sender.following(part)
         if response is None:
-            raise not_held()
+            raise missing_part_error()
         self.sizes.append(len(response))
         return response
 

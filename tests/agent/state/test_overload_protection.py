@@ -6,9 +6,9 @@ import msgspec
 import pytest
 import trio
 
-from agent.analysis.checks.servers import AgentOverload, of_overload
+from agent.analysis.checks.servers import AgentOverload, check_overload
 from agent.api.coordination.kv import KvApi
-from agent.api.middleware.read_admission import admitted
+from agent.api.middleware.read_admission import with_overload_protection
 from agent.api.operations.diagnostics import DiagnosticsApi
 from agent.http.params import Params
 from agent.http.replies import begin, finish
@@ -35,7 +35,7 @@ def saturate(protection: OverloadProtection) -> None:
 
 def kv_reader(agent: Running, name: str) -> Callable[..., Awaitable[ApiResponse]]:
     (read,) = (one for one in KvApi(agent.backend, "dc1").routes() if one.method == "GET")
-    route = admitted(read, agent.cluster.overload, name, str)
+    route = with_overload_protection(read, agent.cluster.overload, name, str)
 
     async def get(address: str, key: str, query: str = "") -> ApiResponse:
         request = ApiRequest("GET", f"/v1/kv/{key}", Params(query), captures={"key": key}, client_address=address)
@@ -69,7 +69,7 @@ async def test_a_poller_gets_429_at_any_agent_while_other_callers_and_the_agent_
         routes = DiagnosticsApi(lambda token, call: client.backend.on_behalf(token).ask(call)).routes()
         (route,) = (one for one in routes if one.pattern == "/v1/operator/overload")
         response = await route.handler(ApiRequest("GET", route.pattern, Params("")))
-        texts = [one.text for one in of_overload(msgspec.json.decode(response.body, type=list[AgentOverload]))]
+        texts = [one.text for one in check_overload(msgspec.json.decode(response.body, type=list[AgentOverload]))]
         assert len(texts) == 3
         for name in ("leader", "follower", "c1"):
             assert any(f"of GET /v1/kv/:key?recurse from 10.0.0.1 at agent {name} " in text for text in texts)
@@ -126,7 +126,7 @@ async def test_a_callers_costly_reads_queue_while_its_blocking_queries_and_other
         await trio.sleep(1)
         return ApiResponse(200, bytes(overload.COSTLY_BYTES))
 
-    handler = admitted(Route("GET", "/v1/large", large), protection, "c1", str).handler
+    handler = with_overload_protection(Route("GET", "/v1/large", large), protection, "c1", str).handler
 
     async def get(address: str, query: str = "") -> None:
         await handler(ApiRequest("GET", "/v1/large", Params(query), client_address=address))

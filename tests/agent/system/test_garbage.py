@@ -5,8 +5,8 @@ from agent.system.garbage import (
     SMALL_BLOCKS,
     THOROUGH_EVERY,
     THOROUGH_GROWTH,
-    long_pauses_avoided,
-    survivors_spared,
+    postpone_full_collections,
+    shorten_gc_pauses,
 )
 from mesh.model.catalog import Node, Proxy, Service, Upstream
 from mesh.model.check import Check
@@ -21,7 +21,7 @@ class Knot:
 
 def test_young_garbage_is_collected_immediately_and_old_garbage_when_memory_grows():
     memory = SMALL_BLOCKS
-    with survivors_spared(lambda: memory):
+    with shorten_gc_pauses(lambda: memory):
         old = Knot()
         gc.collect()
         of_new, of_old = weakref.ref(Knot()), weakref.ref(old)
@@ -40,7 +40,7 @@ def test_young_garbage_is_collected_immediately_and_old_garbage_when_memory_grow
 
 def test_a_leader_postpones_the_scan_of_old_objects():
     memory, is_leader = SMALL_BLOCKS, True
-    with survivors_spared(lambda: memory), long_pauses_avoided(lambda: is_leader):
+    with shorten_gc_pauses(lambda: memory), postpone_full_collections(lambda: is_leader):
         old = Knot()
         for _ in range(THOROUGH_EVERY):
             gc.collect()
@@ -57,7 +57,7 @@ def test_a_leader_postpones_the_scan_of_old_objects():
 
 def test_old_garbage_in_a_small_leader_stays_bounded():
     knots, counts = weakref.WeakSet(), []
-    with survivors_spared(lambda: 10_000 + len(knots)), long_pauses_avoided(lambda: True):
+    with shorten_gc_pauses(lambda: 10_000 + len(knots)), postpone_full_collections(lambda: True):
         for _ in range(20 * THOROUGH_EVERY):
             knots.add(held := Knot())
             gc.collect()

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from agent.system.shared_work import KEPT_S, Expiring, SharedWork
-from agent.system.slices import SLICE_S, measured, run_sliced
+from agent.system.slices import SLICE_S, measure_slices, run_sliced
 from mesh.errors import Refused
 
 
@@ -37,7 +37,7 @@ async def test_other_tasks_run_between_slices_however_many_computations_there_ar
 
 
 async def test_the_cost_counts_only_the_slices_within_the_block():
-    with measured() as cost:
+    with measure_slices() as cost:
         assert await run_sliced(_busy(3, [])) == 3
     spent_s = cost.cpu_s
     await run_sliced(_busy(1, []))

@@ -4,7 +4,7 @@ import os
 
 import trio
 
-from agent.workers.deadline import STARVED_S_MAX, Deadline, processor_wait_s
+from agent.workers.deadline import STARVED_S_MAX, Deadline, cpu_wait_s
 
 
 async def test_time_spent_waiting_for_a_cpu_does_not_count(autojump_clock):
@@ -21,5 +21,5 @@ async def test_time_spent_waiting_for_a_cpu_does_not_count(autojump_clock):
 
 
 def test_the_kernel_reports_how_long_a_process_waited_for_a_cpu():
-    assert processor_wait_s(os.getpid()) > 0
-    assert processor_wait_s(2**30) == 0
+    assert cpu_wait_s(os.getpid()) > 0
+    assert cpu_wait_s(2**30) == 0

@@ -20,7 +20,14 @@ from agent.rpc.calls import (
     encode_result,
 )
 from agent.rpc.frames import CALL_BYTES_MAX
-from agent.state.backends.edge_board import EXPECTED_CHECK_S, GATHER_S, GATHERS_MAX, METRICS_CACHE_S, POLL_S, EdgeBoard
+from agent.state.backends.edge_board import (
+    EXPECTED_CHECK_S,
+    GATHER_S,
+    GATHERS_MAX,
+    METRICS_CACHE_S,
+    POLL_S,
+    EdgeCollector,
+)
 from agent.workers.edges import EdgeReporter, TrafficMemory
 from mesh.authz.observed import Edge, ObservedListener
 from mesh.errors import LimitExceeded, NotLeader, Refused, Unreachable
@@ -34,7 +41,7 @@ def saw(service: str, count: int) -> tuple[ObservedListener, ...]:
     return (ObservedListener(service, True, 60.0, (Edge("web", "GET", "/", count, 0, ("/",)),)),)
 
 
-async def agent(board: EdgeBoard, node: str, seen: tuple[ObservedListener, ...], asked: list[float]) -> None:
+async def agent(board: EdgeCollector, node: str, seen: tuple[ObservedListener, ...], asked: list[float]) -> None:
     """Answers every question."""
     call = EdgesPollCall(node)
     while True:
@@ -44,7 +51,7 @@ async def agent(board: EdgeBoard, node: str, seen: tuple[ObservedListener, ...],
 
 
 async def test_every_agent_is_queried_and_instances_are_summed(autojump_clock, nursery):
-    board, asked = EdgeBoard(), []
+    board, asked = EdgeCollector(), []
     for node, seen in (("c1", saw("api", 1)), ("c2", saw("api", 2)), ("s1", ())):
         nursery.start_soon(agent, board, node, seen, asked)
     for since_s in (60.0, 900.0):
@@ -57,7 +64,7 @@ async def test_every_agent_is_queried_and_instances_are_summed(autojump_clock, n
 
 
 async def test_an_agent_that_does_not_respond_in_time_is_named(autojump_clock, nursery):
-    board = EdgeBoard()
+    board = EdgeCollector()
     nursery.start_soon(agent, board, "c1", saw("api", 1), [])
     await trio.testing.wait_all_tasks_blocked()
     started = trio.current_time()
@@ -72,12 +79,12 @@ async def test_an_agent_that_fails_meanwhile_is_no_longer_waited_for(autojump_cl
     def expected():
         return ["dying"] if trio.current_time() < started + 1.0 else []
 
-    assert await EdgeBoard().gather(EdgesGatherCall(60.0), expected) == EdgesGathered((), (), ())
+    assert await EdgeCollector().gather(EdgesGatherCall(60.0), expected) == EdgesGathered((), (), ())
     assert trio.current_time() < started + 1.2
 
 
 async def test_an_agent_that_joins_during_a_query_is_queried_too(autojump_clock, nursery):
-    board = EdgeBoard()
+    board = EdgeCollector()
     results = []
 
     async def gather():
@@ -91,7 +98,7 @@ async def test_an_agent_that_joins_during_a_query_is_queried_too(autojump_clock,
 
 
 async def test_a_late_response_to_an_old_query_is_not_used_for_the_next(autojump_clock, nursery):
-    board = EdgeBoard()
+    board = EdgeCollector()
     await board.gather(EdgesGatherCall(60.0), lambda: ["c1"])  # nobody answers
     nursery.start_soon(partial(board.poll, EdgesPollCall("c1", 1, saw("api", 99))))
     await trio.testing.wait_all_tasks_blocked()
@@ -101,19 +108,19 @@ async def test_a_late_response_to_an_old_query_is_not_used_for_the_next(autojump
 
 async def test_a_poll_times_out_when_there_is_no_query(autojump_clock):
     started = trio.current_time()
-    assert await EdgeBoard().poll(EdgesPollCall("c1")) == EdgesRequest(0, 0.0)
+    assert await EdgeCollector().poll(EdgesPollCall("c1")) == EdgesRequest(0, 0.0)
     assert trio.current_time() == started + POLL_S
 
 
 @pytest.mark.parametrize(("hold_s", "held_s"), [(400.0, 400.0), (1e9, 600.0), (-1.0, 60.0), (float("nan"), 60.0)])
 async def test_an_agent_chooses_the_duration_of_its_poll_within_a_limit(autojump_clock, hold_s, held_s):
     started = trio.current_time()
-    assert await EdgeBoard().poll(EdgesPollCall("c1", hold_s=hold_s)) == EdgesRequest(0, 0.0)
+    assert await EdgeCollector().poll(EdgesPollCall("c1", hold_s=hold_s)) == EdgesRequest(0, 0.0)
     assert trio.current_time() == started + held_s
 
 
 async def test_the_members_are_not_listed_again_for_each_response(autojump_clock, nursery):
-    board, nodes, listings = EdgeBoard(), [f"c{number:02}" for number in range(50)], []
+    board, nodes, listings = EdgeCollector(), [f"c{number:02}" for number in range(50)], []
 
     async def late_agent(number: int) -> None:
         await trio.sleep(EXPECTED_CHECK_S * number / 100)
@@ -127,7 +134,7 @@ async def test_the_members_are_not_listed_again_for_each_response(autojump_clock
 
 
 async def test_a_large_cluster_has_longer_to_respond_and_is_queried_less_often(autojump_clock, nursery):
-    board, nodes = EdgeBoard(), [f"c{number}" for number in range(3000)]
+    board, nodes = EdgeCollector(), [f"c{number}" for number in range(3000)]
 
     async def respond(node: str) -> None:
         await trio.sleep(3.5)
@@ -145,7 +152,7 @@ async def test_a_large_cluster_has_longer_to_respond_and_is_queried_less_often(a
 
 
 async def test_a_deposed_leader_ends_all_polls(autojump_clock):
-    board = EdgeBoard()
+    board = EdgeCollector()
     failures = []
 
     async def poll():
@@ -162,7 +169,7 @@ async def test_a_deposed_leader_ends_all_polls(autojump_clock):
 
 
 async def test_concurrent_queries_queue_up_to_a_limit(autojump_clock):
-    board, refused = EdgeBoard(), []
+    board, refused = EdgeCollector(), []
 
     async def gather():
         try:
@@ -300,7 +307,7 @@ def request(path: str) -> TapRecord:
 
 
 async def test_every_agent_is_queried_for_a_services_responses(autojump_clock, nursery):
-    board = EdgeBoard()
+    board = EdgeCollector()
 
     async def answer(node: str) -> None:
         call = EdgesPollCall(node)
@@ -315,7 +322,7 @@ async def test_every_agent_is_queried_for_a_services_responses(autojump_clock, n
 
 
 async def test_every_agent_returns_its_requests_up_to_the_limit(autojump_clock, nursery):
-    board = EdgeBoard()
+    board = EdgeCollector()
     for node in ("c1", "c2"):
         polls = types.SimpleNamespace(poll_edges=board.poll)
         reporter = EdgeReporter(polls, TrafficMemory(Supervisor()), Views(), signals, random.Random(1), node=node)
@@ -345,7 +352,7 @@ def signals(asked: MetricsRequest) -> TrafficMetrics:
 
 
 async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_clock, nursery):
-    board, asked = EdgeBoard(), []
+    board, asked = EdgeCollector(), []
 
     async def new_agent(node: str) -> None:
         call = EdgesPollCall(node)

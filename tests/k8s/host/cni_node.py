@@ -20,7 +20,7 @@ import trio
 
 from agent.kubernetes.cni.client import CniClient
 from agent.netns import protocol
-from agent.netns.namespace import inside
+from agent.netns.namespace import enter_namespace
 from mesh.errors import Unreachable
 from mesh.kubernetes.cni.rules import listening_ports
 from mesh.kubernetes.workload import Workload, WorkloadPort, WorkloadService
@@ -67,11 +67,11 @@ class Namespace:
         self.sockets = []
 
     def run(self, *command, given=None):
-        with inside(self.descriptor):
+        with enter_namespace(self.descriptor):
             return subprocess.run(command, input=given, text=True, stdout=subprocess.PIPE, check=True).stdout
 
     def socket(self, address, user=0):
-        with inside(self.descriptor):
+        with enter_namespace(self.descriptor):
             os.seteuid(user)
             try:
                 sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)

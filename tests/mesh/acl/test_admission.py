@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from mesh.acl import commands
-from mesh.acl.admission import admitted
+from mesh.acl.admission import command_to_append
 from mesh.acl.agents import agent_authorizer
 from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Usage
@@ -47,7 +47,7 @@ def filled() -> Store:
 
 
 def is_logged(store: Store, who: AclAuthorizer, command: c.Command) -> bool:
-    return may(store, who, command) and not isinstance(admitted(store, who, command), c.CommandResult)
+    return may(store, who, command) and not isinstance(command_to_append(store, who, command), c.CommandResult)
 
 
 def txn(*operations) -> c.Transaction:
@@ -134,7 +134,7 @@ def test_no_write_reaches_the_log_without_a_permission(who):
 
 @pytest.mark.parametrize("command", WRITES, ids=lambda command: type(command).__name__)
 def test_a_result_without_the_log_is_the_one_that_the_log_would_give(command):
-    result = admitted(filled(), ALLOW_ALL, command)
+    result = command_to_append(filled(), ALLOW_ALL, command)
     if isinstance(result, c.CommandResult):
         assert msgspec.structs.replace(result, index=99) == Fsm(filled()).apply(99, c.COMMAND_CODEC.encode(command))
     else:
@@ -259,7 +259,7 @@ def test_a_write_that_keeps_audit_mode_does_not_outlast_one_in_flight_that_ends_
     store, owner = store_with(c.ConfigEntrySet(defaults(meta=AUDIT))), rights("service:write:web")
     keeping = c.ConfigEntrySet(defaults({"Protocol": "http"}, AUDIT))
     assert not is_logged(store, owner, msgspec.structs.replace(keeping, cas_index=20))  # the index that is to come
-    pinned = admitted(store, owner, keeping)
+    pinned = command_to_append(store, owner, keeping)
     store.apply(20, c.ConfigEntrySet(defaults()), set())
     assert not store.apply(21, pinned, set())
     assert store.config.get("service-defaults", "web").meta == {}
@@ -290,7 +290,7 @@ def test_a_get_does_not_reveal_whether_a_hidden_row_exists(get):
     write = txn(KvOperation("set", "mine"), get)
     assert len({commands.denied_operations(store, who, write.operations) for store in (there, Store())}) == 1
     if isinstance(get, KvOperation):
-        assert admitted(Store(), who, write).operations[1].verb == "get-or-empty"
+        assert command_to_append(Store(), who, write).operations[1].verb == "get-or-empty"
 
 
 def test_a_get_finds_the_row_that_its_own_transaction_writes():

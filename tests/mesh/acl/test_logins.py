@@ -5,7 +5,7 @@ import pytest
 from mesh.acl.granted import rules_of
 from mesh.acl.logins import (
     Identity,
-    bound,
+    bound_grants,
     check_audience,
     check_rule,
     check_times,
@@ -15,7 +15,7 @@ from mesh.acl.logins import (
     service_account,
 )
 from mesh.acl.method_config import kubernetes_url, method_config
-from mesh.acl.secrets import HIDDEN, hidden
+from mesh.acl.secrets import HIDDEN, redact_secrets
 from mesh.errors import ConfigError
 from mesh.jwt.tokens import InvalidJwt
 from mesh.model.acl import (
@@ -43,7 +43,7 @@ def rule(bind_type, name, selector="", /, **variables):
 
 def given(*rules, who=ANN):
     policies, roles = [AclPolicy("p1", "shop")], [AclRole("r1", "shop")]
-    return bound(rules, who, policies=policies, roles=roles, datacenter="dc1")
+    return bound_grants(rules, who, policies=policies, roles=roles, datacenter="dc1")
 
 
 def test_the_grants_of_binding_rules_add_up():
@@ -184,7 +184,7 @@ def test_config_keys_match_in_any_case_and_unknown_ones_are_rejected():
 
 def test_the_service_account_jwt_is_hidden_under_any_spelling_of_its_key():
     method = AclAuthMethod("k8s", "kubernetes", config={"Host": "k8s", "serviceaccountjwt": "secret"})
-    assert hidden(method).config == {"Host": "k8s", "serviceaccountjwt": HIDDEN}
+    assert redact_secrets(method).config == {"Host": "k8s", "serviceaccountjwt": HIDDEN}
 
 
 def url_of(host):

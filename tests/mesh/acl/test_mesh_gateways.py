@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from mesh.acl.admission import admitted
+from mesh.acl.admission import command_to_append
 from mesh.acl.agents import agent_authorizer
 from mesh.acl.rights import ALLOW_ALL
 from mesh.model.catalog import Node, Proxy, Service
@@ -40,8 +40,8 @@ def test_servers_mark_catalog_registrations_but_not_those_of_agents() -> None:
     transaction = Transaction((ServiceOperation("set", "n1", PLAIN),))
 
     for who, expected in ((OWNER, False), (OPERATOR, True)):
-        assert is_authorized(admitted(store, who, command).service) == expected
-        assert is_authorized(admitted(store, who, transaction).operations[0].service) == expected
-    assert not is_authorized(admitted(store, ALLOW_ALL, replace(command, skip_node_update=True)).service)
+        assert is_authorized(command_to_append(store, who, command).service) == expected
+        assert is_authorized(command_to_append(store, who, transaction).operations[0].service) == expected
+    assert not is_authorized(command_to_append(store, ALLOW_ALL, replace(command, skip_node_update=True)).service)
     store.formats = 0  # an older server would reject the mark
-    assert admitted(store, OPERATOR, command) is command
+    assert command_to_append(store, OPERATOR, command) is command

@@ -146,7 +146,7 @@ def test_an_unfiltered_result_stays_the_same_object():
     who = rights("service:read:*", "node:read:*")
     for query in (ListServices(), ListServiceHealth("web"), ListServiceNodes("web")):
         value = queries.run(store, query).value
-        assert answers.seen(store, who, query, value) is value
+        assert answers.filter_result(store, who, query, value) is value
 
 
 def test_a_folder_is_visible_if_any_key_below_it_is():

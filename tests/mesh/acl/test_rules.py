@@ -7,7 +7,7 @@ import pytest
 from agent.definitions.acl_rules import policy_rules
 from mesh.acl.builtin import BUILTIN_POLICIES, TEMPLATES
 from mesh.acl.rights import RESOURCES, WITHOUT_NAMES, AclAuthorizer
-from mesh.acl.rules import odd_rules
+from mesh.acl.rules import rule_warnings
 from mesh.acl.text import rules_text
 from mesh.errors import Refused
 from mesh.model.acl import Rule
@@ -83,7 +83,7 @@ def test_two_blocks_for_one_name_combine_like_two_policies():
 
 def test_a_rule_for_the_empty_name_gets_a_warning():
     rules = policy_rules('service "" { policy = "write" }\nkey_prefix "" { policy = "read" }\nacl = "read"')
-    assert [text.split(" matches ")[0] for text in odd_rules(rules)] == ['service ""']
+    assert [text.split(" matches ")[0] for text in rule_warnings(rules)] == ['service ""']
 
 
 @pytest.mark.parametrize("seed", range(40))

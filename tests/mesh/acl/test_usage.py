@@ -4,7 +4,7 @@ from mesh.acl.rights import AclAuthorizer
 from mesh.acl.rules import read_rules
 from mesh.acl.suggestion import SINGLE_NAMES_MAX, least_rules
 from mesh.acl.text import rules_text
-from mesh.acl.usage import NAMES_MAX, NOTES_MAX, Usage, merged
+from mesh.acl.usage import NAMES_MAX, NOTES_MAX, Usage, merge_records
 from mesh.model.acl import Rule
 
 ALLOWED = AclAuthorizer([Rule("key", "a/", is_prefix=True, level="read")], accessor="app")
@@ -40,7 +40,7 @@ def test_unbounded_names_are_recorded_as_one():
 
 def test_the_same_use_at_two_agents_is_merged():
     usage = used(("key", "read", "a"))
-    (note,) = merged((*usage.notes(), *usage.notes()))
+    (note,) = merge_records((*usage.notes(), *usage.notes()))
     assert note.count == 2
 
 

@@ -35,7 +35,7 @@ def state_with(policy):
 
 
 def test_a_snapshot_keeps_the_policy():
-    store = snapshot.restored(state_with("deny").snapshot()())
+    store = snapshot.restore_store(state_with("deny").snapshot()())
     assert (store.intention_default, store.intention_default_index) == ("deny", 2)
 
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from mesh.authz import Policy, source_rules
-from mesh.authz.dry_run import evaluate, replaced
+from mesh.authz.dry_run import evaluate, replace_intentions
 from mesh.authz.observed import OVERFLOW_PATH, Edge, EdgeTable, ObservedListener
 from mesh.model.intention import Intention
 from tests.support.sidecars.policy_cases import SERVICE, make_case, make_rules
@@ -84,7 +84,7 @@ def test_callers_without_an_identity_need_a_wildcard():
 def test_only_the_named_destinations_are_replaced():
     current = [*ALLOW, Intention("web", "pay", "allow")]
     proposed = [Intention("cart", "api", "allow")]
-    assert replaced(current, proposed, ["api"]) == [current[1], *proposed]
+    assert replace_intentions(current, proposed, ["api"]) == [current[1], *proposed]
 
 
 def test_the_worst_changes_are_listed_first():

@@ -17,7 +17,7 @@ from mesh.authz.observed import (
     Edge,
     EdgeTable,
     ObservedListener,
-    merged,
+    merge_listeners,
     path_template,
 )
 
@@ -104,4 +104,4 @@ def test_instances_of_a_service_are_merged():
     two = ObservedListener("api", True, 60.0, (Edge("web", "GET", "/a", 4, 0, ("/a",)), Edge("x", "GET", "/", 1, 0)))
     echo = ObservedListener("echo", False, 5.0, (Edge("web", "", "", 1, 0),))
     edges = (Edge("web", "GET", "/a", 5, 2, ("/a",)), Edge("x", "GET", "/", 1, 0))
-    assert merged([one, echo, two]) == (ObservedListener("api", True, 60.0, edges, 3), echo)
+    assert merge_listeners([one, echo, two]) == (ObservedListener("api", True, 60.0, edges, 3), echo)

@@ -6,7 +6,7 @@ import pytest
 
 from mesh.authz import Policy, SourceRule, source_rules
 from mesh.authz.policy_rules import Callers, PolicyRule, PolicyRules
-from mesh.authz.withdrawal import Access, withdraws
+from mesh.authz.withdrawal import Access, withdraws_access
 from mesh.model.permission import Permission
 from tests.support.sidecars.policy_cases import make_case, make_rules
 
@@ -35,8 +35,8 @@ def policy(action, *callers, dry_run=False):
 )
 def test_only_the_narrowing_direction_withdraws_access(narrow, wide):
     narrow, wide = Access(narrow, default_allow=False), Access(wide, default_allow=False)
-    assert withdraws(wide, narrow)
-    assert not withdraws(narrow, wide)
+    assert withdraws_access(wide, narrow)
+    assert not withdraws_access(narrow, wide)
 
 
 def test_a_change_that_withdraws_nothing_denies_no_request_that_was_allowed():
@@ -45,7 +45,7 @@ def test_a_change_that_withdraws_nothing_denies_no_request_that_was_allowed():
         intentions = make_rules(rng)
         changed = [one for one in (*make_rules(rng)[:1], *intentions) if rng.random() < 0.9]
         accesses = [Access(source_rules(one), rng.random() < 0.5) for one in (intentions, changed)]
-        if not withdraws(*accesses):
+        if not withdraws_access(*accesses):
             harmless += 1
             before, after = (Policy(one.rules, default_allow=one.default_allow, http=True) for one in accesses)
             for case in (make_case(rng, intentions) for _ in range(20)):

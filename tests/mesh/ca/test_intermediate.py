@@ -9,12 +9,18 @@ from msgspec.structs import replace
 from mesh.ca import authority
 from mesh.ca.intermediate import read_subject_name, root_under, signing_request
 from mesh.ca.leaf import create_csr, pem_to_der
-from mesh.ca.rotation import with_new_root, with_pending_root, without_old_roots, without_outlived
+from mesh.ca.rotation import with_new_root, with_pending_root, without_expired_roots, without_old_roots
 from mesh.ca.svid import verify_chain
 from mesh.errors import InvalidIdentity, Refused
 from mesh.names import service_spiffe_id
 from mesh.proxy.sidecar_config import SidecarConfig
-from mesh.proxy.sync_status import NodeProxies, ProxySync, behind_root, trusting_others, with_roots
+from mesh.proxy.sync_status import (
+    NodeProxies,
+    ProxySync,
+    proxies_lacking_root,
+    proxies_trusting_other_roots,
+    with_roots,
+)
 from tests.support.credentials.certificates import CLUSTER_ID, KEY, NOW_S, TRUST_DOMAIN
 from tests.support.credentials.company_ca import DAY_S, CompanyCa
 
@@ -113,8 +119,8 @@ def test_an_invalid_subject_is_rejected():
 
 def test_a_pending_root_lasts_until_it_expires_or_the_ca_is_rotated():
     roots = with_pending_root(with_new_root([new_root(5)], ACTIVE, now_s=NOW_S), REQUESTED, now_s=NOW_S)
-    assert without_old_roots(roots) == without_outlived(roots, now_s=NOW_S + 89 * DAY_S) == (ACTIVE, REQUESTED)
-    assert without_outlived(roots, now_s=NOW_S + 91 * DAY_S) == (ACTIVE,)
+    assert without_old_roots(roots) == without_expired_roots(roots, now_s=NOW_S + 89 * DAY_S) == (ACTIVE, REQUESTED)
+    assert without_expired_roots(roots, now_s=NOW_S + 91 * DAY_S) == (ACTIVE,)
     assert REQUESTED.root_id not in {one.root_id for one in with_new_root(roots, new_root(6), now_s=NOW_S)}
 
 
@@ -128,8 +134,8 @@ def test_a_node_is_ready_only_if_all_its_proxies_are_known_to_be():
         "old leaf": {"leaf_roots": ("new", "old")},
     }
     nodes = [NodeProxies(node, (ready, replace(ready, **fields))) for node, fields in changes.items()]
-    assert behind_root(nodes, "new", signing=True).keys() == changes.keys() - {"ready"}
-    assert behind_root(nodes, "new", signing=False).keys() == changes.keys() - {"ready", "old leaf"}
+    assert proxies_lacking_root(nodes, "new", signing=True).keys() == changes.keys() - {"ready"}
+    assert proxies_lacking_root(nodes, "new", signing=False).keys() == changes.keys() - {"ready", "old leaf"}
 
 
 def test_a_proxy_that_counts_as_synced_is_not_ready_until_it_has_loaded_the_certificates():
@@ -140,8 +146,8 @@ def test_a_proxy_that_counts_as_synced_is_not_ready_until_it_has_loaded_the_cert
         return [NodeProxies("n1", (with_roots(synced, served, roots, {"new leaf": new.root_id}),))]
 
     both = (ACTIVE, new)
-    assert behind_root(report("old leaf", (ACTIVE,), both), new.root_id, signing=False)
-    assert behind_root(report("old leaf", both, both), new.root_id, signing=True)
-    assert not behind_root(report("new leaf", both, both), new.root_id, signing=True)
-    assert trusting_others(report("new leaf", both, (new,)), {new.root_id})
-    assert not trusting_others(report("new leaf", (new,), (new,)), {new.root_id})
+    assert proxies_lacking_root(report("old leaf", (ACTIVE,), both), new.root_id, signing=False)
+    assert proxies_lacking_root(report("old leaf", both, both), new.root_id, signing=True)
+    assert not proxies_lacking_root(report("new leaf", both, both), new.root_id, signing=True)
+    assert proxies_trusting_other_roots(report("new leaf", both, (new,)), {new.root_id})
+    assert not proxies_trusting_other_roots(report("new leaf", (new,), (new,)), {new.root_id})

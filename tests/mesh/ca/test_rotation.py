@@ -15,7 +15,7 @@ from mesh.ca.rotation import (
     keeps_root,
     read_own_key,
     with_new_root,
-    without_outlived,
+    without_expired_roots,
 )
 from mesh.ca.settings import CaSettings
 from mesh.ca.svid import verify_chain
@@ -62,11 +62,11 @@ def test_an_old_root_is_removed_after_its_leaves_expire_and_chains_get_shorter()
     old, middle, active = rotated(rotated((new_root(),), now_s=NOW_S), now_s=NOW_S + HOUR_S)
     roots = (old, middle, active)
     until = NOW_S + 2 * LEAF_LIFETIME_S
-    assert without_outlived(roots, now_s=until) == roots
-    later = without_outlived(roots, now_s=until + 1)
+    assert without_expired_roots(roots, now_s=until) == roots
+    later = without_expired_roots(roots, now_s=until + 1)
     assert [root.root_id for root in later] == [middle.root_id, active.root_id]
     assert later[-1].intermediate_certs_pem == active.intermediate_certs_pem[:1]
-    last = without_outlived(later, now_s=until + HOUR_S + 1)
+    last = without_expired_roots(later, now_s=until + HOUR_S + 1)
     assert [root.root_id for root in last] == [active.root_id]
     assert last[0].intermediate_certs_pem == ()
     # A leaf that was signed before still carries the old way, which has expired: the new root is enough.
@@ -76,7 +76,7 @@ def test_an_old_root_is_removed_after_its_leaves_expire_and_chains_get_shorter()
 def test_old_root_is_kept_for_the_longest_life_that_it_gave_to_a_leaf():
     year = replace(new_root(), leaf_s_max=365 * 24 * HOUR_S)
     roots = rotated((year,), now_s=NOW_S)
-    assert without_outlived(roots, now_s=NOW_S + 700 * 24 * HOUR_S) == roots
+    assert without_expired_roots(roots, now_s=NOW_S + 700 * 24 * HOUR_S) == roots
 
 
 def test_roots_do_not_pile_up_when_something_changes_the_ca_again_and_again():

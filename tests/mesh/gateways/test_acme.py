@@ -14,7 +14,7 @@ from mesh.gateways.acme.challenges import Confirmations, confirmation, confirmat
 from mesh.gateways.acme.history import history_after, history_document, history_for, limited_order
 from mesh.gateways.acme.orders import Challenge, Order, issued_chain, issued_secret, order_document, order_for
 from mesh.gateways.acme.requests import requests_of
-from mesh.gateways.acme.schedule import Begun, Failed, Issued, Pending, Placed, Suggested
+from mesh.gateways.acme.schedule import Failed, Issued, OrderBegun, OrderPlaced, Pending, Suggested
 from mesh.gateways.acme.status import certificate_conditions
 from mesh.proxy.sidecar_config import FilterChain
 from mesh.resources.document import document_of
@@ -128,8 +128,8 @@ class Simulation:
     def usual(self, action):
         if action == "poll":
             return Issued(pem(SHOP.change(not_before_s=self.now_s, not_after_s=self.now_s + 90 * DAY_S).build()))
-        placed = Placed("https://ca.test/order", (Challenge("https://ca.test/challenge", "token", "token.print"),))
-        return {"begin": Begun(KEY_PEM), "place": placed, "validate": Pending()}.get(action, Suggested(0, DAY_S))
+        placed = OrderPlaced("https://ca.test/order", (Challenge("https://ca.test/challenge", "token", "token.print"),))
+        return {"begin": OrderBegun(KEY_PEM), "place": placed, "validate": Pending()}.get(action, Suggested(0, DAY_S))
 
     def run(self, duration_s, gateways=SERVING):
         end_s = self.now_s + duration_s
@@ -143,7 +143,7 @@ class Simulation:
     def perform(self, action):
         self.times_s.setdefault(action, []).append(self.now_s - NOW_S)
         outcome = self.outcomes.get(action, lambda _: None)(self) or self.usual(action)
-        outcome = schedule.checked(self.request, self.order, outcome, self.now_s)
+        outcome = schedule.check_outcome(self.request, self.order, outcome, self.now_s)
         order, history = schedule.after(self.order, outcome, self.now_s), history_for(self.request, self.histories.get)
         history = history_after(history, outcome, order, self.now_s, is_renewal=bool(self.chain))
         stored, shared = order_document(self.request.secret, order), history_document(self.request, history)

@@ -17,7 +17,7 @@ from mesh.gateways.consul.settings import MESH_LEAF
 from mesh.gateways.model import INVALID_BACKEND
 from mesh.http.head import RequestHead
 from mesh.model.claims import claim_name
-from mesh.proxy.route_matching import Route, compile_routes, rewritten
+from mesh.proxy.route_matching import Route, compile_routes, rewrite_head
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.policy import Limits, Timeouts
 from mesh.traffic.route import Forward, RouteTable
@@ -44,7 +44,7 @@ def outcome(cluster: Cluster, request: RequestHead | str) -> object:
     if route is None or route.direct is not None:
         return 404 if route is None else route.direct.status
     target = route.targets[0]
-    return 500 if target.name == INVALID_BACKEND else (target.name, rewritten(route, target, request).path.decode())
+    return 500 if target.name == INVALID_BACKEND else (target.name, rewrite_head(route, target, request).path.decode())
 
 
 def router(service: str, *routes: tuple[dict, dict]) -> dict[str, object]:
@@ -169,7 +169,7 @@ def test_inlined_rules_route_like_the_route_followed_by_the_router(seed: int) ->
         for path, expected in first_hop.items():
             if expected != 404:
                 second = route_in(table, head(expected[1]))
-                sent = rewritten(second, second.targets[0], head(expected[1])).path.decode()
+                sent = rewrite_head(second, second.targets[0], head(expected[1])).path.decode()
                 assert outcome(cluster, path) == (second.targets[0].name, sent), (path, given, routes)
             else:
                 assert outcome(cluster, path) == 404

@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.gateways.default_labels import default_labels
-from mesh.gateways.entitlement import UNRESTRICTED, Entitlement, admitted
+from mesh.gateways.entitlement import UNRESTRICTED, Entitlement, permitted_gateways
 from mesh.gateways.model import Gateway, Listener
 from mesh.model.catalog import Service
 from mesh.traffic.sources import Source
@@ -34,7 +34,9 @@ LIMITED = Entitlement()
 def test_labels_alone_do_not_give_an_instance_a_gateways_listeners(name, meta, entitlement, selects, is_served):
     gateway = Gateway(Source("Gateway", "edge", "shop"), (Listener("https", 443, "https"),), **selects)
     problems = []
-    served = admitted(Service(name, name, kind="api-gateway", meta=dict(meta)), [gateway], entitlement, problems)
+    served = permitted_gateways(
+        Service(name, name, kind="api-gateway", meta=dict(meta)), [gateway], entitlement, problems
+    )
     assert served == [gateway] * is_served
     assert [one.listener for one in problems] == ["https"] * (not is_served)
 
@@ -42,4 +44,8 @@ def test_labels_alone_do_not_give_an_instance_a_gateways_listeners(name, meta, e
 def test_a_gateway_that_does_not_select_the_instance_is_not_its_problem():
     gateway = Gateway(Source("Gateway", "edge", "shop"), (Listener("https", 443, "https"),), selector=ISTIO)
     problems = []
-    assert admitted(Service("other", "other", kind="api-gateway"), [gateway], LIMITED, problems) == problems == []
+    assert (
+        permitted_gateways(Service("other", "other", kind="api-gateway"), [gateway], LIMITED, problems)
+        == problems
+        == []
+    )

@@ -7,7 +7,7 @@ from mesh.model.ca import CaRoots
 from mesh.model.catalog import Node, Proxy, Service, ServiceAddress
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.remotes import GatewayAddress, Origin, RemoteCluster, instance_key
-from mesh.proxy.resources import difference, merged
+from mesh.proxy.resources import apply_change, difference
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.proxy.sni_index import PASSES_MAX, LoopGuard, SniIndex
 from mesh.proxyconfig.chain_validation import servable_chain
@@ -162,7 +162,7 @@ def test_a_change_of_one_instance_sends_only_its_service() -> None:
 
     assert [part.name for part in change.edits[0].targets if not isinstance(part, tuple)] == ["s7"]
     assert len(encode(change)) * 30 < len(encode(after))
-    assert merged(before, change) == after
+    assert apply_change(before, change) == after
     assert gateway.reaches(f"s7.{ZONE}") == [f"10.1.7.{one}" for one in range(1, 5)]
 
 

@@ -11,7 +11,7 @@ from mesh.model.ca import CaRoots
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.private_keys import without_private_key
-from mesh.proxy.resources import difference, merged
+from mesh.proxy.resources import apply_change, difference
 from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
 from mesh.proxyconfig.chain_validation import servable_chain
 from mesh.proxyconfig.facts import HostInputs, SidecarInputs
@@ -113,7 +113,7 @@ def run(seed, apis, steps):
             rendered, before = agent.render(config, number), workers[number]
             assert rendered == fresh.render(fresh_config, number)
             wanted = workers[number] = WorkerConfig(step, (rendered.config,))
-            assert merged(before, CHANGES.decode(CHANGES.encode(difference(before, wanted)))) == wanted
+            assert apply_change(before, CHANGES.decode(CHANGES.encode(difference(before, wanted)))) == wanted
             for listener in rendered.config.gateway:
                 for chain in listener.chains:
                     assert servable_chain(chain, rendered.config, listener.bind_port).problems == ()

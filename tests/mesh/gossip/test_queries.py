@@ -7,7 +7,7 @@ import pytest
 
 from mesh.errors import InvalidRequest, LimitExceeded
 from mesh.gossip.events import QueryReceived
-from mesh.gossip.internal_queries import InternalQueries, KeyResponse, encode_key_request, holders, keep_nowhere
+from mesh.gossip.internal_queries import InternalQueries, KeyResponse, count_name_votes, encode_key_request, skip_saving
 from mesh.gossip.keyring import Keyring
 from mesh.gossip.members import Member
 from mesh.gossip.outputs import QueryAnswered, QueryEnded
@@ -162,5 +162,5 @@ def test_a_key_that_cannot_be_stored_is_an_error_for_the_requester():
 def test_name_conflict_votes_are_counted_and_invalid_ones_ignored():
     member = Member("n1", "10.0.0.1", 8301, {}, "alive", 1, 5, 2, 2, 5, 4)
     layer = SimpleNamespace(member=lambda name: member, local_name="n0")
-    response = InternalQueries(layer, None, keep_nowhere).answer("conflict", b"n1")
-    assert holders([response, b"", response, b"\x08\xc1"]) == {("10.0.0.1", 8301): 2}
+    response = InternalQueries(layer, None, skip_saving).answer("conflict", b"n1")
+    assert count_name_votes([response, b"", response, b"\x08\xc1"]) == {("10.0.0.1", 8301): 2}

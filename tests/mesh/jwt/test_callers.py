@@ -6,7 +6,7 @@ from mesh.errors import ConfigError
 from mesh.http.head import RequestHead
 from mesh.jwt.callers import REMEMBERED_BYTES_MAX, TOKENS_MAX, Callers
 from mesh.jwt.keys import ALGORITHMS, read_keys
-from mesh.jwt.rules import TokenPlace, TokenRule
+from mesh.jwt.rules import JwtSource, TokenRule
 from mesh.model.claims import claim_name
 from tests.support.credentials.issuers import ISSUER, NOW_S, answers, jwk, jwks, token
 
@@ -71,7 +71,7 @@ def test_the_application_gets_the_configured_claims_and_no_jwt():
 
 
 def test_jwts_are_read_from_the_configured_locations():
-    places = TokenPlace("header", "x-token"), TokenPlace("query", "jwt"), TokenPlace("cookie", "session")
+    places = JwtSource("header", "x-token"), JwtSource("query", "jwt"), JwtSource("cookie", "session")
     callers, good = Callers([rule(places=places)], ASKED), token()
     for request in (
         head((b"x-token", good)),

@@ -7,7 +7,7 @@ import pytest
 
 from mesh.errors import ConfigError
 from mesh.gateways.compiler import serves
-from mesh.gateways.entitlement import Entitlement, admitted
+from mesh.gateways.entitlement import Entitlement, permitted_gateways
 from mesh.gateways.model import Gateway
 from mesh.kubernetes.controller_config import ControllerConfig, GatewaysConfig
 from mesh.kubernetes.gateways.exposure import Deployment, GatewayService, exposure_of
@@ -96,16 +96,16 @@ def test_equal_names_in_two_namespaces_are_two_gateways():
     namespaces = ("default", "shop", "bank")
     gateways = [Gateway(Source("Gateway", "edge", one), (), "edge", one) for one in namespaces]
     for namespace, own in zip(namespaces, gateways, strict=True):
-        assert admitted(instance("edge", namespace), gateways, Entitlement(namespace=namespace), []) == [own]
+        assert permitted_gateways(instance("edge", namespace), gateways, Entitlement(namespace=namespace), []) == [own]
     pretending = msgspec.structs.replace(instance("edge", "shop"), meta={"namespace": "bank"})
-    assert not admitted(pretending, gateways, Entitlement(namespace="shop"), [])
+    assert not permitted_gateways(pretending, gateways, Entitlement(namespace="shop"), [])
 
 
 def test_istios_ingress_gateway_serves_other_namespaces_only_from_istio_system():
     selecting = [Gateway(Source("Gateway", "web", "bank"), (), selector={"istio": "ingressgateway"})]
     for namespace, served in (("istio-system", selecting), ("shop", [])):
         pod = instance("istio-ingressgateway", namespace, istio="ingressgateway")
-        assert admitted(pod, selecting, Entitlement(namespace=namespace), []) == served
+        assert permitted_gateways(pod, selecting, Entitlement(namespace=namespace), []) == served
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from mesh.ca.authority import create_root
 from mesh.model.command import CaRootsSet, FormatsBegin
 from mesh.model.formats import LEVEL
 from mesh.model.peering import Peering, PeeringSecrets
-from mesh.model.slices import finished
+from mesh.model.slices import run_to_end
 from mesh.peering.exporter import Exporter
 from mesh.peering.importer import Importer
-from mesh.peering.lifecycle import OwnCluster, stored
+from mesh.peering.lifecycle import OwnCluster, store_command
 from mesh.peering.messages import STREAM_MESSAGES, UPDATE_BYTES_MAX, ClusterUpdate
 from mesh.state.store import Store
 
@@ -50,14 +50,14 @@ class Pair:
     def __init__(self) -> None:
         self.east, self.west = Side("east"), Side("west")
         peering = Peering("east", new_id(), "ESTABLISHING", True, {}, new_id(), "east", self.east.own.trust_domain)
-        self.west.write(stored(self.west.store, peering, PeeringSecrets(stream=SECRET)))
+        self.west.write(store_command(self.west.store, peering, PeeringSecrets(stream=SECRET)))
         self.origin = peering.origin
         self.reconnect()
 
     def reconnect(self) -> None:
         self.east.exporter = Exporter(self.east.store, "west")
         self.importer = Importer(self.west.store, self.west.store.peerings.rows["east"], allows_loopback=False)
-        finished(self.importer.measure())
+        run_to_end(self.importer.measure())
 
     def deliver(self, update) -> None:
         update = STREAM_MESSAGES.decode(STREAM_MESSAGES.encode(update), bytes_max=UPDATE_BYTES_MAX)

@@ -12,7 +12,7 @@ from mesh.model.peering import PeeringSecrets, peering_server_name
 from mesh.model.query import ListPeerings
 from mesh.model.remotes import Origin, RemoteCluster
 from mesh.peering import handshake
-from mesh.peering.lifecycle import dialing, redeemed, stored, with_state, with_token
+from mesh.peering.lifecycle import peering_from_token, redeem_token, store_command, with_state, with_token
 from mesh.peering.messages import VERSION, Introduction
 from mesh.peering.token import Token, decode_token, encode_token
 from mesh.state import queries, snapshot
@@ -36,12 +36,12 @@ def token_of(side, name="west"):
 
 
 def dial(side, token, name="east"):
-    return dialing(side.store, side.own, name, {}, token, new_id=new_id())
+    return peering_from_token(side.store, side.own, name, {}, token, new_id=new_id())
 
 
 def redeem(acceptor, dialer, name="west"):
     introduction = Introduction(dialer.own.datacenter, dialer.own.trust_domain, new_id(), SECRET)
-    acceptor.write(redeemed(acceptor.store, acceptor.own, name, ONCE, introduction))
+    acceptor.write(redeem_token(acceptor.store, acceptor.own, name, ONCE, introduction))
 
 
 def test_a_token_survives_line_breaks_but_no_truncation():
@@ -103,7 +103,7 @@ def test_a_token_works_once_and_only_with_the_certificate_of_the_real_server():
 
 def test_either_side_may_connect_but_not_to_itself():
     east, west = Side("east"), Side("west")
-    west.write(stored(west.store, dial(west, token_of(east)), PeeringSecrets(stream=SECRET)))
+    west.write(store_command(west.store, dial(west, token_of(east)), PeeringSecrets(stream=SECRET)))
     redeem(east, west)
     for client, server in ((east, west), (west, east)):
         (peering,) = client.store.peerings.rows.values()
@@ -154,7 +154,7 @@ def test_secrets_are_in_snapshots_but_not_in_results_and_end_with_the_peering():
     (report,) = queries.run(store, ListPeerings()).value
     assert (report.imported, report.exported, len(report.roots_pem)) == (("api",), ("web",), 1)
     assert SECRET.encode() not in encode(report)
-    copy = snapshot.restored(snapshot.capture(store)())
+    copy = snapshot.restore_store(snapshot.capture(store)())
     assert vars(copy.peerings) == vars(store.peerings)
     late = with_state(store, report.peering, "ACTIVE")
     pair.west.write(with_state(store, report.peering, "TERMINATED"))

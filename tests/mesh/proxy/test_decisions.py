@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from mesh.errors import ConfigError
 from mesh.proxy.pool import AGE_MAX_S, IDLE_MAX, REQUESTS_PER_CONNECTION_MAX, ConnectionPool
-from mesh.proxy.resources import ListenerChanges, ListenerKey, difference, listener_changes, listeners, merged
+from mesh.proxy.resources import ListenerChanges, ListenerKey, apply_change, difference, listener_changes, listeners
 from mesh.proxy.sidecar_config import (
     ConfigChange,
     EndpointConfig,
@@ -158,7 +158,7 @@ def test_applying_a_change_gives_the_next_configuration():
     after = WorkerConfig(5, (replace(web, locality="eu"), db))
     change = difference(before, after)
     assert change == ConfigChange(5, 4, after.sidecars, (api.proxy_id,))
-    assert merged(before, change) == after
+    assert apply_change(before, change) == after
     assert difference(before, WorkerConfig(6, (web, replace(api)))) == ConfigChange(6, 4)
     assert difference(before, WorkerConfig(6, before.sidecars, trace_sampling=0.5)) is None
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from mesh.http.head import RequestHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
-from mesh.proxy.resources import difference, merged
+from mesh.proxy.resources import apply_change, difference
 from mesh.proxy.route_matching import Router
 from mesh.proxy.sidecar_config import (
     ConfigChange,
@@ -99,7 +99,7 @@ def test_a_worker_rebuilds_exactly_the_agents_configuration_from_the_edits():
     sent = received = config(0)
     for version, current in enumerate(random_chains(2), 1):
         wanted = config(version, current, *[replace(current, name="other")] * (version % 3 > 0))
-        received = merged(received, CHANGES.decode(CHANGES.encode(difference(sent, wanted))))
+        received = apply_change(received, CHANGES.decode(CHANGES.encode(difference(sent, wanted))))
         assert received == wanted
         sent = wanted
 

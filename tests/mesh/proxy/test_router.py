@@ -8,7 +8,7 @@ from mesh.errors import ConfigError
 from mesh.filters.headers.edits import EditContext
 from mesh.http.head import RequestHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
-from mesh.proxy.route_matching import HOSTS_REMEMBERED_MAX, Router, compile_routes, rewritten
+from mesh.proxy.route_matching import HOSTS_REMEMBERED_MAX, Router, compile_routes, rewrite_head
 from mesh.traffic.policy import Timeouts
 from mesh.traffic.route import (
     DirectResponse,
@@ -46,7 +46,7 @@ def forwarded(action, path, target, **fields):
     routes = router(rule(action, *(() if path is None else (path,)), **fields))
     route = routes.route(request(target), "web")
     assert route is not None
-    return rewritten(route, route.choose(random.Random(1)), request(target))
+    return rewrite_head(route, route.choose(random.Random(1)), request(target))
 
 
 def test_without_virtual_hosts_every_request_goes_directly_to_the_listeners_target():
@@ -124,12 +124,12 @@ def test_a_rule_with_several_matches_rewrites_what_each_matched():
     routes = router(rule(Forward(API, "/x"), PathMatch("prefix", "/long/prefix"), PathMatch("prefix", "/a")))
     for target, result in (("/long/prefix/c", b"/x/c"), ("/a/c", b"/x/c")):
         route = routes.route(request(target), "web")
-        assert rewritten(route, route.choose(random.Random(1)), request(target)).path == result
+        assert rewrite_head(route, route.choose(random.Random(1)), request(target)).path == result
 
 
 def test_a_callers_own_original_path_is_replaced():
     route = router(rule(Forward(API, "/x"), PathMatch("prefix", "/a"))).route(request("/a"), "web")
-    head = rewritten(route, route.targets[0], request("/a", headers=((b"x-envoy-original-path", b"/forged"),)))
+    head = rewrite_head(route, route.targets[0], request("/a", headers=((b"x-envoy-original-path", b"/forged"),)))
     assert head.headers == ((b"x-envoy-original-path", b"/a"),)
 
 
@@ -143,7 +143,7 @@ def test_a_plain_forwarding_route_is_not_copied():
     route = router(rule(Forward(API), PathMatch("prefix", "/"), timeouts=Timeouts(1.0))).route(request(), "web")
     head = request()
     assert route.plain
-    assert rewritten(route, route.targets[0], head) is head
+    assert rewrite_head(route, route.targets[0], head) is head
     mirrored = router(rule(Forward(API), mirrors=(Mirror("b"),))).constant
     assert not mirrored.plain
 
@@ -229,7 +229,7 @@ def test_edits_apply_from_the_target_outwards():
         (b"x-set", b"table"), (b"x-add", b"table"),
     )  # fmt: skip
     route = routes.constant
-    assert rewritten(route, route.targets[0], request(headers=headers)).headers == expected
+    assert rewrite_head(route, route.targets[0], request(headers=headers)).headers == expected
     assert route.targets[0].response_edits.apply(headers, None) == expected
     assert not route.reads_context
 
@@ -243,7 +243,7 @@ def edited(headers, values, *, response=False, **context):
     known = EditContext(head, route_name="r1", **context)
     if response:
         return dict(route.targets[0].response_edits.apply((), known, headers))
-    return dict(rewritten(route, route.targets[0], head, known).headers)
+    return dict(rewrite_head(route, route.targets[0], head, known).headers)
 
 
 @pytest.mark.parametrize(

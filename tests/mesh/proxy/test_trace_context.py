@@ -8,10 +8,10 @@ from mesh.proxy.trace_context import (
     TRACE_HEADERS,
     RemoteContext,
     TraceContext,
-    begun,
+    begin_trace,
     place_headers,
     read_context,
-    replaced,
+    replace_context,
 )
 
 TRACE, SPAN = 0x0AF7651916CD43DD8448EB211C80319C, 0xB7AD6B7169203331
@@ -110,10 +110,10 @@ def test_any_input_gives_exactly_one_trace_context(named):
         assert 0 < context.trace_id < 2**128
         assert 0 < context.span_id < 2**64
         place = place_headers(context.form, context.trace_id, 7, sampled=True, narrow=context.narrow)
-        passed = replaced(headers, context.form, place)
+        passed = replace_context(headers, context.form, place)
     else:
         place = place_headers("w3c", 5, 7, sampled=True)
-        passed = begun(headers, place)
+        passed = begin_trace(headers, place)
     assert (b"other", b"kept") in passed
     again = read_context(dict(passed))
     assert (again.span_id, again.sampled) == (7, True)

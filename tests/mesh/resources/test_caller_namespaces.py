@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.authz import Policy, SourceRule
-from mesh.authz.observed import EdgeTable, ObservedListener, merged
+from mesh.authz.observed import EdgeTable, ObservedListener, merge_listeners
 from mesh.authz.peers import with_peers
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef
@@ -111,6 +111,6 @@ def test_observed_calls_are_counted_by_namespace():
     for name in ("prod", "account", "dev"):
         table.count(ServiceRef("web", CALLERS[name].namespace), b"GET", b"/", 1.0, allowed=name != "dev")
     listener = ObservedListener("api", True, *table.report(60.0, 2.0))
-    (both,) = merged([listener, listener])
+    (both,) = merge_listeners([listener, listener])
     assert [(one.namespace, one.allowed, one.denied) for one in both.edges] == [("dev", 0, 2), ("prod", 4, 0)]
     assert table.denied == {"web": 1}

@@ -13,7 +13,7 @@ from mesh.resources.document import Document, entry_of
 from mesh.resources.istio.binding import ISTIO_GATEWAY
 from mesh.resources.kinds import KINDS, MESH_SETTINGS
 from mesh.resources.reference import reference
-from mesh.resources.schema import Fields, Leaf, Noted, Unsupported, validate_schema
+from mesh.resources.schema import Fields, Leaf, Unsupported, WithNote, validate_schema
 from mesh.resources.translate import translate
 from tests.support.gateways.gateway_api import is_for_gateways
 from tests.support.resources.effective import effective
@@ -74,7 +74,7 @@ def test_each_field_has_an_effect_or_is_rejected_or_noted(kind, way, shape):
         assert [fault.text for one in judged for fault in one.faults] == [shape.advice] * 2
         return
     assert not judged[0].faults, judged[0].faults
-    if isinstance(shape, Noted):
+    if isinstance(shape, WithNote):
         assert [note.text for note in judged[0].notes] == ([shape.note] if shape.told else [])
     elif way not in IDLE and way[-2:] not in CONDITIONAL:
         assert isinstance(shape, Leaf)
@@ -83,7 +83,7 @@ def test_each_field_has_an_effect_or_is_rejected_or_noted(kind, way, shape):
 
 @pytest.mark.parametrize("kind", ALL, ids=lambda kind: kind.name)
 def test_a_field_that_is_dropped_has_a_note_with_the_words_that_analyze_looks_for(kind):
-    dropped = [shape for _, shape in ways(kind.spec) if isinstance(shape, Noted) and shape.waits]
+    dropped = [shape for _, shape in ways(kind.spec) if isinstance(shape, WithNote) and shape.waits]
     assert [one.note for one in dropped if not (one.told and "no effect" in one.note)] == []
 
 

@@ -11,7 +11,7 @@ from mesh.model.config_entry import RESOURCE
 from mesh.proxyconfig.external import egress_of
 from mesh.resources.istio.egress_proposal import is_replaceable, proposed_rules
 from mesh.signals.egress import ROWS_MAX, EgressHistory, EgressKey, EgressLog, EgressRow, is_host_name, server_name_in
-from mesh.signals.report import TrafficMetrics, merged
+from mesh.signals.report import TrafficMetrics, merge_reports
 from mesh.state.validation import intentions_of
 from tests.support.resources.effective import effective
 
@@ -66,8 +66,8 @@ def test_counts_outlive_a_worker_and_add_up_over_agents():
     history.take({}, [1])  # it missed a poll
     history.take({1: (EgressRow(one, 3, 20.0),)}, [1])
     history.take({2: (EgressRow(one, 1, 30.0),)}, [2])
-    assert merged([TrafficMetrics(egress=history.rows())] * 2).egress == (EgressRow(one, 8, 30.0),)
-    assert merged([TrafficMetrics()]).egress is None
+    assert merge_reports([TrafficMetrics(egress=history.rows())] * 2).egress == (EgressRow(one, 8, 30.0),)
+    assert merge_reports([TrafficMetrics()]).egress is None
 
 
 def test_each_host_is_allowed_only_for_its_callers():

@@ -13,7 +13,7 @@ from mesh.signals.report import (
     TrafficMetrics,
     build_report,
     by_destination,
-    merged,
+    merge_reports,
 )
 
 BOUNDS = (10.0, 100.0, 250.0)
@@ -124,15 +124,15 @@ def test_agent_reports_add_up_in_any_order():
         rows = [counted(rng.randrange(1, 99), source=rng.choice("abc"), number=one) for one in range(9)]
         memory.take({1: shown(*rows)}, 10.0, 10.0)
         responses.append(build_report(memory, MetricsRequest()))
-    whole = merged(responses)
-    shuffled = merged(rng.sample(responses, len(responses)))
+    whole = merge_reports(responses)
+    shuffled = merge_reports(rng.sample(responses, len(responses)))
     assert [(edge.source, edge.counts) for edge in whole.edges] == [
         (edge.source, edge.counts) for edge in shuffled.edges
     ]
     (service,) = by_destination(whole.edges)
     assert service.counts.requests == sum(edge.counts.requests for one in responses for edge in one.edges)
     assert service.rate == pytest.approx(service.counts.requests / 10.0)
-    assert merged([]) == TrafficMetrics()
+    assert merge_reports([]) == TrafficMetrics()
 
 
 def test_a_services_total_includes_the_denied_calls_of_callers_without_a_sidecar():
@@ -143,7 +143,7 @@ def test_a_services_total_includes_the_denied_calls_of_callers_without_a_sidecar
 
 def test_every_agent_reports_its_applications_that_do_not_listen():
     one, other = (Silent("api", node, "127.0.0.1:80") for node in ("n1", "n2"))
-    assert merged([TrafficMetrics(silent=(other,)), TrafficMetrics(silent=(one,))]).silent == (one, other)
+    assert merge_reports([TrafficMetrics(silent=(other,)), TrafficMetrics(silent=(one,))]).silent == (one, other)
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ class Datacenter:
 
     def restart(self) -> None:
         """As from a snapshot."""
-        self.store = snapshot.restored(snapshot.capture(self.store)())
+        self.store = snapshot.restore_store(snapshot.capture(self.store)())
 
     def rights(self, token_secret: str) -> set[Rule] | None:
         token = self.table.token_of(token_secret)

@@ -138,7 +138,7 @@ def test_restoring_a_backup_never_disables_acl_enforcement():
 
 
 def test_a_restored_cluster_that_was_never_bootstrapped_can_be_bootstrapped():
-    store = snapshot.restored(applied(AclModeSet(AclMode("deny"))).snapshot()(), written_at=500)
+    store = snapshot.restore_store(applied(AclModeSet(AclMode("deny"))).snapshot()(), written_at=500)
     assert store.acl.bootstrapped_at == 0
 
 

@@ -3,7 +3,7 @@
 from mesh.model.agent_tls import AgentKey, AgentRoot, AgentTls
 from mesh.model.command import AgentKeySet, AgentTlsSet
 from mesh.model.formats import LEVEL
-from mesh.state.snapshot import capture, restored
+from mesh.state.snapshot import capture, restore_store
 from mesh.state.store import Store
 
 VALUE = AgentTls(roots=(AgentRoot("certificate", "secret key"),))
@@ -25,18 +25,18 @@ def test_agent_tls_settings_are_replaced_only_by_compare_and_set() -> None:
 
 def test_new_servers_get_the_agent_ca_but_backups_omit_it() -> None:
     store = holding_an_authority()
-    assert restored(capture(store)()).agent_tls == store.agent_tls
+    assert restore_store(capture(store)()).agent_tls == store.agent_tls
     backup = b"".join(capture(store, as_backup=True)())
     assert b"secret key" not in backup
-    assert restored([backup]).agent_tls == AgentTls()
+    assert restore_store([backup]).agent_tls == AgentTls()
 
 
 def test_the_latest_key_holds_a_name_until_its_certificate_expires() -> None:
     store = holding_an_authority()
     for index, (node, pin) in enumerate((("a", "first"), ("b", "other"), ("A", "second")), start=10):
         store.apply(index, AgentKeySet(AgentKey(node, pin, index + 100), now_s=index), set())
-    assert not restored(capture(store, as_backup=True)()).agent_keys.rows
-    store = restored(capture(store)())
+    assert not restore_store(capture(store, as_backup=True)()).agent_keys.rows
+    store = restore_store(capture(store)())
     assert store.agent_keys.is_displaced("a", "first")
     assert not store.agent_keys.is_displaced("a", "second")
     store.apply(13, AgentKeySet(AgentKey("c", "late", 300), now_s=111.5), set())

@@ -162,7 +162,7 @@ READS = (ListPreparedQueries(), GetPreparedQuery("a"), *(ResolvePreparedQuery(na
 def test_changes_wake_watchers_and_survive_a_snapshot(history):
     assert_changes_are_told(history, READS)
     fsm = state(*history)
-    again = snapshot.restored(fsm.snapshot()())
+    again = snapshot.restore_store(fsm.snapshot()())
     assert [queries.run(again, read) for read in READS] == [queries.run(fsm.store, read) for read in READS]
 
 

@@ -13,7 +13,7 @@ from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteClust
 from mesh.state import remotes
 from mesh.state.queries import run
 from mesh.state.remotes import BATCH_ROWS_MAX, batches, differences
-from mesh.state.snapshot import capture, restored
+from mesh.state.snapshot import capture, restore_store
 from mesh.state.watch import MESH_GATEWAYS, imported_key
 
 WEST, PARTNER = Origin("west"), Origin(peer="partner")
@@ -85,7 +85,7 @@ def test_batches_of_differences_reach_the_wanted_instances_and_survive_a_snapsho
         for command in batches(WEST, changes):
             assert sum(len(one.upserts) + len(one.removals) for one in command.changes) <= BATCH_ROWS_MAX
             assert log.apply(command).ok
-        copy = restored(capture(log.store)())
+        copy = restore_store(capture(log.store)())
         for name, rows in wanted.items():
             query = ListImportedHealth(WEST, name)
             assert run(log.store, query).value == tuple(sorted(rows, key=remotes.instance_key))

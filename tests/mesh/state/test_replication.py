@@ -72,7 +72,9 @@ class Site(Log):
         store = self.store
         keys = batches.changed_keys(store, cursor.index) if cursor else batches.all_keys(store)
         rows = batches.stored_rows(store, keys)
-        return batches.filled(EMPTY, Cursor("", store.entry_changes.last), rows, None if cursor else held, bytes_max)
+        return batches.fill_batch(
+            EMPTY, Cursor("", store.entry_changes.last), rows, None if cursor else held, bytes_max
+        )
 
     def pull(self, primary, bytes_max=batches.BATCH_BYTES_MAX, bootstrapped=()):
         held = frozenset(row.digest for row in self.store.replicas.rows.values())

@@ -34,7 +34,7 @@ from mesh.model.query import (
     ReadTransaction,
 )
 from mesh.model.session import Session
-from mesh.model.slices import finished, ordered
+from mesh.model.slices import run_to_end, sort_in_steps
 from mesh.model.transaction import KvOperation
 from mesh.raft.ready import SlowApply
 from mesh.state import queries, sorted_keys
@@ -128,8 +128,8 @@ def test_the_sliced_acl_filter_returns_what_the_plain_one_does(saved, query):
     prefixes = (("key", "big/1"), ("node", "n1"), ("service", ""))
     authorizer = AclAuthorizer([Rule(resource, name, is_prefix=True, level="read") for resource, name in prefixes])
     value = queries.run(store, query).value
-    kept, is_less = finished(sliced_answers.seen(store, authorizer, query, value))
-    assert kept == answers.seen(store, authorizer, query, value)
+    kept, is_less = run_to_end(sliced_answers.filter_result(store, authorizer, query, value))
+    assert kept == answers.filter_result(store, authorizer, query, value)
     assert is_less == (not isinstance(query, ListServices))
 
 
@@ -153,7 +153,7 @@ def test_a_large_deletion_is_invisible_until_it_ends_and_gives_the_same_state(sa
     assert sum(1 for _ in slow.steps) > 10
     assert ([queries.run(sliced.store, query) for query in LARGE], sliced.fsm.state_hash()) == before
     assert slow.work()() == expected
-    finished(slow.cleanup)
+    run_to_end(slow.cleanup)
     assert sliced.fsm.take_changes() == plain.fsm.take_changes()
     assert sliced.fsm.state_hash() == plain.fsm.state_hash() != before[1]
     assert [queries.run(sliced.store, one) for one in LARGE] == [queries.run(plain.store, one) for one in LARGE]
@@ -168,11 +168,11 @@ def test_all_trees_of_a_read_only_transaction_belong_to_one_state_and_are_filter
     steps = queries.run_in_steps(log.store, query)
     next(steps)
     log.apply(KvDelete("big/6", recurse=True))
-    result = finished(steps).value
+    result = run_to_end(steps).value
     assert [row.kv for row in result.rows] == [*entries, log.store.kv.rows["big/1/1"], *entries]
     authorizer = AclAuthorizer([Rule("key", "big/1", is_prefix=True, level="read")])
-    kept, is_less = finished(sliced_answers.seen(log.store, authorizer, query, result))
-    assert (kept, is_less) == (answers.seen(log.store, authorizer, query, result), True)
+    kept, is_less = run_to_end(sliced_answers.filter_result(log.store, authorizer, query, result))
+    assert (kept, is_less) == (answers.filter_result(log.store, authorizer, query, result), True)
 
 
 def test_a_transaction_that_fails_after_a_large_deletion_changes_nothing(saved):
@@ -230,10 +230,10 @@ def test_sorted_keys_agree_with_a_scan_after_random_changes(monkeypatch):
         query = ListKvKeys(prefix, rng.choice(["/", "ab", "\U0010ffff"]))
         assert (list(keys.excerpt(prefix)), keys.count(prefix)) == (under, len(under))
         assert keys.highest(prefix) == max(map(indexes.get, under), default=0)
-        assert tuple(keys.names(prefix, query.separator)) == queries.cut(under, query)
+        assert tuple(keys.names(prefix, query.separator)) == queries.cut_keys(under, query)
 
 
 def test_sorting_in_steps_keeps_the_order_of_equal_keys():
     rng = random.Random(3)
     rows = [(rng.randrange(40), number) for number in range(6000)]
-    assert finished(ordered(rows, [key for key, _ in rows])) == sorted(rows)
+    assert run_to_end(sort_in_steps(rows, [key for key, _ in rows])) == sorted(rows)

@@ -260,7 +260,7 @@ def test_a_restored_backup_has_the_same_data_at_a_single_new_index(history: list
     fsm = Fsm(Store())
     for index, command in enumerate(history, start=2):
         fsm.apply(index, COMMAND_CODEC.encode(command))
-    store = snapshot.restored(fsm.snapshot()(), written_at=at)
+    store = snapshot.restore_store(fsm.snapshot()(), written_at=at)
     for query in QUERIES:
         before, after = run(fsm.store, query), run(store, query)
         assert without_indexes(after.value) == without_indexes(before.value)

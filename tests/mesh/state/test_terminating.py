@@ -101,5 +101,5 @@ def test_each_change_of_a_connect_query_wakes_its_watchers_with_a_higher_index(s
         external = external_services(run(store, GetCatalogSummary()).value.services, store.config.rows.values())
         linked = (named - {"*"}) | (set(external) if "*" in named else set())
         assert addressed(store) == linked | {one for one in NAMES if f"{one}-proxy" in accepting(store, one)}
-    restored = snapshot.restored(list(snapshot.capture(store)()))
+    restored = snapshot.restore_store(list(snapshot.capture(store)()))
     assert [run(restored, query) for query in queries] == [run(store, query) for query in queries]

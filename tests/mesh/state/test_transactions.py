@@ -220,7 +220,7 @@ def test_rewriting_an_unchanged_service_keeps_its_index_with_virtual_ips_too():
 
 def test_a_restored_backup_keeps_locks_and_lock_delays():
     state = with_locks()
-    state.fsm.store.replace(snapshot.restored(state.fsm.snapshot()(), written_at=50))
+    state.fsm.store.replace(snapshot.restore_store(state.fsm.snapshot()(), written_at=50))
     assert state.fsm.store.kv.lock_delays["delayed"].index == 50
     assert state.reasons(KvOperation("lock", "held", session="two"), KvOperation("lock", "delayed", session="two")) == [
         'failed to lock key "held", lock is already held',

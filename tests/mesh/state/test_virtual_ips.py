@@ -147,7 +147,7 @@ def test_a_snapshot_from_before_virtual_ips_loads():
     header, *rows = snapshot.frames(Log(proxy("web")).fsm.snapshot()())
     old = Header(**{name: getattr(header, name) for name in Header.__struct_fields__})
     log = Log()
-    log.fsm.restore(1, snapshot._encoded([old, *rows]))()
+    log.fsm.restore(1, snapshot._encode_frames([old, *rows]))()
     log.index = 1
     log.apply(VirtualIpsBegin())
     assert log.addresses() == {"web": "240.0.0.1"}

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.errors import LimitExceeded, ProtocolError
-from mesh.model.slices import finished
+from mesh.model.slices import run_to_end
 from mesh.subscriptions import deltas
-from mesh.subscriptions.deltas import applied, delta_of, snapshot_of, version_of
+from mesh.subscriptions.deltas import apply_delta, delta_of, snapshot_of, version_of
 from mesh.subscriptions.messages import INSERT
 from mesh.wire import Codec
 
@@ -33,37 +33,37 @@ def names(rng: random.Random) -> tuple[str, ...]:
 )
 def test_a_chain_of_deltas_rebuilds_each_result_in_its_order(make, codec):
     rng = random.Random(1)
-    version = finished(version_of(make(rng), None, whole))
-    value = applied(finished(snapshot_of(version, whole)), None, b"", codec)
+    version = run_to_end(version_of(make(rng), None, whole))
+    value = apply_delta(run_to_end(snapshot_of(version, whole)), None, b"", codec)
     for _ in range(500):
-        former, version = version, finished(version_of(make(rng), version, whole))
-        value = applied(finished(delta_of(former, version, whole)), value, former.digest, codec)
+        former, version = version, run_to_end(version_of(make(rng), version, whole))
+        value = apply_delta(run_to_end(delta_of(former, version, whole)), value, former.digest, codec)
         assert repr(value) == repr(version.value)
-        assert version.digest == finished(version_of(value, None, whole)).digest
+        assert version.digest == run_to_end(version_of(value, None, whole)).digest
 
 
 def test_one_changed_row_is_sent_alone_and_only_it_is_encoded():
     encoded = []
     rows = tuple(f"row {number}" for number in range(10_000))
-    former = finished(version_of(rows, None, whole))
-    version = finished(version_of((*rows[:5], "new", *rows[6:]), former, lambda row: encoded.append(row) or row))
+    former = run_to_end(version_of(rows, None, whole))
+    version = run_to_end(version_of((*rows[:5], "new", *rows[6:]), former, lambda row: encoded.append(row) or row))
     assert encoded == ["new"]
-    assert finished(delta_of(former, version, whole)).runs == ((0, 5), (INSERT, 1), (6, 9994))
+    assert run_to_end(delta_of(former, version, whole)).runs == ((0, 5), (INSERT, 1), (6, 9994))
 
 
 def test_a_damaged_delta_is_rejected_or_gives_a_result_of_the_right_type():
     rng = random.Random(2)
-    former = finished(version_of(("a", "b", "c"), None, whole))
-    delta = finished(delta_of(former, finished(version_of(("a", "d", "c"), former, whole)), whole))
+    former = run_to_end(version_of(("a", "b", "c"), None, whole))
+    delta = run_to_end(delta_of(former, run_to_end(version_of(("a", "d", "c"), former, whole)), whole))
     with pytest.raises(ProtocolError, match="does not follow"):
-        applied(delta, former.value, b"another", NAMES)
+        apply_delta(delta, former.value, b"another", NAMES)
     rejected = 0
     for _ in range(1000):
         rows = bytearray(delta.rows)
         rows[rng.randrange(len(rows))] ^= rng.choice((0, 0, rng.randrange(256)))
         runs = tuple((rng.randrange(-3, 5), rng.randrange(-2, 4)) for _ in range(rng.randrange(3)))
         try:
-            value = applied(replace(delta, runs=runs, rows=bytes(rows)), former.value, former.digest, NAMES)
+            value = apply_delta(replace(delta, runs=runs, rows=bytes(rows)), former.value, former.digest, NAMES)
         except ProtocolError:
             rejected += 1
         else:
@@ -74,6 +74,6 @@ def test_a_damaged_delta_is_rejected_or_gives_a_result_of_the_right_type():
 @pytest.mark.parametrize(("limit", "value"), [("ROWS_MAX", 3), ("RESULT_BYTES_MAX", 7)])
 def test_a_result_above_a_limit_is_rejected(monkeypatch, limit, value):
     monkeypatch.setattr(deltas, limit, value)
-    assert finished(version_of(("a", "b", "c"), None, whole))
+    assert run_to_end(version_of(("a", "b", "c"), None, whole))
     with pytest.raises(LimitExceeded):
-        finished(version_of(("a", "b", "c", "d"), None, whole))
+        run_to_end(version_of(("a", "b", "c", "d"), None, whole))

@@ -9,8 +9,8 @@ from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, TransparentProxy, Upstream, Weights
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.query import GetKv, ListKv, ListNodeHealth
-from mesh.model.slices import finished
-from mesh.proxyconfig.endpoints import _filterable, endpoint_of
+from mesh.model.slices import run_to_end
+from mesh.proxyconfig.endpoints import _filterable_row, endpoint_of
 from mesh.state import queries
 from mesh.subscriptions import publisher
 from mesh.subscriptions.messages import EVENTS, Batch, Topic
@@ -47,7 +47,9 @@ def publish(server: Server, *clients: Client, at_each_pause=lambda: None) -> Non
         for client in clients:
             if delivery is not None and delivery.stream is client.stream:
                 client.events = delivery.events
-                finished(client.subscriber.receive(Batch(client.stream.acknowledged, True, 0.0, tuple(client.events))))
+                run_to_end(
+                    client.subscriber.receive(Batch(client.stream.acknowledged, True, 0.0, tuple(client.events)))
+                )
 
 
 def test_an_event_is_encoded_once_for_all_subscribers():
@@ -185,7 +187,7 @@ def test_a_sidecars_row_gives_the_same_endpoint_and_subset_fields():
     check = Check("n", "c", "name", "warning", "notes", "output", "p", modify_index=7)
     row = ServiceHealth(Node("n", "10.0.0.1", "id", meta={"region": "eu"}), service, (check,))
     small = sidecar_row(row)
-    assert _filterable(small, "dc1") == _filterable(row, "dc1")
+    assert _filterable_row(small, "dc1") == _filterable_row(row, "dc1")
     assert endpoint_of(small, "10.0.0.2", 0, only_passing=False) == endpoint_of(row, "10.0.0.2", 0, only_passing=False)
     assert small.service.tagged_addresses == addresses
     assert small.service.proxy == Proxy("api", local_service_port=80, transparent_proxy=TransparentProxy(1, True))

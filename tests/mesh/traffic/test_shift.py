@@ -9,7 +9,7 @@ from mesh.traffic.effective import TrafficConfig
 from mesh.traffic.graph import by_name
 from mesh.traffic.route import DirectResponse, Forward, HeaderEdits, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import ServiceResources
-from mesh.traffic.shift import Shift, shifted
+from mesh.traffic.shift import Shift, apply_shifts
 from mesh.traffic.sources import Sourced
 
 HTTP = ConfigEntry("service-defaults", "api", {"Protocol": "http"})
@@ -28,7 +28,7 @@ def table(*targets: tuple[str, int]) -> RouteTable:
 
 
 def under(percent: float, *targets: tuple[str, int]) -> dict[str, int]:
-    return shares(shifted(table(*targets), "api", {"api": Shift("v1", "v2", percent)}))[0]
+    return shares(apply_shifts(table(*targets), "api", {"api": Shift("v1", "v2", percent)}))[0]
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_a_shift_keeps_the_other_settings_of_rules():
     action = Forward((WeightedTarget("v1.api", 1, request_headers=edits),), prefix_rewrite="/x")
     response = Rule(DirectResponse(204))
     given = RouteTable((VirtualHost((Rule(action, name="a"), response)),))
-    first, last = shifted(given, "api", {"api": Shift("v1", "v2", 50)}).hosts[0].rules
+    first, last = apply_shifts(given, "api", {"api": Shift("v1", "v2", 50)}).hosts[0].rules
     assert (first.name, first.action.prefix_rewrite, last) == ("a", "/x", response)
     assert [one.request_headers for one in first.action.targets] == [edits, edits]
 

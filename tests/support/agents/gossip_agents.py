@@ -8,11 +8,11 @@ from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.system.runtime import Runtime
 from mesh.gossip.config import TEST
-from mesh.gossip.internal_queries import keep_nowhere
+from mesh.gossip.internal_queries import skip_saving
 from tests.support.state.described_responses import client_of
 
 
-def gossip_driver(name, *, keys=(), on_event=lambda event: None, keep_keys=keep_nowhere):
+def gossip_driver(name, *, keys=(), on_event=lambda event: None, keep_keys=skip_saving):
     return GossipDriver(
         name=name,
         bind=("127.0.0.1", 0),

@@ -8,7 +8,7 @@ import yaml
 
 from mesh.migrate.appmesh.convert import convert
 from mesh.migrate.appmesh.inventory import Options
-from mesh.migrate.conversion import Field, Place
+from mesh.migrate.conversion import Field, InputPosition
 from mesh.resources.schema import path_of
 
 FIELDS = Path(__file__).with_name("app_mesh_fields.yaml")
@@ -21,7 +21,7 @@ def every_field():
 
 
 def run(documents):
-    root = Field(documents, lambda keys: Place("in", 1, path_of(keys)))
+    root = Field(documents, lambda keys: InputPosition("in", 1, path_of(keys)))
     return convert(root.items(), Options())
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from mesh.errors import ConfigError
 from mesh.resources.kinds import KINDS
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, WithNote
 from tests.support.sidecars.manifest_mesh import ManifestMesh
 
 _KINDS = {kind.name: kind for kind in KINDS}
@@ -46,7 +46,7 @@ def supported_fields(shape: Schema, path: tuple[str, ...] = ()) -> set[str]:
     match shape:
         case Leaf():
             return {".".join(path)}
-        case Noted(waits=False):
+        case WithNote(waits=False):
             return supported_fields(shape.shape, path)
         case Many():
             return supported_fields(shape.item, path)

@@ -3,7 +3,7 @@
 import random
 
 from mesh.resources.gateway_api.schemas import FILTER_TYPES
-from mesh.resources.schema import ByName, Fields, Leaf, Many, Noted, Schema, Unsupported
+from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote
 
 _KEYS = '{"keys":[{"kid":"%s","kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"}]}'
 # Two values of fields that are more than any text, and what a field means nothing without.
@@ -62,7 +62,7 @@ def value(leaf: Leaf, name: str, number: int) -> object:
 def minimal(shape: Schema, way: tuple[str, ...], number: int, name: str = "") -> object:
     """The smallest value that has the field at the end of the way, and what belongs to it."""
     match shape:
-        case Noted(shape=inner):
+        case WithNote(shape=inner):
             return minimal(inner, way, number, name)
         case Leaf():
             return value(shape, name, number)
@@ -107,7 +107,7 @@ def ways(shape: Schema, way: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...]
 def any_document(shape: Schema, rng: random.Random, name: str = "") -> object:
     """Anything that fits the shape, refused fields too."""
     match shape:
-        case Noted(shape=inner):
+        case WithNote(shape=inner):
             return any_document(inner, rng, name)
         case Leaf():
             return value(shape, name, rng.randrange(2))

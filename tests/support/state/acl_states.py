@@ -50,4 +50,4 @@ def may(store: Store, who: AclAuthorizer, command: object) -> bool:
 
 def read(store: Store, who: AclAuthorizer, query: object) -> object:
     answers.require_read(who, query)
-    return answers.seen(store, who, query, queries.run(store, query).value)
+    return answers.filter_result(store, who, query, queries.run(store, query).value)

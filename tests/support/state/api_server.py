@@ -25,7 +25,7 @@ from agent.api.discovery.internal_ui import InternalUiApi
 from agent.api.discovery.prepared_queries import PreparedQueriesApi
 from agent.api.discovery.virtual_ips import VirtualIpsApi
 from agent.api.local.tokens import AgentTokensApi
-from agent.api.middleware.permissions import guarded
+from agent.api.middleware.permissions import with_permission_checks
 from agent.api.observability.overview import OverviewApi
 from agent.api.operations.replication import EntryReplicationApi
 from agent.api.operations.status import StatusApi
@@ -107,7 +107,7 @@ def all_routes(backend: MemoryBackend, runtime: Runtime) -> tuple[Route, ...]:
 
     resolver = ServerResolver(store, "dc1", time, ask)
     routes = Datacenters("dc1", lambda name: _routes(backend.in_datacenter(name), runtime)).routes()
-    return guarded(routes, AuthorizerLookup(resolver, Usage()), "host")
+    return with_permission_checks(routes, AuthorizerLookup(resolver, Usage()), "host")
 
 
 def _routes(backend: MemoryBackend, runtime: Runtime) -> list[Route]:

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from agent.migrate.converter import convert_files
-from mesh.migrate.conversion import Field, Place
+from mesh.migrate.conversion import Field, InputPosition
 from mesh.migrate.linkerd.convert import convert
 from mesh.migrate.linkerd.settings import Settings
 from mesh.resources.schema import path_of
@@ -135,7 +135,7 @@ def changed(group, keys, value):
 
 
 def conversion(group):
-    return convert([Field(one, lambda keys: Place("f", 1, path_of(keys))) for one in group], Settings())
+    return convert([Field(one, lambda keys: InputPosition("f", 1, path_of(keys))) for one in group], Settings())
 
 
 @pytest.mark.parametrize("group", GROUPS)
