@@ -16,15 +16,15 @@ from pathlib import Path
 
 import trio
 
-from agent.api.observability.signals import TrafficMetricsApi
+from agent.api.observability.traffic_metrics import TrafficMetricsApi
 from agent.http.params import Params
 from agent.http.request import ApiRequest
 from agent.rpc.calls import EdgesGatherCall, EdgesGathered, decode_result, encode_result
 from agent.state.backends.edge_board import METRICS_CACHE_S
 from agent.system.runtime import Runtime
 from mesh.model.change import Journal
-from mesh.signals.counts import Counts
-from mesh.signals.report import EdgeMetrics, TrafficMetrics
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.report import EdgeMetrics, TrafficMetrics
 from tests.support.agents.processes import AgentProcess, cluster_of, cpu_seconds
 
 SERVICES, INSTANCES, NODES, EDGES = 500, 10, 50, 2000

@@ -12,7 +12,7 @@ from agent.config.acl import DownPolicy
 from agent.rpc.calls import ResolvedToken, ResolveTokenCall
 from agent.system.backoff import Backoff
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.errors import Code, MeshError, NoLeader, OutcomeUnknown, UnknownToken, Unreachable
 from mesh.model.acl import ANONYMOUS_SECRET, AclMode, Default, Mode
 from mesh.model.query import GetAclMode, IndexedResult, ReadOptions, StandingRead

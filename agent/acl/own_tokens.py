@@ -9,7 +9,7 @@ from agent.acl.resolver import Resolver
 from agent.config.acl import AclTokens
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import ConfigError
 from mesh.model.acl import Default, Mode, Rule
 

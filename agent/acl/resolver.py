@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from agent.rpc.calls import ResolvedToken, ResolveTokenCall
 from agent.system.cluster_time import APART_S_MIN, ClusterTime
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.builtin import ANONYMOUS
 from mesh.acl.gateway_tokens import limited_rules
 from mesh.acl.granted import rules_of
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.errors import Code, NoLeader, UnknownToken
 from mesh.model.acl import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, AclMode, AclToken, Default, Mode
 from mesh.state.store import Store

@@ -8,7 +8,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.secrets import HIDDEN
 from mesh.acl.usage import Recording
 from mesh.authz.observed import OVERFLOW_PATH, Edge, ObservedListener

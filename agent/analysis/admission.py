@@ -21,8 +21,8 @@ from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
 from mesh.model.intention import Intention
 from mesh.model.remotes import RemoteCluster
 from mesh.names import ServiceRef
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, unverifiable_ports, with_tokens
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 from mesh.proxyconfig.proxy_defaults import with_defaults
 

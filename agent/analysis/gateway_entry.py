@@ -21,8 +21,8 @@ from mesh.names import fold
 from mesh.proxy.route_matching import matching_host
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.proxyconfig.endpoints import locality_of
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.listener import ListenerConfig, chain_configs
 from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.traffic.credentials import Credential

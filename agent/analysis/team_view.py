@@ -5,7 +5,7 @@ from typing import cast
 
 from agent.analysis.checks.finding import Finding
 from agent.state.backend import Backend
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.gateways.resource_access import may_manage, may_manage_service
 from mesh.model.config_entry import RESOURCE
 from mesh.model.query import IndexedResult, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery

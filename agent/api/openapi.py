@@ -16,7 +16,7 @@ import msgspec
 
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.query_descriptions import SHARED_PARAMETERS
-from agent.definitions.entry_shapes import entry_descriptions
+from agent.definitions.entry_schemas import entry_descriptions
 from agent.http.body_types import Schema, describe_body
 from agent.http.permission import PUBLIC
 from agent.http.request import (

@@ -49,9 +49,9 @@ from agent.api.observability.egress import EgressApi
 from agent.api.observability.overview import OverviewApi, security_of
 from agent.api.observability.proxies import ProxiesApi
 from agent.api.observability.remote_clusters import RemoteClustersApi
-from agent.api.observability.signals import TrafficMetricsApi
 from agent.api.observability.target_reports import TargetReportsApi
 from agent.api.observability.traffic import TrafficApi
+from agent.api.observability.traffic_metrics import TrafficMetricsApi
 from agent.api.openapi import OpenApi
 from agent.api.operations.agent_tls import AgentTlsApi
 from agent.api.operations.datacenters import DatacenterApi
@@ -87,7 +87,7 @@ from agent.rpc.calls import (
     StatusCall,
     UsageGatherCall,
 )
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.state.read_cache import ReadCache
 from agent.state.request_limits import Operation, RequestLimits
 from agent.state.usage_reports import report
@@ -95,7 +95,7 @@ from agent.system.runtime import Runtime
 from agent.telemetry.metrics import MergedMetrics, Metrics
 from mesh.acl.usage import UsageRecord
 from mesh.model.acl import Mode
-from mesh.signals.report import MetricsRequest
+from mesh.traffic_metrics.report import MetricsRequest
 
 TRAFFIC_METRICS_SINCE_S = 1.0  # older agents treat a traffic metrics request as an edges request with this window
 

@@ -13,7 +13,7 @@ import msgspec
 from agent.net.addresses import join_address, split_address
 from mesh.model.check import CheckDefinition
 from mesh.names import fold
-from mesh.proxyconfig.facts import ExposedCheck
+from mesh.proxyconfig.inputs import ExposedCheck
 
 _LOG = logging.getLogger("mesh.checks")
 

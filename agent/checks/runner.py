@@ -27,7 +27,7 @@ from mesh.errors import MeshError, NotFound, Refused, StorageFailed, Unreachable
 from mesh.health import Thresholds
 from mesh.model.check import CheckDefinition, CheckStatus
 from mesh.names import fold
-from mesh.proxyconfig.facts import ExposedCheck
+from mesh.proxyconfig.inputs import ExposedCheck
 
 RUNS_MAX = 128  # concurrent runs; limits the file descriptors that hanging targets can hold
 STARTS_MAX = 8  # runs started per event loop iteration, so that API requests are not delayed

@@ -9,8 +9,8 @@ from agent.gossip.servers import ServerList
 from agent.raft.driver import RaftDriver
 from agent.raft.leadership import Leadership
 from agent.rpc.calls import JournalCall
-from agent.state.backends.asking import Datacenter
 from agent.state.backends.reads import LocalReads
+from agent.state.backends.server_calls import Datacenter
 from agent.system.turn import Turn
 from mesh.errors import MeshError
 from mesh.model.change import Change, Journal

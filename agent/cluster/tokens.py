@@ -12,7 +12,7 @@ from agent.config import AgentConfig
 from agent.leader.gateway_tokens import GatewayTokenIssuer
 from agent.leader.logins import Logins
 from agent.leader.token_copies import AclReplicator
-from agent.leader.token_news import AclUpdateFeed
+from agent.leader.token_updates import AclUpdateFeed
 from agent.leader.tokens import TokenKeeper, first_mode, with_expiration
 from agent.rpc.calls import (
     AclCopyCall,

@@ -9,7 +9,7 @@ import trio
 
 from agent.credentials.files import CertificateFiles
 from agent.rpc.calls import PrivateKeyCall
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.state.follow import follow
 from agent.system.backoff import Backoff
 from mesh.ca.key_pairs import matching_key_pem

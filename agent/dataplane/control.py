@@ -48,7 +48,7 @@ from mesh.proxy.description import Description
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
 from mesh.proxy.tap import TapFilter, TapRecord
-from mesh.signals.memory import Shown
+from mesh.traffic_metrics.memory import Shown
 from mesh.wire import WIRE_BYTES_MAX, Codec
 
 PROTOCOL = 8

@@ -22,9 +22,9 @@ from agent.dataplane.io.resolver import Names, is_ip
 from agent.dataplane.telemetry.access_log import AccessLogs, log_context
 from agent.dataplane.telemetry.collection import examples_of, samples_of
 from agent.dataplane.telemetry.metrics import Example, ListenerMetrics, Sample
-from agent.dataplane.telemetry.signals import count_calls
 from agent.dataplane.telemetry.taps import Taps
 from agent.dataplane.telemetry.tracing import Tracer
+from agent.dataplane.telemetry.traffic_metrics import count_calls
 from agent.dataplane.tls.identities import Identities
 from agent.dataplane.upstream.dialed import Dialed
 from agent.dataplane.upstream.target import PooledTarget
@@ -45,7 +45,7 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxy.trace_context import TraceForm
 from mesh.proxyconfig.listener import listener_config
 from mesh.proxyconfig.validation import check
-from mesh.signals.memory import Counted
+from mesh.traffic_metrics.memory import Counted
 
 SPANS_TIMEOUT_S = 2.0  # for exporting the last spans when the worker exits
 DEPARTED_IDLE_S = 5.0  # for one last request on idle connections of a listener that left the configuration

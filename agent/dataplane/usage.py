@@ -7,7 +7,7 @@ compares the listeners' counters with those of the previous report.
 from collections.abc import Callable, Iterable
 
 from mesh.proxy.directory import Directory
-from mesh.signals.egress import EgressLog
+from mesh.traffic_metrics.egress import EgressLog
 
 ServiceKey = tuple[str, str]  # proxy ID and service name
 

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from agent.definitions.certificate_check import check_certificate
 from agent.definitions.entry_decoder import EntryDecoder, go_kind
 from agent.definitions.entry_normal import normalize
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, EntrySchema, KeepZero, Named, Object, schema_of
+from agent.definitions.entry_schemas import KIND_CLASSES, Always, EntrySchema, KeepZero, Named, Object, schema_of
 from agent.parsing.notices import collect_warnings, is_lenient, notice, reject_or_warn
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Code, ConfigError, InvalidRequest, Refused

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping
 from functools import cache
 
-from agent.definitions.entry_shapes import Always, EntrySchema, KeepZero, Named, Object
+from agent.definitions.entry_schemas import Always, EntrySchema, KeepZero, Named, Object
 from agent.parsing.notices import reject_or_warn
 from agent.parsing.strict_json import Block, MalformedJson, UnknownField, is_zero_value, missing_unit, text_as_written
 from mesh.errors import format_problems

@@ -1,6 +1,6 @@
 """The schemas of config entries under their released names, which `mesh.compat.table` forwards here."""
 
-from agent.definitions.entry_shapes import KIND_CLASSES, schema_of
+from agent.definitions.entry_schemas import KIND_CLASSES, schema_of
 from mesh.traffic.entries.routing import Route
 from mesh.traffic.entries.security import IntentionPermission
 

@@ -5,7 +5,7 @@ from typing import cast
 
 import trio
 
-from agent.sidecars.facts import ClusterInputs
+from agent.sidecars.inputs import ClusterInputs
 from agent.sidecars.registered import health_of
 from agent.sidecars.scopes import lookup_scopes
 from agent.system.turn import Turn

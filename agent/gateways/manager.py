@@ -14,7 +14,7 @@ from agent.gateways.source import EdgeSource, GatewayHost, Registration, Source
 from agent.gateways.terminating import TerminatingSource
 from agent.sidecars import Problem
 from agent.sidecars.divided import DividedPlane
-from agent.sidecars.facts import ClusterInputs
+from agent.sidecars.inputs import ClusterInputs
 from agent.sidecars.isolation import MODE_CHECK_S
 from agent.sidecars.registrations import Registrations
 from agent.sidecars.rule_index import RuleIndex

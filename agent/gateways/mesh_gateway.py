@@ -6,7 +6,7 @@ from typing import cast
 from agent.gateways.backends import scope_queries
 from agent.gateways.source import GatewayHost, GatewaySource, Registration, Waiting, Wanted
 from agent.net.addresses import split_address
-from agent.sidecars.facts import ClusterInputs, health_of
+from agent.sidecars.inputs import ClusterInputs, health_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.system.turn import Turn
 from mesh.model.catalog import VirtualIp
@@ -17,7 +17,7 @@ from mesh.model.remotes import GatewayAddress, instance_key
 from mesh.model.scopes import service_scope
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
-from mesh.proxyconfig.facts import SidecarInputs
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayInputs, MeshGatewayRenderer
 
 _SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh

@@ -20,7 +20,7 @@ from agent.jwks.key_sets import KeySets
 from agent.services.local_state import LocalState
 from agent.sidecars.certificates import SidecarCertificates
 from agent.sidecars.external_proxies import ExternalProxies
-from agent.sidecars.facts import ClusterInputs
+from agent.sidecars.inputs import ClusterInputs
 from agent.sidecars.registered import MESH_SERVICES, calls_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
@@ -43,12 +43,12 @@ from mesh.model.query import ListIntentions, ListServiceHealth, ReadQuery
 from mesh.model.scopes import GATEWAYS
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayNeeds, GatewayRenderer, as_proxy
 from mesh.proxyconfig.gateway_ready import with_ready_listener
 from mesh.proxyconfig.gateway_settings import is_managed
 from mesh.proxyconfig.gateway_waiting import without_waiting
 from mesh.proxyconfig.inbound import public_address
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.origination import Origination
 from mesh.resources.names import meta_namespace
 from mesh.traffic.credentials import Credential, CredentialRef

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.ca.declarations import Declaration, LeafKey
 from agent.gateways.backends import scope_queries
 from agent.gateways.source import DENIAL_CHECK_S, GatewayHost, GatewaySource, Registration, Waiting, Wanted
-from agent.sidecars.facts import ClusterInputs
+from agent.sidecars.inputs import ClusterInputs
 from agent.sidecars.registered import intentions_of
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
@@ -19,8 +19,8 @@ from mesh.model.query import GetCatalogSummary, ListServiceHealth, ReadQuery
 from mesh.model.scopes import ANY_LABEL, GATEWAYS
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
-from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_port import registered_port_listeners
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.terminating import (
     Link,

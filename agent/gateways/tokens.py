@@ -10,7 +10,7 @@ import trio
 
 from agent.rpc.calls import DeleteGatewayTokenCall, GatewayTokenCall
 from agent.services.local_state import LocalState
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.state.open_requests import OpenRequests
 from agent.system.subscribers import Subscribers
 from mesh.errors import MeshError

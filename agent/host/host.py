@@ -35,7 +35,7 @@ from agent.sidecars.external_proxies import ExternalProxies
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.rule_index import RuleIndex
 from agent.sidecars.tracing import tracing_from_environment
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.state.intention_default import IntentionDefault
 from agent.state.open_requests import OpenRequests
 from agent.system.backoff import Backoff
@@ -47,7 +47,7 @@ from agent.workers.external_traffic import ExternalTraffic
 from agent.workers.failed_hosts import FailedHosts
 from agent.workers.groups import HostWorkers
 from agent.workers.process import default_workers
-from agent.workers.signals import TrafficMetricsReader
+from agent.workers.traffic_metrics import TrafficMetricsReader
 from agent.workers.views import WorkerViews
 from mesh.errors import ConfigError, MeshError
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined

@@ -15,7 +15,7 @@ from agent.http.large_body import LargeBody
 from agent.http.params import Params
 from agent.parsing.error_texts import code_of_text
 from agent.parsing.strict_json import DOCUMENT_VALUES_MAX, decode
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.errors import InvalidRequest, Refused, UnknownDatacenter
 from mesh.http.head import Headers
 from mesh.model.command import CommandResult, Rejected

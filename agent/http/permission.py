@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, Literal, NamedTuple
 
 from agent.http.messages import ApiRequest
-from mesh.acl.rights import Access, AclAuthorizer
+from mesh.acl.authorizer import Access, AclAuthorizer
 from mesh.model.acl import Resource
 
 Where = Literal["servers", "agent", "handler", "local handler"]

@@ -6,10 +6,10 @@ from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import TypeAlias
 
-from agent.http.answer_heads import ResponseHeadEncoder
 from agent.http.messages import ApiResponse
 from agent.http.params import WAIT_S_DEFAULT, WAIT_S_MAX
 from agent.http.rendering import encode_headers
+from agent.http.response_heads import ResponseHeadEncoder
 from mesh.http.head import Headers, RequestHead
 
 Audit: TypeAlias = Callable[[RequestHead, str, str, ApiResponse], None]

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from agent.leader.replication.follower import in_thread
 from agent.leader.replication.pause import Pause
 from agent.rpc.calls import AclCopyCall, AclCopyReport, AclNewsCall, ApplyCall, LoginCall, LogoutCall
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.state.backends.writes import LocalWrites
 from agent.state.watches import Watches
 from agent.system.backoff import Backoff
+from mesh.acl.authorizer import only_in
 from mesh.acl.builtin import BUILTIN_POLICIES
-from mesh.acl.rights import only_in
 from mesh.errors import Code, DatacenterAway, MeshError, NotFound, Refused, UnknownToken
 from mesh.model.acl import AclAuthMethod, AclKind, AclRole, AclRow, AclSource, AclToken, AclUpdates
 from mesh.model.command import AclCopy, AclSet, Applied, Command, CommandResult

@@ -39,8 +39,8 @@ from mesh.model.session import Session
 from mesh.proxy.sync_status import NodeProxies, ProxySync
 from mesh.proxy.tap import Tapped, TapRequest
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.report import MetricsRequest, TrafficMetrics
 from mesh.traffic.credentials import CredentialRef
+from mesh.traffic_metrics.report import MetricsRequest, TrafficMetrics
 from mesh.wire import Codec, encode
 
 RPC_TIMEOUT_S = 60.0  # Consul's limits.rpc_client_timeout

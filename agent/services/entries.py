@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.services.local_files import StoredService
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.tenants import UNLIMITED, Grant, Tenant
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service

@@ -31,7 +31,7 @@ from agent.services.sidecar_ports import SidecarPorts
 from agent.services.stored_upgrade import migrate
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.tenants import UNLIMITED, Tenant, Tenants, separate_key
 from mesh.errors import Code, InvalidRequest, LimitExceeded, NotFound, Refused
 from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK

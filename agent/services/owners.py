@@ -17,7 +17,7 @@ import trio
 from agent.services.local_files import FileChange, LocalFiles
 from agent.services.local_state import LocalState, unknown_service
 from agent.system.subscribers import Subscribers
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.tenants import owner_of
 from mesh.errors import InvalidRequest, PermissionDenied, StorageFailed
 from mesh.model.catalog import SIDECAR_KIND, Service

@@ -1,6 +1,6 @@
 """Synchronization of the data plane's configuration with this agent's proxy services and the cluster state.
 
-`registrations` reports which local services have changed, `registered` holds the proxy services, and `facts` watches
+`registrations` reports which local services have changed, `registered` holds the proxy services, and `inputs` watches
 the cluster state. `chains` caches discovery chains, `scopes` selects the config entries to watch, and `certificates`
 holds the leaves. `render_cache` passes these inputs to `mesh.proxyconfig`, which renders one sidecar's configuration.
 `isolation` removes listeners on other services' ports, and `departures` drains deregistered sidecars. `wanted_configs`
@@ -13,6 +13,6 @@ discovery chain, and `connection_policies` authorizes connections that no Mesh s
 
 from agent.sidecars.manager import Problem, SidecarManager
 from agent.sidecars.tracing import Tracing
-from mesh.proxyconfig.facts import HostInputs
+from mesh.proxyconfig.inputs import HostInputs
 
 __all__ = ["HostInputs", "Problem", "SidecarManager", "Tracing"]

@@ -25,7 +25,7 @@ from mesh.model.intention import Intention
 from mesh.model.query import ListConfigEntries, ListIntentions, ListOverriddenEntries, ListVirtualIps, ReadOptions
 from mesh.names import fold
 from mesh.proxyconfig.access_logs import log_format_problem
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender

@@ -28,7 +28,7 @@ from agent.sidecars.delivery import Delivery
 from agent.sidecars.departures import Departures
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies
-from agent.sidecars.facts import ClusterInputs
+from agent.sidecars.inputs import ClusterInputs
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import ExposeChecks, Sidecar, exposed_checks, registered_sidecar
 from agent.sidecars.registrations import LocalServices, Registrations
@@ -49,10 +49,10 @@ from mesh.model.query import ListServiceHealth, ListVirtualIps, MatchIntentions,
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without_listeners
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
-from mesh.proxyconfig.facts import HostInputs
+from mesh.proxyconfig.inputs import HostInputs
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.validation import SIDECARS_MAX
-from mesh.signals.report import Silent
+from mesh.traffic_metrics.report import Silent
 
 _LOG = logging.getLogger("mesh.sidecars")
 

@@ -6,9 +6,9 @@ from functools import cached_property
 from typing import cast
 
 from agent.sidecars.chains import Chains, Outdated
-from agent.sidecars.facts import MESH_SERVICES as MESH_SERVICES
-from agent.sidecars.facts import ClusterInputs
-from agent.sidecars.facts import health_of as health_of
+from agent.sidecars.inputs import MESH_SERVICES as MESH_SERVICES
+from agent.sidecars.inputs import ClusterInputs
+from agent.sidecars.inputs import health_of as health_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, NEAREST_DATACENTERS, PEER_SERVICES, REMOTE_CLUSTERS
 from agent.sidecars.scopes import sidecar_scopes
 from mesh.filters.ext_authz.render import provider_upstreams
@@ -18,7 +18,7 @@ from mesh.model.intention import WILDCARD
 from mesh.model.query import ListScopedEntries, ListServiceHealth, MatchIntentions, ReadQuery, ResolvePreparedQuery
 from mesh.names import fold
 from mesh.proxyconfig.external import egress_of
-from mesh.proxyconfig.facts import ExposedCheck, HostInputs
+from mesh.proxyconfig.inputs import ExposedCheck, HostInputs
 from mesh.proxyconfig.off_mesh import for_caller, registered_services
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.virtual import SERVICES_MAX, has_placeholders, namespace_in, preload_limit, virtual_services

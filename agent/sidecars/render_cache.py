@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.ca.leaves import Leaf
 from agent.credentials.store import Credentials
 from agent.jwks.key_sets import KeySets
-from agent.sidecars.facts import MESH_SERVICES, ClusterInputs
+from agent.sidecars.inputs import MESH_SERVICES, ClusterInputs
 from agent.sidecars.registered import Sidecar, calls_of, health_of, intentions_of
 from agent.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from mesh.ca.leaf import stated_in
@@ -22,7 +22,7 @@ from mesh.model.ca import CaRoots
 from mesh.model.query import ListImportedHealth, ListServiceHealth
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.off_mesh import tls_settings
 from mesh.proxyconfig.origination import Origination
 from mesh.proxyconfig.render import render, with_rules

@@ -10,10 +10,10 @@ from agent.rpc.calls import OWN, Call, ElsewhereCall, PlacesCall, Principal, Sta
 from agent.state import permissions
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
-from mesh.acl import answers, commands, selectors, sliced_answers
+from mesh.acl import commands, results, selectors, sliced_results
 from mesh.acl.admission import command_to_append
 from mesh.acl.agents import agent_authorizer, unenforced_agent_authorizer
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import UNKNOWN, Recording, Usage
 from mesh.errors import UnknownToken
 from mesh.gateways.resource_access import require_redirects, without_resources
@@ -167,7 +167,7 @@ class Guard:
         """Remove the data that the caller may not read from a transaction's result."""
         if rights is ALLOW_ALL or not isinstance(result, Applied) or result.transaction is None:
             return result
-        return Applied(result.index, result.ok, answers.filter_transaction_result(rights, result.transaction))
+        return Applied(result.index, result.ok, results.filter_transaction_result(rights, result.transaction))
 
     def require_call(self, rights: AclAuthorizer, call: Call[Any]) -> None:
         """Raise PermissionDenied unless the caller may make this RPC call."""
@@ -182,7 +182,7 @@ class Guard:
     def _require_read(self, authorizer: AclAuthorizer, query: ReadQuery[object]) -> None:
         if self._key_lists and isinstance(query, ListKv | ListKvKeys):
             authorizer.require("key", "list", query.prefix)
-        answers.require_read(authorizer, query)
+        results.require_read(authorizer, query)
 
     def seen(
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
@@ -198,10 +198,10 @@ class Guard:
             value = selectors.services_on_visible_nodes(self._store, rights, query)
         kept = self._visible(rights, query, value)
         whole = selectors.without_selectors(query)
-        if answers.hides_peer(rights, query):
+        if results.hides_peer(rights, query):
             is_less = True
         elif whole is None or isinstance(rights, Recording):  # warn mode hides nothing, and would record more reads
-            is_less = kept is not value and not isinstance(query, answers.ONLY_SECRETS_HIDDEN)
+            is_less = kept is not value and not isinstance(query, results.ONLY_SECRETS_HIDDEN)
         else:
             rows = queries.run(self._store, whole).value
             is_less = self._visible(rights, whole, rows) is not rows
@@ -211,7 +211,7 @@ class Guard:
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> bool:
         """Return True if `seen` would take too long for the event loop, so that `seen_in_slices` must be used."""
-        return rights is not ALLOW_ALL and sliced_answers.is_large(self._store, rights, query, answer.value)
+        return rights is not ALLOW_ALL and sliced_results.is_large(self._store, rights, query, answer.value)
 
     async def seen_in_slices(
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
@@ -223,7 +223,7 @@ class Guard:
         value = answer.value
         kept, is_less = await self._shared.result(
             (encode(query), id(value), id(rights), answer.meta.index),
-            lambda: run_sliced(sliced_answers.filter_result(self._store, rights, query, value)),
+            lambda: run_sliced(sliced_results.filter_result(self._store, rights, query, value)),
             pinned=(value, rights),
         )
         return _filtered_result(answer, kept, is_less=is_less)
@@ -235,7 +235,7 @@ class Guard:
         if not self.is_slow(rights, query, answer):
             return self.seen(rights, query, answer)
         self._require_read(rights, query)
-        kept, is_less = yield from sliced_answers.filter_result(self._store, rights, query, answer.value)
+        kept, is_less = yield from sliced_results.filter_result(self._store, rights, query, answer.value)
         return _filtered_result(answer, kept, is_less=is_less)
 
     def _visible(self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
@@ -245,13 +245,13 @@ class Guard:
         """
         if not isinstance(query, _KEPT_BY_STATE):
             self._require_read(authorizer, query)
-            return answers.filter_result(self._store, authorizer, query, value)
+            return results.filter_result(self._store, authorizer, query, value)
         key = id(value), id(authorizer)
         known = self._seen.get(key)
         if known is None or known[0] is not value or known[1] is not authorizer:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
-            known = self._seen[key] = (value, authorizer, answers.filter_result(self._store, authorizer, query, value))
+            known = self._seen[key] = (value, authorizer, results.filter_result(self._store, authorizer, query, value))
         return cast(QueryResultT, known[2])
 
 

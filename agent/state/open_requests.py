@@ -13,7 +13,7 @@ import trio
 from agent.rpc.calls import Principal
 from agent.state.guard import AuthorizerLookup
 from agent.system.turn import Turn
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import MeshError, UnknownToken
 
 LOOKUPS_MAX = 32  # tokens that are resolved by RPC concurrently after a change

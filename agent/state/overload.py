@@ -17,7 +17,7 @@ from agent.system.loop_load import LoopLoad
 from agent.system.slices import measure_slices
 from agent.telemetry import Metrics
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import OverBudget
 from mesh.overload import COSTLY_S, FREE, Budgets, Read, Reader, Verdict
 

@@ -56,9 +56,9 @@ from agent.rpc.calls import (
     WantImportsCall,
 )
 from mesh.acl.agents import AgentAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.commands import require_identity, require_session
 from mesh.acl.identities import require_namespace
-from mesh.acl.rights import AclAuthorizer
 from mesh.ca.authority import requested_identity
 from mesh.errors import PermissionDenied
 from mesh.model.agent_tls import AgentTls

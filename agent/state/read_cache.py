@@ -14,7 +14,7 @@ from agent.state.follow import follow
 from agent.state.guard import Guard
 from agent.system.backoff import with_jitter
 from agent.system.runtime import Runtime
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.selectors import selects_by_hidden_nodes
 from mesh.errors import MeshError
 from mesh.model.query import GetAclMode, IndexedResult, QueryResultT, ReadOptions, ReadQuery

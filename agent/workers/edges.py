@@ -22,7 +22,7 @@ from mesh.errors import LimitExceeded, MeshError, Unreachable
 from mesh.proxy.sync_status import ProxySync
 from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.report import MetricsRequest, TrafficMetrics
+from mesh.traffic_metrics.report import MetricsRequest, TrafficMetrics
 from mesh.wire import encode
 
 _LOG = logging.getLogger("mesh.edges")

@@ -10,8 +10,8 @@ from agent.dataplane.telemetry.taps import Taps
 from mesh.authz.observed import EdgeTable, ObservedListener
 from mesh.names import ServiceRef
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.counts import Counts
-from mesh.signals.memory import Counted, Shown
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.memory import Counted, Shown
 
 PID: Final = 0  # stands for all external proxies among the workers' process IDs
 COUNTERS_MAX: Final = 4096  # per proxy; the sources of further ones share a counter

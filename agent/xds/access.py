@@ -18,8 +18,8 @@ from agent.services.local_state import LocalState
 from agent.sidecars.external_proxies import ExternalProxies
 from agent.state.open_requests import Grant, OpenRequests
 from agent.xds.grpc import Call, GrpcError, Status
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.identities import require_namespace
-from mesh.acl.rights import AclAuthorizer
 from mesh.acl.tenants import owner_of
 from mesh.ca.key_pairs import first_certificate
 from mesh.ca.subject import read_subject

@@ -1,4 +1,4 @@
-"""The counting of Envoy's access log entries, by the rules of `agent.dataplane.telemetry.signals`."""
+"""The counting of Envoy's access log entries, by the rules of `agent.dataplane.telemetry.traffic_metrics`."""
 
 import re
 from collections.abc import Iterable, Mapping

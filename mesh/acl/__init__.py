@@ -1,5 +1,5 @@
 """ACL rules, built-in policies, and the authorization of reads and writes.
 
-`rights.AclAuthorizer` holds the immutable permissions of one token. It is built once per token, and is consulted
+`authorizer.AclAuthorizer` holds the immutable permissions of one token. It is built once per token, and is consulted
 for each request and for each item of a response.
 """

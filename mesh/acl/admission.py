@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.entries import governed_destination
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.catalog import MESH_GATEWAY_KIND

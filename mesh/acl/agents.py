@@ -5,7 +5,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from mesh.acl.rights import Access, AclAuthorizer
+from mesh.acl.authorizer import Access, AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.model.acl import Resource, Rule
 from mesh.names import fold

@@ -1,7 +1,7 @@
 """ACL filtering of the events that report changes to services, nodes and config entries."""
 
 from mesh.acl import entries
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.change import Change
 
 

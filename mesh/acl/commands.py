@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, assert_never
 
 from mesh.acl import entries
 from mesh.acl.agents import AgentAuthorizer, is_agent_of, may_be_server
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.transaction_reads import unseen_rows
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Service

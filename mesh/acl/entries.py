@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import MODE_KEY, WILDCARD

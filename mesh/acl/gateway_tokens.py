@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import RESOURCES, AclAuthorizer
+from mesh.acl.authorizer import RESOURCES, AclAuthorizer
 from mesh.model.acl import AclToken, Default, GatewayScope, Resource, Rule
 from mesh.model.catalog import MESH_GATEWAY_KIND, TERMINATING_KIND
 from mesh.model.workload_identity import ACL_PREFIX, FILE_ACL_PREFIX

@@ -4,7 +4,7 @@ A token with service:write can set any metadata, and an agent can edit the regis
 therefore proves nothing, and only an ACL token can have this permission.
 """
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.workload_identity import ACL_PREFIX, UNVERIFIED, acl_name
 from mesh.names import ServiceRef
 

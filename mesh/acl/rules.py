@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, cast
 
-from mesh.acl.rights import RESOURCES, WITHOUT_NAMES
+from mesh.acl.authorizer import RESOURCES, WITHOUT_NAMES
 from mesh.errors import InvalidRequest
 from mesh.model.acl import Level, Resource, Rule
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.acl import AclAuthMethod, AclRow, AclToken
 from mesh.model.check import Check
 from mesh.model.urls import without_password

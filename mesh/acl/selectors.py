@@ -6,7 +6,7 @@ would reveal whether an instance that the caller may not read has the tag `x`.
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.query import (
     ListChecksInState,
     ListNodes,

@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from mesh.acl.authorizer import Access, AclAuthorizer
 from mesh.acl.ports import ANY, HeldPort, IsLocal, PortIndex, PortUse, check_uses, declared_ports, service_uses
-from mesh.acl.rights import Access, AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.model.check import CheckDefinition

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Iterable
 
-from mesh.acl.rights import WITHOUT_NAMES
+from mesh.acl.authorizer import WITHOUT_NAMES
 from mesh.model.acl import Level, Resource, Rule
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.transaction import (
     CheckOperation,
     KvOperation,

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from mesh.acl.rights import WITHOUT_NAMES, Access, AclAuthorizer
+from mesh.acl.authorizer import WITHOUT_NAMES, Access, AclAuthorizer
 from mesh.model.acl import ANONYMOUS_ACCESSOR, Resource
 
 NOTES_MAX: Final = 5000

@@ -4,13 +4,13 @@ from typing import Any, cast
 
 from mesh.compat.workload_entries import said
 from mesh.effective.config import EffectiveConfig
-from mesh.proxyconfig import facts
+from mesh.proxyconfig import inputs
 from mesh.traffic.effective import Entries
 
 _ENTRIES_POSITION = 7
 
 
-class SidecarFacts(facts.SidecarInputs):
+class SidecarFacts(inputs.SidecarInputs):
     def __init__(self, *args: object, **named: object) -> None:
         fields: dict[str, Any] = named
         if "entries" in fields:

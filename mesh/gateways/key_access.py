@@ -13,7 +13,7 @@ import posixpath
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.effective.config import EffectiveConfig
 from mesh.gateways.compiler import served_by
 from mesh.gateways.model import Gateway, GatewaySet

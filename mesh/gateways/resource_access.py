@@ -13,8 +13,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.entries import ROUTING_KINDS, require_intentions_kept, services_named_in
-from mesh.acl.rights import AclAuthorizer
 from mesh.errors import ConfigError, PermissionDenied
 from mesh.gateways.route_claims import ROUTE_PREFIXES, Claim, RouteClaims
 from mesh.model.acl import Resource

@@ -81,7 +81,7 @@ class TargetDescription(msgspec.Struct, frozen=True, rename="pascal"):
 class EndpointDescription(msgspec.Struct, frozen=True, rename="pascal"):
     """One endpoint.
 
-    `state` is `healthy`, or why it is unused: `unhealthy`, `ejected`, `probation`, `shut` or `unreachable`.
+    `state` is `healthy`, or why it is unused: `unhealthy`, `ejected`, `failure_accrual`, `shut` or `unreachable`.
     """
 
     proxy_id: str

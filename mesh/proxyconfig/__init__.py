@@ -1,6 +1,6 @@
 """Pure rendering of proxy configurations from registrations and cluster state.
 
-`facts` has the inputs and `render` is the entry point. `inbound`, `outbound`, `exposed`, `access_logs` and
+`inputs` has the inputs and `render` is the entry point. `inbound`, `outbound`, `exposed`, `access_logs` and
 `connection_settings` each render one part. `outbound` uses `upstreams` and `port_routes` for one upstream, `virtual`
 for transparent calls, and `external` for ServiceEntry hosts. `proxy_defaults` merges config entries into a proxy's
 registration. `validation` checks the result, in the agent and again in the worker. `listener` describes each listener

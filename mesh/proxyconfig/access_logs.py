@@ -10,7 +10,7 @@ from mesh.proxy.sidecar_config import (
     LoggedSide,
     SidecarConfig,
 )
-from mesh.proxyconfig.facts import SidecarInputs
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.traffic.sources import Sourced
 
 

@@ -10,8 +10,8 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
 )
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
-from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.inbound import public_address
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 
 EXPOSED_ENDPOINT = "local"  # the ID of the application in the target of an exposed path or check

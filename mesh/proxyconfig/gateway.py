@@ -27,7 +27,6 @@ from mesh.model.permission import PATH
 from mesh.model.remotes import RemoteCluster
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig, TargetConfig, TerminatedTls
 from mesh.proxyconfig.external import Egress, egress_of
-from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_backends import (
     Backend,
     GatewayTargets,
@@ -42,6 +41,7 @@ from mesh.proxyconfig.gateway_backends import (
 from mesh.proxyconfig.gateway_callers import CallerAccess, ChainBackends, backends_of, combine_backends, routed_backends
 from mesh.proxyconfig.gateway_settings import EGRESS_DEFAULTS, GatewaySettings, gateway_settings
 from mesh.proxyconfig.inbound import public_address
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.off_mesh import tls_settings
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import without_listeners

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from mesh.model.catalog import Service
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.proxyconfig.endpoints import ip_address
-from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_settings import gateway_settings
 from mesh.proxyconfig.inbound import path_policy, public_address
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.traffic.fields import LenientTable
 
 _BIND_ADDRESSES: Final = "envoy_gateway_bind_addresses"

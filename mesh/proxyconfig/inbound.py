@@ -27,7 +27,7 @@ from mesh.proxy.sidecar_config import (
 )
 from mesh.proxyconfig.connection_settings import timeout_s
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
-from mesh.proxyconfig.facts import SidecarInputs
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.remote_trust import calling_peers
 from mesh.proxyconfig.upstreams import listener_protocol, needs_http2
 from mesh.resources.token_providers import providers_in, providers_named, tests_jwt_claims, with_keys

@@ -40,10 +40,10 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
 )
 from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
-from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.gateway_settings import networks_in
 from mesh.proxyconfig.inbound import public_address
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.remote_endpoints import dialable_gateways
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.server_names import instance_server_name, service_server_name

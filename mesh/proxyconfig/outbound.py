@@ -14,7 +14,7 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.claims import without_listed_claims
 from mesh.proxyconfig.endpoints import LOOPBACK
 from mesh.proxyconfig.external_listeners import ExternalListeners
-from mesh.proxyconfig.facts import SidecarInputs
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.upstreams import UpstreamInputs, outbound_listener
 from mesh.proxyconfig.virtual import VirtualListeners, namespace_in, preload_limit
 

@@ -15,8 +15,8 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.access_logs import sidecar_access_log
 from mesh.proxyconfig.connection_settings import connection_defaults, head_bytes_max
 from mesh.proxyconfig.exposed import exposed_listeners
-from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_ports, with_tokens
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.outbound import outbound_listeners
 from mesh.proxyconfig.remote_trust import remote_bundles
 from mesh.proxyconfig.virtual import VirtualListeners

@@ -37,8 +37,8 @@ from mesh.proxy.sidecar_config import (
 )
 from mesh.proxyconfig.connection_settings import HEAD_KIB_MAX
 from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
-from mesh.proxyconfig.facts import SidecarInputs
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_tokens
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.server_names import destination_server_name, instance_server_name, service_server_name
 from mesh.resources.names import labels_of

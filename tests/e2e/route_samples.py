@@ -3,7 +3,7 @@
 import http.client
 import json
 
-from mesh.acl.rights import RESOURCES, WITHOUT_NAMES
+from mesh.acl.authorizer import RESOURCES, WITHOUT_NAMES
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 from tests.support.agents.processes import AgentProcess
 

@@ -15,7 +15,7 @@ import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 from schemathesis import GenerationMode
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.openapi import field_descriptions, request_descriptions
 from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
@@ -122,7 +122,13 @@ def test_every_field_of_a_response_has_a_description(document):
     """Declare missing ones as `Annotated[TYPE, "description"]`. A note on the format alone does not count."""
     by_type, schemas = field_descriptions(), document["components"]["schemas"]
     assert by_type.keys() - schemas.keys() == {"*", "_types"}
-    formats = (answers.Nanoseconds, answers.Duration, answers.Time, answers.Base64, answers.Pem)
+    formats = (
+        response_types.Nanoseconds,
+        response_types.Duration,
+        response_types.Time,
+        response_types.Base64,
+        response_types.Pem,
+    )
     notes = {"", "any JSON", *(one.__metadata__[0].description for one in formats)}
     missing = [
         f"{name}.{field}"

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 
 from agent.api.acl.family import AclFamily, body_fields
-from agent.api.acl.shapes import Token, token_json
+from agent.api.acl.json_forms import Token, token_json
 from agent.api.common.endpoints import route
 from agent.http.permission import PUBLIC
 from agent.http.request import ApiRequest, ApiResponse, json_response

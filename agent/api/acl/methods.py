@@ -3,9 +3,9 @@
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields, first_or_error
-from agent.api.common import answers
-from agent.api.common.answers import omit_empty
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
+from agent.api.common.response_types import omit_empty
 from agent.definitions.acl_method import METHOD_FIELDS, RULE_FIELDS, read_binding_rule, read_method
 from agent.http.permission import by_agent, by_servers
 from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
@@ -24,7 +24,7 @@ class AuthMethodEntry(TypedDict):
     Type: Annotated[str, "The type of the auth method"]
     DisplayName: NotRequired[Annotated[str, "The name to show in user interfaces"]]
     Description: str
-    MaxTokenTTL: NotRequired[Annotated[answers.Duration, "The lifetime of the tokens that logins create"]]
+    MaxTokenTTL: NotRequired[Annotated[response_types.Duration, "The lifetime of the tokens that logins create"]]
     TokenLocality: NotRequired[
         Annotated[Literal["", "local", "global"], "The scope of the tokens that logins create; empty means `local`"]
     ]

@@ -6,7 +6,7 @@ from typing import Annotated, TypedDict
 from msgspec.structs import replace
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields, first_or_error
-from agent.api.acl.shapes import Policy, PolicyEntry, Role, policy_entry, policy_json, role_json
+from agent.api.acl.json_forms import Policy, PolicyEntry, Role, policy_entry, policy_json, role_json
 from agent.api.common.endpoints import route
 from agent.definitions.acl import POLICY_FIELDS, ROLE_FIELDS, read_policy, read_role, read_template
 from agent.definitions.acl_token import UUID

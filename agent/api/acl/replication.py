@@ -5,7 +5,7 @@ from typing import Annotated, Literal, TypedDict
 
 from agent.api.acl.family import AclFamily
 from agent.api.common.endpoints import route
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.http.permission import PUBLIC
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import AclCopyCall, AclCopyReport

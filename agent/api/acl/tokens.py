@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from msgspec.structs import replace
 
 from agent.api.acl.family import FRESH, AclFamily, body_fields
-from agent.api.acl.shapes import ExpandedToken, FirstToken, Token, policy_json, role_json, token_json
+from agent.api.acl.json_forms import ExpandedToken, FirstToken, Token, policy_json, role_json, token_json
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, await_response
 from agent.api.query_descriptions import FLAG

@@ -10,7 +10,7 @@ from agent.http.permission import by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import EdgesGathered
 from agent.state.backend import Backend
-from mesh.acl.rights import Access
+from mesh.acl.authorizer import Access
 from mesh.acl.usage import UsageRecord
 from mesh.model.acl import Resource
 from mesh.model.intention import WILDCARD, Intention

@@ -9,7 +9,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import Endpoints
 from agent.api.common.filtering import RowKind, filter_rows, matcher
 from agent.http.large_body import LargeBody, json_list
@@ -66,7 +66,7 @@ class ReadResult(msgspec.Struct, frozen=True):
         headers = query_headers(self.meta, self.options)
         return headers if self.cache is None else headers + self.cache.headers
 
-    def repeated(self) -> answers.RepeatedMeta:
+    def repeated(self) -> response_types.RepeatedMeta:
         """Return the query metadata (index, last contact and so on) as the JSON fields of some Consul responses."""
         return {
             "Index": self.meta.index,

@@ -7,8 +7,8 @@ Expressions are evaluated on rows with every field present, including the empty 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
-from agent.api.common.answers import RowT
-from agent.api.common.shapes import JsonObject
+from agent.api.common.json_forms import JsonObject
+from agent.api.common.response_types import RowT
 from agent.http.request import ApiRequest
 from mesh.errors import InvalidRequest, Refused
 from mesh.state.filter import FieldTree, Filter

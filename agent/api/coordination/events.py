@@ -5,14 +5,14 @@ from typing import Annotated, TypedDict
 
 import trio
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.gossip.user_events import UserEvent, UserEvents
 from agent.http.permission import by_agent, by_handler
 from agent.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, index_header, json_response
 from agent.rpc.calls import EventCall
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from mesh.errors import LimitExceeded, Refused
 
 # Consul's limit. A larger payload may not fit in a gossip packet with the name and filters.
@@ -24,7 +24,7 @@ class Event(TypedDict):
 
     ID: str
     Name: str
-    Payload: Annotated[answers.Base64 | None, "The payload"]
+    Payload: Annotated[response_types.Base64 | None, "The payload"]
     NodeFilter: Annotated[str, "A regular expression that selects nodes"]
     ServiceFilter: Annotated[str, "A regular expression that selects services"]
     TagFilter: Annotated[str, "A regular expression that selects service tags"]

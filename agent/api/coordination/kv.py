@@ -7,10 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import kv_json
+from agent.api.common.json_forms import kv_json
 from agent.api.query_descriptions import FLAG, NUMBER
 from agent.http.permission import by_servers
 from agent.http.promises import Promise
@@ -69,7 +69,7 @@ class KvApi(StateFamily):
             "separator": "With `keys`: cut names after the first separator that follows the prefix",
             "raw": (FLAG, "Return the raw value instead of JSON"),
         },
-        answer=list[answers.KvPair],
+        answer=list[response_types.KvPair],
         others=(
             ResponseSpec(shape=list[str], when="With `keys`: the key names"),
             ResponseSpec(content_type=_RAW_TYPE, when="With `raw`: the value"),
@@ -203,7 +203,7 @@ def _raw_response(entry: KvEntry | None, result: ReadResult) -> ApiResponse:
     return ApiResponse(200, entry.value, _RAW_TYPE, result.headers + _RAW_HEADERS)
 
 
-def _single_entry_json(entry: KvEntry) -> list[answers.KvPair]:
+def _single_entry_json(entry: KvEntry) -> list[response_types.KvPair]:
     return [kv_json(entry)]
 
 

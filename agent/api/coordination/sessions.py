@@ -2,10 +2,10 @@
 
 from typing import Annotated, TypedDict, cast, get_args
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import session_json
+from agent.api.common.json_forms import session_json
 from agent.definitions.fields import reject_tenancy
 from agent.http.permission import Precheck, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
@@ -56,7 +56,7 @@ class SessionsApi(StateFamily):
         by_servers("session", "write"),
         precheck=Precheck.any_of("session"),
         body=_FIELDS,
-        answer=answers.Created,
+        answer=response_types.Created,
     )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         fields = Fields(request.json() if request.body else None, _FIELDS)
@@ -73,7 +73,7 @@ class SessionsApi(StateFamily):
         "PUT /v1/session/renew/:session",
         "Renew a session's TTL",
         by_servers("session", "write"),
-        answer=list[answers.Session],
+        answer=list[response_types.Session],
         others=(NOT_FOUND,),
     )
     async def _renew(self, request: ApiRequest) -> ApiResponse:
@@ -88,7 +88,7 @@ class SessionsApi(StateFamily):
         "Read a session; returns an empty list if it does not exist",
         readable("session"),
         query=READ,
-        answer=list[answers.Session],
+        answer=list[response_types.Session],
     )
     async def _info(self, request: ApiRequest) -> ApiResponse:
         session, result = await self._read(request, GetSession(request.capture("session", "Missing session")))
@@ -99,7 +99,7 @@ class SessionsApi(StateFamily):
         "List the sessions of a node",
         readable("session"),
         query=READ,
-        answer=list[answers.Session],
+        answer=list[response_types.Session],
     )
     async def _list_for_node(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListSessions(request.capture("node", "Missing node name")), session_json)
@@ -116,7 +116,9 @@ class SessionsApi(StateFamily):
         json_forms: list[LockedKey] = [{"Key": lock.key, "Session": lock.session} for lock in locks]
         return result.response(json_forms)
 
-    @route("GET /v1/session/list", "List sessions", readable("session"), query=READ, answer=list[answers.Session])
+    @route(
+        "GET /v1/session/list", "List sessions", readable("session"), query=READ, answer=list[response_types.Session]
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListSessions(), session_json)
 

@@ -6,10 +6,10 @@ from typing import Annotated, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import check_json, kv_json, node_json, node_service_json
+from agent.api.common.json_forms import check_json, kv_json, node_json, node_service_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import check_row, node_row, service_row, with_upstream_types
 from agent.definitions.fields import reject_tenancy
@@ -60,10 +60,10 @@ _UINT64_MAX = 2**64 - 1
 class TransactionRow(TypedDict):
     """The result of one operation. Exactly one field is set."""
 
-    KV: NotRequired[Annotated[answers.KvPair, "The result of a KV operation"]]
-    Node: NotRequired[Annotated[answers.Node, "The result of a node operation"]]
-    Service: NotRequired[Annotated[answers.NodeService, "The result of a service operation"]]
-    Check: NotRequired[Annotated[answers.HealthCheck, "The result of a check operation"]]
+    KV: NotRequired[Annotated[response_types.KvPair, "The result of a KV operation"]]
+    Node: NotRequired[Annotated[response_types.Node, "The result of a node operation"]]
+    Service: NotRequired[Annotated[response_types.NodeService, "The result of a service operation"]]
+    Check: NotRequired[Annotated[response_types.HealthCheck, "The result of a check operation"]]
 
 
 class TransactionError(TypedDict):

@@ -4,11 +4,11 @@ from typing import Annotated, TypedDict
 
 from msgspec.structs import replace
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.filtering import filter_rows, filtered_map, matcher
-from agent.api.common.shapes import node_json, node_service_json, service_node_json
+from agent.api.common.json_forms import node_json, node_service_json, service_node_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.discovery.registration import (
     DEREGISTER_FIELDS,
@@ -31,15 +31,15 @@ from mesh.traffic.proxy_keys import ignored_keys
 class NodeServices(TypedDict):
     """A node and its services, keyed by ID."""
 
-    Node: Annotated[answers.Node, "The node"]
-    Services: Annotated[dict[str, answers.NodeService], "The node's service instances"]
+    Node: Annotated[response_types.Node, "The node"]
+    Services: Annotated[dict[str, response_types.NodeService], "The node's service instances"]
 
 
 class NodeServiceList(TypedDict):
     """A node and its services. Both fields are null if the node does not exist."""
 
-    Node: Annotated[answers.Node | None, "The node"]
-    Services: Annotated[list[answers.NodeService] | None, "The node's service instances"]
+    Node: Annotated[response_types.Node | None, "The node"]
+    Services: Annotated[list[response_types.NodeService] | None, "The node's service instances"]
 
 
 class CatalogApi(StateFamily):
@@ -54,7 +54,7 @@ class CatalogApi(StateFamily):
         "List nodes",
         readable("node"),
         query=(*READ, "filter", "near", "node-meta", "peer"),
-        answer=list[answers.Node],
+        answer=list[response_types.Node],
     )
     async def _nodes(self, request: ApiRequest) -> ApiResponse:
         peer, query = request.params.get("peer"), ListNodes(request.params.node_meta(), self._near_node(request))
@@ -95,7 +95,7 @@ class CatalogApi(StateFamily):
         "List the instances of a service, regardless of health",
         readable("service", "node"),
         query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
-        answer=list[answers.CatalogService],
+        answer=list[response_types.CatalogService],
     )
     def _service(self, request: ApiRequest) -> Reply:
         return self._instances(request, connect=False)
@@ -105,7 +105,7 @@ class CatalogApi(StateFamily):
         "List the mesh-capable instances of a service: its sidecars and Connect-native instances",
         readable("service", "node"),
         query=(*READ, "filter", "near", "node-meta", "peer", "tag"),
-        answer=list[answers.CatalogService],
+        answer=list[response_types.CatalogService],
     )
     def _connect(self, request: ApiRequest) -> Reply:
         return self._instances(request, connect=True)

@@ -3,10 +3,10 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Annotated, TypedDict
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily, await_response
-from agent.api.common.shapes import coordinate_json
+from agent.api.common.json_forms import coordinate_json
 from agent.http.permission import PUBLIC, Precheck, by_agent, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.parsing.strict_json import Fields, MalformedJson
@@ -27,7 +27,7 @@ class NodeCoordinates(TypedDict):
 
     Node: str
     Segment: str
-    Coord: answers.Coordinate
+    Coord: response_types.Coordinate
 
 
 class DatacenterCoordinates(TypedDict):

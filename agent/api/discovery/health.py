@@ -1,9 +1,9 @@
 """/v1/health: service instances with their health checks. These are the most frequent reads."""
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import check_json, service_health_json
+from agent.api.common.json_forms import check_json, service_health_json
 from agent.http.permission import by_agent, readable
 from agent.http.request import READ, ApiRequest, ApiResponse, Reply
 from mesh.model.check import Check
@@ -20,7 +20,7 @@ class HealthApi(StateFamily):
         "List the checks of a node and its services",
         readable("service", "node"),
         query=(*READ, "filter", "peer"),
-        answer=list[answers.HealthCheck],
+        answer=list[response_types.HealthCheck],
     )
     async def _node(self, request: ApiRequest) -> ApiResponse:
         return await self._checks_of(request, ListNodeChecks(request.capture("node", "Missing node name")))
@@ -30,7 +30,7 @@ class HealthApi(StateFamily):
         "List the checks of a service's instances",
         readable("service", "node"),
         query=(*READ, "filter", "near", "node-meta", "peer"),
-        answer=list[answers.HealthCheck],
+        answer=list[response_types.HealthCheck],
     )
     async def _checks(self, request: ApiRequest) -> ApiResponse:
         query = ListServiceChecks(
@@ -44,7 +44,7 @@ class HealthApi(StateFamily):
         readable("service", "node"),
         query=(*READ, "filter", "near", "node-meta", "peer"),
         parameters={"state": "`passing`, `warning`, `critical` or `any`"},
-        answer=list[answers.HealthCheck],
+        answer=list[response_types.HealthCheck],
     )
     async def _state(self, request: ApiRequest) -> ApiResponse:
         state = request.capture("state", "Missing check state")
@@ -60,7 +60,7 @@ class HealthApi(StateFamily):
         "List the instances of a service, with their health",
         readable("service", "node"),
         query=_INSTANCES,
-        answer=list[answers.ServiceEntry],
+        answer=list[response_types.ServiceEntry],
     )
     def _service(self, request: ApiRequest) -> Reply:
         return self._instances(request, connect=False)
@@ -70,7 +70,7 @@ class HealthApi(StateFamily):
         "List a service's sidecars and Connect-native instances, with their health",
         by_agent("service", "read", ":service"),
         query=_INSTANCES,
-        answer=list[answers.ServiceEntry],
+        answer=list[response_types.ServiceEntry],
     )
     def _connect(self, request: ApiRequest) -> Reply:
         return self._instances(request, connect=True)

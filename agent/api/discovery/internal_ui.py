@@ -7,12 +7,12 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
-from agent.api.common import answers
-from agent.api.common.answers import omit_empty
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import matcher
-from agent.api.common.shapes import check_json, node_json, node_service_json, service_health_json
+from agent.api.common.json_forms import check_json, node_json, node_service_json, service_health_json
+from agent.api.common.response_types import omit_empty
 from agent.api.discovery.summaries import ServiceOverview, overview_json, read_summary
 from agent.api.service_mesh.gateways import GATEWAY_ENTRIES, links_in
 from agent.http.permission import by_agent, readable
@@ -52,8 +52,8 @@ class NodeOverview(TypedDict):
     Address: str
     TaggedAddresses: dict[str, str]
     Meta: dict[str, str]
-    Services: Annotated[list[answers.NodeService], "The node's service instances"]
-    Checks: Annotated[list[answers.HealthCheck], "The checks of the node and its services"]
+    Services: Annotated[list[response_types.NodeService], "The node's service instances"]
+    Checks: Annotated[list[response_types.HealthCheck], "The checks of the node and its services"]
 
 
 class ListedService(ServiceOverview):

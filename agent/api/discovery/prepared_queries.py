@@ -5,10 +5,10 @@ from typing import Annotated
 
 from msgspec.structs import replace
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import prepared_query_json, service_health_json
+from agent.api.common.json_forms import prepared_query_json, service_health_json
 from agent.api.query_descriptions import FLAG
 from agent.definitions.fields import reject_tenancy
 from agent.http.permission import ALL, Precheck, by_agent, by_handler, by_servers, readable
@@ -51,21 +51,21 @@ _ID_LENGTH = 36
 _LOOKUP = "Prepared Query lookup failed: "
 
 
-class QueryResult(answers.RepeatedMeta):
+class QueryResult(response_types.RepeatedMeta):
     """The result of executing a prepared query."""
 
     Service: str
-    Nodes: Annotated[list[answers.ServiceEntry], "The healthy instances"]
-    DNS: Annotated[answers.QueryDns, "The DNS settings"]
+    Nodes: Annotated[list[response_types.ServiceEntry], "The healthy instances"]
+    DNS: Annotated[response_types.QueryDns, "The DNS settings"]
     Datacenter: str
     PeerName: str
     Failovers: Annotated[int, "The number of remote datacenters that were tried"]
 
 
-class QueryExplained(answers.RepeatedMeta):
+class QueryExplained(response_types.RepeatedMeta):
     """A prepared query with its template rendered."""
 
-    Query: Annotated[answers.PreparedQuery, "The rendered query"]
+    Query: Annotated[response_types.PreparedQuery, "The rendered query"]
 
 
 class PreparedQueriesApi(StateFamily):
@@ -77,7 +77,13 @@ class PreparedQueriesApi(StateFamily):
         self._rng: random.Random = runtime.random_source("prepared-queries")
         self._node = node
 
-    @route("GET /v1/query", "List prepared queries", readable("query"), query=READ, answer=list[answers.PreparedQuery])
+    @route(
+        "GET /v1/query",
+        "List prepared queries",
+        readable("query"),
+        query=READ,
+        answer=list[response_types.PreparedQuery],
+    )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         rows, result = await self._read(request, ListPreparedQueries())
         return result.response([prepared_query_json(row) for row in rows])
@@ -88,7 +94,7 @@ class PreparedQueriesApi(StateFamily):
         by_servers("query", "write"),
         precheck=Precheck.any_of("query", "session"),
         body=_FIELDS,
-        answer=answers.Created,
+        answer=response_types.Created,
     )
     async def _create(self, request: ApiRequest) -> ApiResponse:
         query = query_definition(request.json())
@@ -103,7 +109,7 @@ class PreparedQueriesApi(StateFamily):
         "Create a prepared query with the ID that it has in another cluster",
         by_agent("query", "write", ALL),  # an ID takes precedence over every name
         body=_FIELDS,
-        answer=answers.Created,
+        answer=response_types.Created,
     )
     async def _import(self, request: ApiRequest) -> ApiResponse:
         query = query_definition(request.json())
@@ -118,7 +124,7 @@ class PreparedQueriesApi(StateFamily):
         "Read a prepared query by ID",
         by_servers("query", "read"),
         query=READ,
-        answer=list[answers.PreparedQuery],
+        answer=list[response_types.PreparedQuery],
         others=(NOT_FOUND,),
     )
     async def _get(self, request: ApiRequest) -> ApiResponse:

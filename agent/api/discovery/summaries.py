@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from typing import Annotated, NotRequired, TypedDict
 
-from agent.api.common.answers import omit_empty
+from agent.api.common.response_types import omit_empty
 from agent.rpc.calls import JournalCall
 from agent.state.backend import Backend
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.system.slices import run_sliced
 from mesh.errors import MeshError
 from mesh.model.change import Journal

@@ -6,14 +6,14 @@ import resource
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Annotated, Protocol, TypedDict
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.api.common.filtering import filter_rows
-from agent.api.common.shapes import JsonObject, coordinate_json
+from agent.api.common.json_forms import JsonObject, coordinate_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.local.debug_config import debug_config
-from agent.api.local.host_facts import HostFacts, host_info
+from agent.api.local.host_info import HostFacts, host_info
 from agent.api.query_descriptions import FLAG
 from agent.config import AgentConfig
 from agent.http.permission import AGENT, PUBLIC, by_agent, by_handler
@@ -23,7 +23,7 @@ from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, ENVOY_VERSION, VERSION
 from agent.telemetry.metrics import MetricsForm
 from agent.telemetry.openmetrics import CONTENT_TYPE, OPENMETRICS, Example, as_openmetrics
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.coordinate import Coordinate
 from mesh.errors import Code, InvalidRequest, Refused
 from mesh.gossip.members import Member
@@ -121,7 +121,7 @@ class AgentSelf(TypedDict):
 
     Config: Annotated[AgentConfiguration, "The main settings"]
     DebugConfig: Annotated[dict[str, object], "The configuration at startup, with secrets hidden"]
-    Coord: answers.Coordinate
+    Coord: response_types.Coordinate
     Member: Annotated[GossipMember, "The agent's entry in the LAN gossip pool"]
     Stats: Annotated[dict[str, dict[str, str]], "Runtime statistics by section"]
     Meta: Annotated[dict[str, str], "The node metadata"]

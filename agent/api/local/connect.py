@@ -5,10 +5,10 @@ from typing import Annotated, NotRequired, Protocol, TypedDict
 
 import trio
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import ca_roots_json, rfc3339
+from agent.api.common.json_forms import ca_roots_json, rfc3339
 from agent.api.local.caller_cluster import origin_of
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.ca.declarations import Declaration, declaration_of
@@ -50,8 +50,8 @@ class LeafCertificate(TypedDict):
     """A service's leaf certificate and private key."""
 
     SerialNumber: Annotated[str, "The certificate's serial number"]
-    CertPEM: Annotated[answers.Pem, "The leaf certificate"]
-    PrivateKeyPEM: Annotated[answers.Pem, "The private key"]
+    CertPEM: Annotated[response_types.Pem, "The leaf certificate"]
+    PrivateKeyPEM: Annotated[response_types.Pem, "The private key"]
     Service: str
     ServiceURI: Annotated[str, "The SPIFFE ID"]
     CertNamespace: NotRequired[
@@ -60,8 +60,8 @@ class LeafCertificate(TypedDict):
         ]
     ]
     CertServiceAccount: NotRequired[Annotated[str, "The service account that the certificate states, if any"]]
-    ValidAfter: Annotated[answers.Time, "The start of validity"]
-    ValidBefore: Annotated[answers.Time, "The expiry time"]
+    ValidAfter: Annotated[response_types.Time, "The start of validity"]
+    ValidBefore: Annotated[response_types.Time, "The expiry time"]
     CreateIndex: int
     ModifyIndex: int
 
@@ -105,7 +105,7 @@ class AgentConnectApi(StateFamily):
         "List the trusted CA root certificates",
         PUBLIC,
         query=READ,
-        answer=answers.CaRoots,
+        answer=response_types.CaRoots,
     )
     async def _roots(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)

@@ -6,7 +6,7 @@ As in Consul, it does not reflect reloads.
 from collections.abc import Mapping
 from typing import Literal
 
-from agent.api.common.shapes import JsonObject
+from agent.api.common.json_forms import JsonObject
 from agent.config import PORT_OFF, AgentConfig
 from agent.config.values import Listener
 from agent.net.addresses import UNIX_PREFIX, join_address

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Annotated, Literal, Never, Protocol, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.local import endpoint_shapes
+from agent.api.local import endpoint_json
 from agent.api.observability.tap import NDJSON_TYPE, QUERY, PollResult, stream_requests, tap_filter
 from agent.http.permission import AGENT, by_agent
 from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, ResponseSpec, json_response, text_response
@@ -57,7 +57,7 @@ class HeldConfiguration(TypedDict):
     """The configuration loaded in each proxy worker, and the state of each external proxy."""
 
     Service: str
-    Workers: Annotated[tuple[endpoint_shapes.Description, ...], "The configuration of each worker"]
+    Workers: Annotated[tuple[endpoint_json.Description, ...], "The configuration of each worker"]
     Envoys: Annotated[list[EnvoyShape], "The external proxies"]
     Problems: Annotated[list[ProblemShape], "The current configuration problems"]
 
@@ -125,7 +125,7 @@ class AgentProxyApi(Endpoints):
             and not any(worker.listeners or worker.certificates for worker in workers)
         ):
             return _not_served(service)
-        described = tuple(map(endpoint_shapes.description_json, workers))
+        described = tuple(map(endpoint_json.description_json, workers))
         json_form: HeldConfiguration = {
             "Service": service,
             "Workers": described,

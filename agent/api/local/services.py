@@ -10,12 +10,11 @@ import trio
 from msgspec.structs import replace
 
 from agent.acl.own_tokens import RECOVERY_ACCESSOR
-from agent.api.common import answers
-from agent.api.common.answers import omit_empty
+from agent.api.common import response_types
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import filtered_header
 from agent.api.common.filtering import filtered_map
-from agent.api.common.shapes import (
+from agent.api.common.json_forms import (
     check_json,
     connect_json,
     locality_json,
@@ -24,6 +23,7 @@ from agent.api.common.shapes import (
     tagged_addresses_json,
     weights_json,
 )
+from agent.api.common.response_types import omit_empty
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.query_descriptions import FLAG
 from agent.checks.runner import CheckRunner
@@ -45,7 +45,7 @@ from agent.parsing.strict_json import Fields
 from agent.services.local_state import LocalState, unknown_check, unknown_service
 from agent.system.backoff import with_jitter
 from agent.system.runtime import Runtime
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import InvalidRequest, NotFound
 from mesh.health import AggregatedStatus, aggregate
 from mesh.model.catalog import Service
@@ -58,9 +58,9 @@ _UPDATE = ("Status", "Output")
 _REPLACE_CHECKS = "replace-existing-checks"
 
 
-def agent_service_json(service: Service, datacenter: str) -> answers.AgentService:
+def agent_service_json(service: Service, datacenter: str) -> response_types.AgentService:
     """Convert a local service to JSON, without `ContentHash`."""
-    json_form: answers.AgentService = {
+    json_form: response_types.AgentService = {
         "Kind": service.kind,
         "ID": service.service_id,
         "Service": service.service,
@@ -79,10 +79,10 @@ def agent_service_json(service: Service, datacenter: str) -> answers.AgentServic
     }
     if service.proxy is not None:
         json_form["Proxy"] = proxy_json(service.proxy)
-    return omit_empty(json_form, answers.AgentService)
+    return omit_empty(json_form, response_types.AgentService)
 
 
-def content_hash(shape: answers.AgentService) -> str:
+def content_hash(shape: response_types.AgentService) -> str:
     """Return a hash of a service's JSON, for hash-based blocking queries."""
     data = msgspec.json.encode(shape, order="deterministic")
     return hashlib.sha256(data).hexdigest()[:_HASH_CHARACTERS]
@@ -143,7 +143,7 @@ class AgentServicesApi(Endpoints):
 
     # -- reads
 
-    def _service_json(self, service: Service) -> answers.AgentService:
+    def _service_json(self, service: Service) -> response_types.AgentService:
         return agent_service_json(self._defaults.with_defaults(service), self._datacenter)
 
     @route(
@@ -152,7 +152,7 @@ class AgentServicesApi(Endpoints):
         by_handler("service", "read", "less"),
         query=("filter",),
         headers=(FILTERED_HEADER,),
-        answer=dict[str, answers.AgentService],
+        answer=dict[str, response_types.AgentService],
     )
     async def _list_services(self, request: ApiRequest) -> ApiResponse:
         authorizer = request.rights
@@ -173,7 +173,7 @@ class AgentServicesApi(Endpoints):
         by_handler("service", "read", "less"),
         query=("filter",),
         headers=(FILTERED_HEADER,),
-        answer=dict[str, answers.HealthCheck],
+        answer=dict[str, response_types.HealthCheck],
     )
     async def _list_checks(self, request: ApiRequest) -> ApiResponse:
         checks = {
@@ -190,7 +190,7 @@ class AgentServicesApi(Endpoints):
         by_handler("service", "read"),
         query=("hash", "wait"),
         parameters={"hash": "Blocking query: wait until the content hash differs from this value"},
-        answer=answers.AgentService,
+        answer=response_types.AgentService,
         others=(NOT_FOUND,),
     )
     async def _service(self, request: ApiRequest) -> ApiResponse:
@@ -369,15 +369,19 @@ class AgentServicesApi(Endpoints):
         by_handler("service", "read"),
         query=("format",),
         parameters={"id": "The ID of the service instance"},
-        answer=answers.AgentServiceHealth,
-        others=_health_responses(answers.AgentServiceHealth),
+        answer=response_types.AgentServiceHealth,
+        others=_health_responses(response_types.AgentServiceHealth),
         headers=("X-Consul-Reason",),
     )
     async def _health_by_id(self, request: ApiRequest) -> ApiResponse:
         service_id = request.capture("id", "Missing serviceID")
         service = self._state.service(service_id)
         if service is None:
-            nothing: answers.AgentServiceHealth = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+            nothing: response_types.AgentServiceHealth = {
+                "AggregatedStatus": "critical",
+                "Service": None,
+                "Checks": None,
+            }
             return _health_response(request, 404, f"ServiceId {service_id} not found", nothing)
         request.rights.require("service", "read", service.service)
         status, json_form = self._health(service, request.rights)
@@ -389,8 +393,8 @@ class AgentServicesApi(Endpoints):
         by_agent("service", "read", ":name"),
         query=("format",),
         parameters={"name": "The service name"},
-        answer=list[answers.AgentServiceHealth],
-        others=_health_responses(list[answers.AgentServiceHealth]),
+        answer=list[response_types.AgentServiceHealth],
+        others=_health_responses(list[response_types.AgentServiceHealth]),
         headers=("X-Consul-Reason",),
     )
     async def _health_by_name(self, request: ApiRequest) -> ApiResponse:
@@ -403,14 +407,14 @@ class AgentServicesApi(Endpoints):
 
     def _health(
         self, service: Service, authorizer: AclAuthorizer
-    ) -> tuple[AggregatedStatus, answers.AgentServiceHealth]:
+    ) -> tuple[AggregatedStatus, response_types.AgentServiceHealth]:
         """Return the combined status of a service's checks and its node's checks, and the JSON body that reports it.
 
         The status covers all of these checks, but the body lists only those that the caller may read.
         """
         checks = [*self._state.checks_of(service.service_id), *self._state.checks_of("")]
         status = aggregate(checks)
-        json_form: answers.AgentServiceHealth = {
+        json_form: response_types.AgentServiceHealth = {
             "AggregatedStatus": status,
             "Service": self._service_json(service),
             "Checks": [check_json(check) for check in checks if _may_read_check(authorizer, check)],

@@ -8,7 +8,7 @@ from agent.api.common.endpoints import Endpoints, route
 from agent.http.permission import AGENT, Permission, by_agent
 from agent.http.request import NOT_FOUND, ApiRequest, ApiResponse, empty_response, json_response
 from agent.parsing.strict_json import Fields
-from mesh.acl.rights import RESOURCES, Access
+from mesh.acl.authorizer import RESOURCES, Access
 from mesh.errors import AclDisabled, InvalidRequest, NotFound, Refused
 from mesh.model.acl import Mode
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.http.messages import ApiResponse
 from agent.http.shown import loggable_target
 from agent.logs.lines import LineWriter

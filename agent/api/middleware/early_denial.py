@@ -14,7 +14,7 @@ from agent.http.permission import Precheck
 from agent.http.request import ApiRequest, ApiResponse, Reply, Route
 from agent.rpc.calls import Principal
 from agent.state.guard import AuthorizerLookup
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Recording
 
 NAMED_BODY_BYTES_MAX: Final = 8 * 1024  # up to this body size, a denial names the requested object

@@ -8,7 +8,7 @@ from agent.http.permission import AGENT, ALL, Need, Permission
 from agent.http.request import ApiRequest, ApiResponse, Handler, Reply, Route
 from agent.rpc.calls import Principal
 from agent.state.guard import AuthorizerLookup
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 
 
 def permission_of(route: Route) -> Permission:

@@ -4,13 +4,13 @@ from typing import Annotated, TypedDict
 
 from agent.acl.traffic import visible_nodes
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.common.shapes import rfc3339
-from agent.api.observability.signals import Gather
+from agent.api.common.json_forms import rfc3339
+from agent.api.observability.traffic_metrics import Gather
 from agent.http.permission import by_handler
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from mesh.names import fold
-from mesh.signals.egress import EgressProtocol, Outcome
-from mesh.signals.report import MetricsRequest
+from mesh.traffic_metrics.egress import EgressProtocol, Outcome
+from mesh.traffic_metrics.report import MetricsRequest
 
 
 class ExternalCalls(TypedDict):

@@ -8,7 +8,7 @@ import msgspec
 
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.api.discovery.summaries import read_summary
 from agent.http.permission import readable
 from agent.http.request import READ, ApiRequest, ApiResponse
@@ -17,7 +17,7 @@ from agent.rpc.failures import is_unknown_to_server
 from agent.sidecars.chain_check import offload
 from agent.sidecars.registered import MESH_SERVICES
 from agent.state.backend import Backend
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.state.read_cache import ReadCache
 from agent.system.runtime import Runtime
 from mesh.effective.compiler import ConfigCompiler

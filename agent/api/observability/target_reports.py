@@ -5,7 +5,7 @@ from typing import Annotated
 from agent.acl.traffic import visible_nodes, visible_reports
 from agent.analysis.explanation import GatherTowards
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.local.endpoint_shapes import TargetReport, report_json
+from agent.api.local.endpoint_json import TargetReport, report_json
 from agent.api.observability.traffic import GatheredFrom
 from agent.http.permission import by_agent
 from agent.http.request import ApiRequest, ApiResponse, json_response

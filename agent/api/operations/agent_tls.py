@@ -3,9 +3,9 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, TypedDict, cast
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import Precheck, by_servers
 from agent.http.request import ApiRequest, ApiResponse, ResponseSpec, json_response
@@ -69,7 +69,7 @@ class JoinTokenRow(TypedDict):
     Node: Annotated[str, "The node name or pattern that may use the token"]
     Replace: Annotated[bool, "True if the token may replace an existing node"]
     UsesLeft: Annotated[int, "The number of remaining uses"]
-    ExpirationTime: answers.Time
+    ExpirationTime: response_types.Time
     Token: Annotated[str, "The full join token; returned only on creation"]
 
 

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.http.permission import by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import BackupStatus, DiagnosticsCall, ServerDiagnostics

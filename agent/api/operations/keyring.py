@@ -7,8 +7,8 @@ from typing import Annotated, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
-from agent.api.common.answers import omit_empty
 from agent.api.common.endpoints import Endpoints, route
+from agent.api.common.response_types import omit_empty
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import Precheck, by_servers
 from agent.http.request import ApiRequest, ApiResponse, empty_response, json_response

@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, NotRequired, TypedDict
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.http.permission import Precheck, by_agent, by_servers
 from agent.http.request import (
     READ,
@@ -81,11 +81,13 @@ class AutopilotConfiguration(TypedDict):
     """The autopilot settings, by which the leader monitors, promotes and removes servers."""
 
     CleanupDeadServers: Annotated[bool, "True to remove failed servers automatically"]
-    LastContactThreshold: Annotated[answers.Duration, "The longest time without leader contact for a healthy server"]
+    LastContactThreshold: Annotated[
+        response_types.Duration, "The longest time without leader contact for a healthy server"
+    ]
     MaxTrailingLogs: Annotated[int, "The largest number of log entries that a healthy server may lag"]
     MinQuorum: Annotated[int, "The number of servers below which failed ones are not removed"]
     ServerStabilizationTime: Annotated[
-        answers.Duration, "The time for which a new server must be healthy before it gets a vote"
+        response_types.Duration, "The time for which a new server must be healthy before it gets a vote"
     ]
     RedundancyZoneTag: Annotated[str, "Stored, but has no effect"]
     DisableUpgradeMigration: Annotated[bool, "Stored, but has no effect"]
@@ -97,11 +99,11 @@ class AutopilotConfiguration(TypedDict):
 class ServerCondition(TypedDict):
     """The replication state and health of a server, as seen by the leader."""
 
-    LastContact: Annotated[answers.Duration, "The time since the server's last contact with the leader"]
+    LastContact: Annotated[response_types.Duration, "The time since the server's last contact with the leader"]
     LastTerm: Annotated[int, "The term of the server's last log entry"]
     LastIndex: Annotated[int, "The index of the server's last log entry"]
     Healthy: Annotated[bool, "True if the server is healthy"]
-    StableSince: Annotated[answers.Time, "The time at which `Healthy` last changed"]
+    StableSince: Annotated[response_types.Time, "The time at which `Healthy` last changed"]
     ReadReplica: NotRequired[Annotated[bool, "True for a read replica; otherwise absent"]]
 
 
@@ -162,7 +164,7 @@ class DatacenterUsage(TypedDict):
     BillableServiceInstances: Annotated[int, "The number of instances that are not proxies, gateways or servers"]
 
 
-class Usage(answers.RepeatedMeta):
+class Usage(response_types.RepeatedMeta):
     """Usage by datacenter."""
 
     Usage: Annotated[dict[str, DatacenterUsage], "The counts by datacenter"]

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, TypedDict
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import ALL, Need, Permission, Precheck, by_servers
 from agent.http.request import ApiRequest, ApiResponse, json_response

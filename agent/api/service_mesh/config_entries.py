@@ -6,11 +6,11 @@ from typing import Annotated, Never, TypedDict
 
 from agent.analysis.checks.policies import PolicyChecks
 from agent.analysis.workloads import MemberTags
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filter_rows
-from agent.api.common.shapes import JsonObject, config_entry_json
+from agent.api.common.json_forms import JsonObject, config_entry_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.service_mesh.entry_status import KINDS_WITH_STATUS, EntryStatuses, json_with_status
 from agent.definitions.certificate_check import require_stored_key
@@ -22,8 +22,8 @@ from agent.parsing.strict_json import MalformedJson
 from agent.sidecars.chain_check import check_chains, check_rules
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.entries import require_write
-from mesh.acl.rights import AclAuthorizer
 from mesh.errors import Code, InvalidRequest, NotFound, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.model.command import ConfigEntryDelete, ConfigEntrySet
@@ -126,7 +126,7 @@ class ConfigApi(StateFamily):
         "List the config entries of a kind",
         readable("service"),
         query=(*READ, "filter"),
-        answer=list[answers.ConfigEntry],
+        answer=list[response_types.ConfigEntry],
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         kind = _kind(request)
@@ -140,9 +140,9 @@ class ConfigApi(StateFamily):
         "Read a config entry",
         by_servers("service", "read", ":name"),
         query=READ,
-        answer=answers.ConfigEntry,
+        answer=response_types.ConfigEntry,
         others=(
-            ResponseSpec(shape=list[answers.ConfigEntry], when="Without a name: all entries of the kind"),
+            ResponseSpec(shape=list[response_types.ConfigEntry], when="Without a name: all entries of the kind"),
             NOT_FOUND,
         ),
     )

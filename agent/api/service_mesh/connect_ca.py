@@ -3,17 +3,17 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypedDict
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import Endpoints, route
 from agent.api.common.family import StateFamily
-from agent.api.common.shapes import ca_roots_json
+from agent.api.common.json_forms import ca_roots_json
 from agent.api.query_descriptions import FLAG
 from agent.http.permission import PUBLIC, Precheck, by_servers
 from agent.http.request import READ, ApiRequest, ApiResponse, ResponseSpec, empty_response, json_response
 from agent.parsing.strict_json import Fields, MalformedJson
 from agent.rpc.calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.state.backend import Backend
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from agent.state.read_cache import ReadCache
 from mesh.ca.settings import canonical
 from mesh.errors import InvalidRequest
@@ -100,7 +100,7 @@ class ConnectCaApi(StateFamily):
         PUBLIC,
         query=(*READ, "pem"),
         parameters={"pem": (FLAG, "Return the certificates in PEM format")},
-        answer=answers.CaRoots,
+        answer=response_types.CaRoots,
         others=(ResponseSpec(content_type=_PEM_TYPE, when="With `pem`"),),
     )
     async def _roots(self, request: ApiRequest) -> ApiResponse:
@@ -119,7 +119,7 @@ class ConnectCaApi(StateFamily):
 class CaSigningRequest(TypedDict):
     """A request for an intermediate certificate."""
 
-    CSR: Annotated[answers.Pem, "The certificate signing request"]
+    CSR: Annotated[response_types.Pem, "The certificate signing request"]
 
 
 class CaChange(TypedDict):

@@ -10,7 +10,7 @@ from agent.analysis.located import LOOKED_AT_MAX, Located, namespaces_of
 from agent.analysis.routing import Routing, describe_routing, destination_services
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.service_mesh.chain_shape import DiscoveryChainAnswer, chain_json
+from agent.api.service_mesh.chain_json import DiscoveryChainAnswer, chain_json
 from agent.http.permission import by_agent
 from agent.http.request import READ, ApiRequest, ApiResponse
 from agent.parsing.strict_json import Fields, MalformedJson

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Mapping
 from typing import Final
 
-from agent.api.common.shapes import JsonObject, config_entry_json
+from agent.api.common.json_forms import JsonObject, config_entry_json
 from agent.sidecars.chain_check import offload
 from agent.sidecars.scopes import ENTRIES_BY_KIND, merge_entries
 from agent.state.backend import Backend

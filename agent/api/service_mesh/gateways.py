@@ -3,11 +3,11 @@
 from collections.abc import Iterable
 from typing import Annotated, NotRequired, TypedDict
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filter_rows
-from agent.api.common.shapes import JsonObject, intention_json, service_health_json
+from agent.api.common.json_forms import JsonObject, intention_json, service_health_json
 from agent.api.discovery.summaries import ServiceOverview, overview_json
 from agent.http.permission import by_agent, readable
 from agent.http.request import READ, ApiRequest, ApiResponse, json_response
@@ -172,7 +172,7 @@ class GatewaysApi(StateFamily):
         "List the ingress gateway instances for a service, with their health",
         by_agent("service", "read", ":service"),
         query=(*READ, "filter", "near", "node-meta", "passing", "tag"),
-        answer=list[answers.ServiceEntry],
+        answer=list[response_types.ServiceEntry],
     )
     async def _ingress_health(self, request: ApiRequest) -> ApiResponse:
         service = request.capture("service", "Missing service name")
@@ -250,7 +250,7 @@ class GatewaysApi(StateFamily):
         "List the intentions for the services that a gateway serves",
         by_agent("service", "read", ":gateway"),
         query=(*READ, "filter"),
-        answer=list[answers.Intention],
+        answer=list[response_types.Intention],
     )
     async def _intentions(self, request: ApiRequest) -> ApiResponse:
         gateway = request.capture("gateway", "Missing gateway name")

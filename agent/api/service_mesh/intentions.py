@@ -7,10 +7,10 @@ from typing import Annotated, TypedDict, cast
 from msgspec.structs import replace
 
 from agent.analysis.checks.policies import PolicyChecks
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import intention_json
+from agent.api.common.json_forms import intention_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.definitions.config_entry import canonical_permissions
 from agent.http.messages import TextHeaders
@@ -21,7 +21,7 @@ from agent.sidecars.chain_check import check_rules
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.system.runtime import Runtime
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.authz import authorize
 from mesh.errors import Code, InvalidRequest, PermissionDenied, Refused
 from mesh.model.command import IntentionDelete, IntentionUpsert
@@ -71,7 +71,7 @@ class IntentionsApi(StateFamily):
         "List intentions, highest precedence first",
         readable("intention"),
         query=(*READ, "filter"),
-        answer=list[answers.Intention],
+        answer=list[response_types.Intention],
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         return await self._list_of(request, ListIntentions(), intention_json, "intention")
@@ -81,7 +81,7 @@ class IntentionsApi(StateFamily):
         "Read the intention for a source and destination",
         by_servers("intention", "read"),
         query=(*READ, *_PAIR),
-        answer=answers.Intention,
+        answer=response_types.Intention,
         others=(NOT_FOUND,),
     )
     async def _get_exact(self, request: ApiRequest) -> ApiResponse:
@@ -162,7 +162,7 @@ class IntentionsApi(StateFamily):
         by_servers("intention", "read"),
         query=(*READ, "by", "name"),
         parameters={"by": "Match `name` against the `source` or the `destination` of intentions"},
-        answer=dict[str, list[answers.Intention]],
+        answer=dict[str, list[response_types.Intention]],
     )
     async def _match(self, request: ApiRequest) -> ApiResponse:
         by, names = request.params.get("by"), request.params.all("name")
@@ -193,7 +193,7 @@ class IntentionsApi(StateFamily):
         by_servers("intention", "write"),
         precheck=Precheck.named("intention", "DestinationName"),
         body=_FIELDS,
-        answer=answers.Created,
+        answer=response_types.Created,
         headers=(WARNING,),
     )
     async def _create(self, request: ApiRequest) -> ApiResponse:
@@ -214,7 +214,7 @@ class IntentionsApi(StateFamily):
         "Read an intention by ID (deprecated)",
         readable("intention"),
         query=READ,
-        answer=answers.Intention,
+        answer=response_types.Intention,
         others=(NOT_FOUND,),
     )
     async def _get_by_id(self, request: ApiRequest) -> ApiResponse:
@@ -228,7 +228,7 @@ class IntentionsApi(StateFamily):
         by_handler("intention", "write"),
         precheck=Precheck.any_of("intention"),
         body=_FIELDS,
-        answer=answers.Created,
+        answer=response_types.Created,
         others=(NOT_FOUND,),
         headers=(WARNING,),
     )

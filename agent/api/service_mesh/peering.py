@@ -5,16 +5,16 @@ from typing import Annotated, Final, NotRequired, TypedDict
 
 import trio
 
-from agent.api.common import answers
+from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import ReadResult, StateFamily
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.http.permission import Precheck, by_servers, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response
 from agent.parsing.strict_json import Fields
 from agent.rpc.calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
 from agent.rpc.failures import is_unknown_to_server
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from mesh.errors import (
     InvalidRequest,
     MeshError,
@@ -54,9 +54,9 @@ class PeeringStream(TypedDict):
 
     ImportedServices: Annotated[list[str], "The services that the peer exports to this cluster"]
     ExportedServices: Annotated[list[str], "The services that this cluster exports to the peer"]
-    LastHeartbeat: Annotated[answers.Time | None, "The time at which the leader last received a heartbeat"]
-    LastReceive: Annotated[answers.Time | None, "The time at which the leader last received an update"]
-    LastSend: Annotated[answers.Time | None, "The time at which the leader last sent an update"]
+    LastHeartbeat: Annotated[response_types.Time | None, "The time at which the leader last received a heartbeat"]
+    LastReceive: Annotated[response_types.Time | None, "The time at which the leader last received an update"]
+    LastSend: Annotated[response_types.Time | None, "The time at which the leader last sent an update"]
 
 
 class PeeringRemote(TypedDict):
@@ -75,7 +75,7 @@ class PeeringRow(TypedDict):
     Problem: NotRequired[
         Annotated[str, "The reason why the peering is failing, or why something that the peer exports was skipped"]
     ]
-    DeletedAt: NotRequired[Annotated[answers.Time, "The time at which the peering was deleted"]]
+    DeletedAt: NotRequired[Annotated[response_types.Time, "The time at which the peering was deleted"]]
     Meta: NotRequired[dict[str, str]]
     PeerID: NotRequired[Annotated[str, "The peer's ID for the peering"]]
     PeerCAPems: NotRequired[Annotated[list[str], "The peer's CA roots"]]
@@ -186,7 +186,7 @@ def _fields(request: ApiRequest, names: tuple[str, ...], doing: str, *needed: st
     return fields
 
 
-def _time(unix_s: float | None) -> answers.Time | None:
+def _time(unix_s: float | None) -> response_types.Time | None:
     return None if unix_s is None else rfc3339(unix_s)
 
 

@@ -97,7 +97,7 @@ def grant(*, accessor: str, permission: str, name: str, prefix: bool, **_: objec
     It combines with other policies' rules for the same name: deny beats write, write beats list, list beats read.
     """
     from agent.definitions.acl_rules import policy_rules
-    from mesh.acl.rights import RESOURCES, WITHOUT_NAMES
+    from mesh.acl.authorizer import RESOURCES, WITHOUT_NAMES
     from mesh.acl.text import rules_text
     from mesh.errors import Refused
     from mesh.model.acl import Level, Rule

@@ -12,7 +12,7 @@ import click
 import trio
 
 from agent.cli.observability.live_table import Line, Style
-from agent.cli.observability.signals_view import styled
+from agent.cli.observability.traffic_view import styled
 
 _ENTER, _LEAVE = (
     "\x1b[?1049h\x1b[?25l",

@@ -18,7 +18,7 @@ from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, printable
 from agent.cli.diagnosis import host_findings
 from agent.cli.diagnosis.check_queries import Queries
-from agent.cli.observability.signals_view import styled
+from agent.cli.observability.traffic_view import styled
 from agent.gossip.security_tags import PRIMARY_TAG
 from mesh.model.summary import EXTERNAL_SOURCE
 

@@ -6,7 +6,7 @@ from rich.cells import cell_len, set_cell_size
 
 from agent.analysis.traffic_metrics import Level, Traffic
 from agent.cli.common.output import printable
-from agent.cli.observability.signals_view import (
+from agent.cli.observability.traffic_view import (
     SORTS,
     Overview,
     Row,

@@ -12,7 +12,7 @@ from agent.cli.common.failing_hops import find_failing_hop
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_columns, print_json, printable
-from agent.cli.observability.signals_view import (
+from agent.cli.observability.traffic_view import (
     SORTS,
     Overview,
     Table,

@@ -9,7 +9,7 @@ from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from mesh.names import fold
 from mesh.resources.istio.egress_proposal import is_replaceable, proposed_rules
-from mesh.signals.egress import EgressKey, is_host_name
+from mesh.traffic_metrics.egress import EgressKey, is_host_name
 
 _COLUMNS = ("Service", "Namespace", "Host", "Port", "Protocol", "Outcome", "Connections", "LastAt")
 _NOTHING_SEEN = "no connections to external hosts were seen; only transparent proxies report them, every 10 s"

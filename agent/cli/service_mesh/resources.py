@@ -540,7 +540,7 @@ def _entry_row(entry: dict[str, Json]) -> dict[str, Json]:
 
 
 def _entry_json(entry: ConfigEntry) -> dict[str, Json]:
-    from agent.api.common.shapes import config_entry_json
+    from agent.api.common.json_forms import config_entry_json
 
     return cast(dict[str, Json], config_entry_json(entry))
 

@@ -39,8 +39,8 @@ from mesh.proxy.resources import ServedListener
 from mesh.proxy.sidecar_config import EndpointConfig, ExternalMatch, OutboundListener
 from mesh.proxyconfig.listener import ListenerConfig, TransparentConfig
 from mesh.redirection import SOCKET_MARK
-from mesh.signals.egress import EgressKey, EgressProtocol, EgressRow, is_host_name, server_name_in
-from mesh.signals.egress import Outcome as EgressOutcome
+from mesh.traffic_metrics.egress import EgressKey, EgressProtocol, EgressRow, is_host_name, server_name_in
+from mesh.traffic_metrics.egress import Outcome as EgressOutcome
 
 WAITING_MAX = 1024  # connections of one transparent listener that wait for their services to be loaded
 WAITING_S = 10.0  # long enough for a leader election or an agent restart

@@ -45,7 +45,7 @@ from mesh.errors import ConfigError, LimitExceeded
 from mesh.proxy.description import Refusal
 from mesh.proxy.resources import ListenerKey, apply_change
 from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
-from mesh.signals.memory import Shown
+from mesh.traffic_metrics.memory import Shown
 
 _LOG = logging.getLogger("mesh.dataplane")
 

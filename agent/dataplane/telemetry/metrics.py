@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Iterator, Set
 from typing import Final
 
-from mesh.signals.counts import Counts, trimmed
+from mesh.traffic_metrics.counts import Counts, trimmed
 
 # Upper bounds in milliseconds: Envoy's default histogram buckets.
 LATENCY_BOUNDS_MS: Final[tuple[float, ...]] = (

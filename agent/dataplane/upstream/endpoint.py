@@ -8,9 +8,9 @@ from mesh.acl.ports import leads_to
 from mesh.http.head import ResponseHead
 from mesh.proxy.balancing import PeakEwma
 from mesh.proxy.failover import NEVER, Suspension
+from mesh.proxy.failure_accrual import FailureAccrualGate, outcome_of
 from mesh.proxy.interfaces import Attempt
 from mesh.proxy.outlier import OutlierRecord, status_of_grpc
-from mesh.proxy.probation import FailureAccrualGate, outcome_of
 from mesh.proxy.retry import FailureKind, requested_delay_s
 from mesh.proxy.sidecar_config import VIA, EndpointConfig
 

@@ -19,13 +19,13 @@ from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer, select
 from mesh.proxy.breaker import Breaker
 from mesh.proxy.external_match import host_in
 from mesh.proxy.failover import Suspension, next_candidates, spare_attempts
+from mesh.proxy.failure_accrual import FailureAccrualGate
 from mesh.proxy.hashing import RequestHash, compile_request_hash
 from mesh.proxy.host_counts import Row
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.outlier import OutlierDetector, OutlierRecord
 from mesh.proxy.pool import IDLE_TIMEOUT_S
-from mesh.proxy.probation import FailureAccrualGate
 from mesh.proxy.replies import CONNECT_FAILED, OVERFLOW, ends_with_status, is_grpc, no_endpoints
 from mesh.proxy.retry import SAFE_RULES, STREAM_REFUSED, FailureKind, RetryRules, compile_retry
 from mesh.proxy.retry_budget import make_budget

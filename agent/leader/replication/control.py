@@ -12,8 +12,8 @@ from agent.leader.replication.follower import EntryFollower, in_thread
 from agent.leader.replication.follower import ResultT as ResultT
 from agent.leader.token_copies import AclReplicator
 from agent.rpc.calls import ReplicationCall, ReplicationReport
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.entries import may_read
-from mesh.acl.rights import AclAuthorizer
 from mesh.errors import DatacenterAway, Refused
 from mesh.model.command import EntriesApply, IntentionDelete, ReplicationSet
 from mesh.state import overrides

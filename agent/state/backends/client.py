@@ -13,9 +13,9 @@ from agent.net.addresses import join_address
 from agent.rpc import RpcPool
 from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, Call, ElsewhereCall
 from agent.rpc.failures import unknown_to_server
-from agent.state.backends.asking import Datacenter
 from agent.state.backends.formats import require_supported_by_live_servers
 from agent.state.backends.remote import RETRY_S_MIN, RemoteBackend, RemoteDatacenterBackend
+from agent.state.backends.server_calls import Datacenter
 from agent.state.request_limits import CallRate
 from agent.subscriptions.views import Views
 from agent.system.backoff import Backoff

@@ -18,7 +18,7 @@ from agent.system.turn import Turn
 from mesh.authz.observed import ObservedListener, merge_listeners
 from mesh.errors import LimitExceeded, NotLeader
 from mesh.proxy.sync_status import NodeProxies
-from mesh.signals.report import MetricsRequest, MetricsSum, TrafficMetrics
+from mesh.traffic_metrics.report import MetricsRequest, MetricsSum, TrafficMetrics
 
 POLL_S = EdgesPollCall("").hold_s  # duration of a long poll that specifies none
 GATHER_S = 3.0  # agents that have not responded by then are reported as missing

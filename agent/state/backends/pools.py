@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from agent.gossip.driver import GossipDriver
 from agent.gossip.user_events import pool_event_name
 from agent.rpc.calls import EventCall, KeyringCall, KeyringReport, PlacesCall, ServerCoordinate
-from agent.state.backends.asking import Datacenter
+from agent.state.backends.server_calls import Datacenter
 from mesh.coordinate import nearest_first
 from mesh.errors import MeshError
 from mesh.gossip.internal_queries import KeyResponse, encode_key_request

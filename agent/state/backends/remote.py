@@ -21,7 +21,7 @@ from agent.rpc.calls import (
     encode_read,
 )
 from agent.rpc.result_parts import ResultReceiver
-from agent.state.backends.asking import Datacenter, RpcBackend
+from agent.state.backends.server_calls import Datacenter, RpcBackend
 from agent.system.backoff import WAIT_JITTER_SHARE
 from agent.system.gate import gate_for
 from mesh.errors import MeshError, OutcomeUnknown

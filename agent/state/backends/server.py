@@ -42,13 +42,13 @@ from agent.rpc.calls import (
 )
 from agent.rpc.result_parts import ResultReceiver, ResultSender, missing_part_error
 from agent.rpc.roles import require_role
-from agent.state.backends.asking import Datacenter, RpcBackend
 from agent.state.backends.edge_board import EdgeCollector
 from agent.state.backends.leader_calls import LeaderCalls
 from agent.state.backends.pools import Pools
 from agent.state.backends.reads import WAIT_S_MAX, LocalReads
 from agent.state.backends.remote import RemoteDatacenterBackend
 from agent.state.backends.remote_servers import RemoteServers
+from agent.state.backends.server_calls import Datacenter, RpcBackend
 from agent.state.backends.writes import LocalWrites
 from agent.state.guard import OPEN, Guard
 from agent.state.open_requests import OpenRequests
@@ -58,8 +58,8 @@ from agent.state.usage_reports import UsageCollector
 from agent.system.backoff import WAIT_JITTER_SHARE
 from agent.telemetry import Metrics
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer, only_in
 from mesh.acl.commands import writer_of
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer, only_in
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
 from mesh.gateways.resource_access import depends_on_other_entries
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet

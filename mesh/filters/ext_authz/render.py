@@ -12,7 +12,7 @@ from mesh.filters.ext_authz.delegation import has_provider
 from mesh.model.catalog import Upstream
 from mesh.names import ServiceRef, fold
 from mesh.proxy.sidecar_config import EndpointConfig, SidecarConfig, TargetConfig
-from mesh.proxyconfig.facts import SidecarInputs
+from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.upstreams import UpstreamRender
 from mesh.proxyconfig.validation import check_target
 from mesh.resources.names import is_external_host, reference, service_of, spellings

@@ -10,10 +10,10 @@ from collections.abc import Callable
 import msgspec
 
 from mesh.errors import ConfigError
+from mesh.proxy.access_log.fast_path import consul_line, envoy_line
 from mesh.proxy.access_log.operators import compile_operator
 from mesh.proxy.access_log.record import Line, LogContext, LoggedExchange, Named, Reader
 from mesh.proxy.access_log.text import as_text, format_value, json_text, json_value
-from mesh.proxy.access_log.usual import consul_line, envoy_line
 
 FORMAT_CHARACTERS_MAX = 16 * 1024
 JSON_DEPTH_MAX = 8

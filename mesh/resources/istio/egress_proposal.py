@@ -5,8 +5,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from mesh.names import fold
 from mesh.resources.names import ROOT_NAMESPACE, is_external_host
-from mesh.signals.egress import EgressKey, is_host_name
 from mesh.traffic.fields import LenientTable
+from mesh.traffic_metrics.egress import EgressKey, is_host_name
 
 Manifest = dict[str, object]
 

@@ -11,7 +11,7 @@ from agent.rpc.caller import UNKNOWN, Caller
 from agent.rpc.calls import CALLS, ApplyCall, ArchiveCall, Call, ReadCall, ResolvedToken, ResolveTokenCall
 from agent.state.guard import AuthorizerLookup, Principal
 from agent.system.cluster_time import ClusterTime
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.errors import NoLeader, PermissionDenied, UnknownToken, Unreachable
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule

@@ -12,7 +12,7 @@ from agent.http.messages import ApiResponse
 from agent.logs.targets import LogFile
 from agent.state.guard import AuthorizerLookup
 from agent.system.runtime import Runtime
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.errors import CODE_HEADER, Code, ConfigError
 from mesh.http.head import RequestHead

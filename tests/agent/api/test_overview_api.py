@@ -4,8 +4,8 @@ from functools import partial
 
 import trio
 
-from mesh.acl import answers
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl import results
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import MeshError
 from mesh.model.acl import Rule
 from mesh.model.command import EntriesApply
@@ -99,7 +99,7 @@ async def test_services_and_nodes_that_a_caller_may_not_read_are_not_in_the_sums
     every_node = Rule("node", "", True, "read")
 
     def seen(*rules: Rule) -> dict[str, tuple[int, int]]:
-        found = answers.filter_result(store, AclAuthorizer(rules), GetCatalogSummary(), whole)
+        found = results.filter_result(store, AclAuthorizer(rules), GetCatalogSummary(), whole)
         return {one.name: (one.instances.total, one.instances.critical) for one in found.services}
 
     assert seen(every_node, Rule("service", "", True, "read")) == {"api": (2, 1), "db": (1, 0)}

@@ -13,7 +13,7 @@ from agent.http.server import HttpServer, TcpListen
 from agent.http.settings import HttpSettings
 from agent.rpc.calls import EdgesGatherCall
 from agent.system.runtime import Runtime
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import PermissionDenied
 from mesh.gateways.resource_access import require_operator, without_resources
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants

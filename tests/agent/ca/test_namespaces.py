@@ -14,8 +14,8 @@ from agent.ca.leaves import LeafManager
 from agent.rpc.calls import SignLeafCall
 from agent.state.permissions import require_call
 from mesh.acl.agents import AgentAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.builtin import service_identity
-from mesh.acl.rights import AclAuthorizer
 from mesh.acl.suggestion import least_rules
 from mesh.acl.usage import UsageRecord
 from mesh.ca.authority import trust_domain

@@ -2,7 +2,7 @@
 
 from agent.checks.exposed import ExposedChecks
 from mesh.model.check import CheckDefinition
-from mesh.proxyconfig.facts import ExposedCheck
+from mesh.proxyconfig.inputs import ExposedCheck
 
 HTTP = CheckDefinition(check_id="a", service_id="Web", http="http://user:x@localhost:8080/health?deep=1")
 GRPC = CheckDefinition(check_id="b", service_id="web", grpc="127.0.0.1:9000/shop")

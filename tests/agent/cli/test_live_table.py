@@ -5,7 +5,7 @@ from rich.cells import cell_len
 
 from agent.analysis.traffic_metrics import EdgeRow, ServiceRow, Silent, Traffic, TrafficMetrics
 from agent.cli.observability.live_table import LiveTable
-from agent.cli.observability.signals_view import (
+from agent.cli.observability.traffic_view import (
     Overview,
     State,
     duration,

@@ -7,7 +7,7 @@ from agent.analysis.checks.remote_clusters import Peering, RemoteCluster, check_
 from agent.analysis.checks.traffic import check_traffic
 from agent.analysis.traffic_metrics import EdgeRow, FailingHop, ServiceRow, Traffic
 from agent.cli.common.failing_hops import failing_hop
-from agent.cli.observability import signals_view
+from agent.cli.observability import traffic_view
 from mesh.federation import import_problem
 
 EDGE = EdgeRow(source="web", destination="api@dc2", requests=10, failed=10)
@@ -57,7 +57,7 @@ def test_failing_remote_calls_name_their_hop_and_are_no_misspelled_upstream():
     assert found.text.endswith("api@dc2 fails at the hop `remote gateway`: dc2 has no mesh gateway")
     (found,) = check_traffic(TRAFFIC, Overview(()), (), lambda _: ())
     assert "mesh explain -from web -to api@dc2" in found.mend
-    assert signals_view.services_table(TRAFFIC, signals_view.Overview(())).rows[0].cells[-1] == "in the datacenter dc2"
+    assert traffic_view.services_table(TRAFFIC, traffic_view.Overview(())).rows[0].cells[-1] == "in the datacenter dc2"
 
 
 def test_a_call_fails_only_if_no_path_in_use_works():

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from agent.dataplane.telemetry.signals import count_calls
+from agent.dataplane.telemetry.traffic_metrics import count_calls
 from mesh.proxy.sidecar_config import LimitsConfig
 from tests.agent.dataplane.own_sidecars import until_end
 

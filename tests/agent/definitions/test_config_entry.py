@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from agent.definitions.config_entry import checked_config_entry, config_entry, entry_schema
-from agent.definitions.entry_shapes import KIND_CLASSES
+from agent.definitions.entry_schemas import KIND_CLASSES
 from agent.parsing.strict_json import MalformedJson
 from mesh.errors import Refused
 

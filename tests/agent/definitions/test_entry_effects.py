@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from agent.definitions.config_entry import checked_config_entry
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, KeepZero, Named, schema_of
+from agent.definitions.entry_schemas import KIND_CLASSES, Always, KeepZero, Named, schema_of
 from agent.parsing.notices import collect_warnings
 from agent.parsing.strict_json import MalformedJson
 from mesh.effective.upstream import upstream_config
@@ -33,7 +33,7 @@ from mesh.state.validation import intentions_of
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential
 from mesh.traffic.proxy_keys import PROXY_KEYS, UPSTREAM_KEYS
-from tests.agent.sidecars.sidecar_facts import facts
+from tests.agent.sidecars.sidecar_inputs import facts
 from tests.support.credentials.issuers import jwks
 from tests.support.peers.external_servers import ExternalCa
 from tests.support.resources.effective import effective

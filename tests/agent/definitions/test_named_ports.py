@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.api.common.shapes import proxy_json
+from agent.api.common.json_forms import proxy_json
 from agent.definitions import service_definition
 from agent.definitions.proxy import proxy_definition
 from agent.parsing.strict_json import MalformedJson

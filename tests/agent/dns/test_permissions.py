@@ -7,7 +7,7 @@ import dns.rcode
 
 from agent.dns.recursors import Recursors
 from agent.dns.resolver import Resolver
-from mesh.acl.rights import RESOURCES
+from mesh.acl.authorizer import RESOURCES
 from mesh.dns.settings import DnsSettings
 from mesh.dns.zone import Zone
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule

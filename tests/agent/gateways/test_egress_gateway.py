@@ -16,11 +16,11 @@ from mesh.model.catalog import Node, Service
 from mesh.model.command import IntentionUpsert, Register
 from mesh.model.intention import Intention
 from mesh.model.query import ReadOptions
-from mesh.proxyconfig.facts import HostInputs
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.gateway_waiting import without_waiting
+from mesh.proxyconfig.inputs import HostInputs
 from mesh.traffic.credentials import Credential
-from tests.agent.sidecars.sidecar_facts import facts
+from tests.agent.sidecars.sidecar_inputs import facts
 from tests.support.gateways.istio_gateways import SELECTOR, Stored, gateway, prefix, read, routes, server, to
 from tests.support.resources.egress_manifests import service_entry, tls_rule, virtual_service
 from tests.support.state.state_backend import MemoryBackend

@@ -15,8 +15,8 @@ from mesh.gateways.model import Gateway, Status
 from mesh.gateways.status import gateway_status, problems_of
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Service
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.traffic.credentials import Credential
 from mesh.traffic.sources import Source
 from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, entries_of, secret

@@ -15,7 +15,7 @@ from agent.leader.token_copies import AclReplicator
 from agent.rpc.calls import CALLS, ReplicationCall, decode_result, encode_result
 from agent.rpc.failures import unknown_to_server
 from agent.state.watches import Watches
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.errors import Refused
 from mesh.model.acl import AclMode, Rule
 from mesh.model.command import (

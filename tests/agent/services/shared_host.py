@@ -5,8 +5,8 @@ from pathlib import Path
 from agent.definitions import service_definition
 from agent.services.local_state import LocalState
 from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import port_use
-from mesh.acl.rights import AclAuthorizer
 from tests.support.state.acl_states import rights
 
 SHOP = rights("service:write:shop*", "service:read:*")

@@ -12,7 +12,7 @@ from agent.sidecars import HostInputs, SidecarManager, Tracing
 from agent.sidecars.divided import DividedPlane
 from agent.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
-from mesh.acl.rights import ALLOW_ALL
+from mesh.acl.authorizer import ALLOW_ALL
 from mesh.errors import InvalidRequest, NotFound, PermissionDenied, Refused, Unreachable
 from mesh.model.command import IntentionUpsert
 from mesh.model.config_entry import ConfigEntry

@@ -3,7 +3,7 @@
 import pytest
 
 from agent.sidecars.isolation import Isolation
-from mesh.acl.rights import ALLOW_ALL
+from mesh.acl.authorizer import ALLOW_ALL
 from mesh.envoy.options import Options
 from mesh.envoy.render import render
 from mesh.model.catalog import Service

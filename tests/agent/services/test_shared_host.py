@@ -10,8 +10,8 @@ from agent.definitions import check_definition, service_definition
 from agent.services.local_state import LocalState
 from agent.sidecars.isolation import Isolation
 from agent.sidecars.registered import Sidecar
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.ports import PortUse
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
 from mesh.acl.tenants import Tenant, Tenants
 from mesh.acl.usage import Usage
 from mesh.errors import PermissionDenied

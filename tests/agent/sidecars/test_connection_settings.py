@@ -7,7 +7,7 @@ from mesh.proxyconfig.render import render
 from mesh.resources.istio.destination_rule import policies
 from mesh.traffic.fields import Table
 from mesh.traffic.policy import PoolPolicy
-from tests.agent.sidecars.sidecar_facts import PROXY, facts
+from tests.agent.sidecars.sidecar_inputs import PROXY, facts
 
 
 def rendered(**config):

@@ -27,7 +27,7 @@ from mesh.proxyconfig.validation import check_outbound
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential, CredentialRef
-from tests.agent.sidecars.sidecar_facts import PROXY, facts
+from tests.agent.sidecars.sidecar_inputs import PROXY, facts
 from tests.support.peers.external_servers import ExternalCa
 from tests.support.resources.effective import effective
 from tests.support.resources.egress_manifests import (

@@ -9,7 +9,7 @@ from mesh.model.intention import Intention
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.traffic.chain import compile_chain
-from tests.agent.sidecars.sidecar_facts import PROXY, facts
+from tests.agent.sidecars.sidecar_inputs import PROXY, facts
 from tests.support.resources.effective import effective
 
 PAYMENTS = """

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from agent.rpc.failures import unknown_to_server
 from agent.sidecars.chain_check import check_chains
-from agent.sidecars.facts import CONCURRENT_QUERIES_MAX
+from agent.sidecars.inputs import CONCURRENT_QUERIES_MAX
 from agent.sidecars.remote_reads import IMPORT_WAIT_S, POLL_S, REMOTE_QUERIES
 from mesh.errors import Refused
 from mesh.model.catalog import PEER_PREFIX, Node, Proxy, Service, ServiceAddress, ServicePort, Upstream, Weights
@@ -27,7 +27,7 @@ from mesh.model.intention import Intention
 from mesh.model.prepared_query import Failover, FailoverTarget, PreparedQuery, ServiceQuery
 from mesh.model.remotes import GatewayAddress, ImportChange, Origin, RemoteCluster, instance_key
 from mesh.proxyconfig.server_names import instance_server_name
-from tests.agent.sidecars.sidecar_facts import ROOT
+from tests.agent.sidecars.sidecar_inputs import ROOT
 from tests.support.sidecars.managed_sidecars import WEB, Agent, proxy_of, register_api, running, settle
 
 DC2, DC3, EAST = Origin("dc2"), Origin("dc3"), Origin(peer="east")

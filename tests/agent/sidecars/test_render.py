@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from agent.definitions.config_entry import SUBSET_FIELDS, checked_config_entry
-from agent.definitions.entry_shapes import KIND_CLASSES, Always, KeepZero, Named, schema_of
+from agent.definitions.entry_schemas import KIND_CLASSES, Always, KeepZero, Named, schema_of
 from agent.parsing.strict_json import MalformedJson
 from agent.sidecars.chain_check import check_chains
 from agent.sidecars.render_cache import upstreams_without_instances
@@ -27,7 +27,7 @@ from mesh.model.query import MatchIntentions, ReadOptions
 from mesh.names import parse_spiffe_id
 from mesh.proxy.sidecar_config import WorkerConfig
 from mesh.proxyconfig.endpoints import _filterable_row
-from mesh.proxyconfig.facts import ExposedCheck
+from mesh.proxyconfig.inputs import ExposedCheck
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import UpstreamInputs
@@ -35,7 +35,7 @@ from mesh.proxyconfig.validation import check
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.graph import by_name
 from mesh.traffic.policy import OutlierDetection, RateLimit
-from tests.agent.sidecars.sidecar_facts import API, HOST, PROXY, ROOTS, facts
+from tests.agent.sidecars.sidecar_inputs import API, HOST, PROXY, ROOTS, facts
 from tests.support.state.state_backend import MemoryBackend
 
 

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from agent.sidecars.facts import ClusterInputs
+from agent.sidecars.inputs import ClusterInputs
 from agent.sidecars.registered import intentions_of
 from agent.sidecars.remote_reads import REMOTE_CLUSTERS
 from agent.sidecars.rule_index import COMPLETE_S, RuleIndex

@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.rpc.failures import error_to_failure, failure_to_error
-from agent.sidecars.facts import OLDER_SERVERS_POLL_S
+from agent.sidecars.inputs import OLDER_SERVERS_POLL_S
 from agent.sidecars.scopes import LABEL_SCOPES_MAX
 from agent.state.follow import WAIT_S
 from mesh.errors import NoLeader, ProtocolError

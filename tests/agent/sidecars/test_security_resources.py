@@ -7,7 +7,7 @@ from agent.definitions.resources import read_resources
 from mesh.authz import Policy
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.render import render, with_rules
-from tests.agent.sidecars.sidecar_facts import HOST, PROXY, facts
+from tests.agent.sidecars.sidecar_inputs import HOST, PROXY, facts
 from tests.support.resources.effective import effective
 from tests.support.resources.security_resources import (
     DENY_ADMIN,

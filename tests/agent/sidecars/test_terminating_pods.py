@@ -9,7 +9,7 @@ from mesh.model.check import Check, ServiceHealth
 from mesh.model.kubernetes_services import STILL_SERVING
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import UpstreamInputs
-from tests.agent.sidecars.sidecar_facts import API, facts
+from tests.agent.sidecars.sidecar_inputs import API, facts
 
 READINESS = {"ready": ("passing", ""), "terminating": ("critical", STILL_SERVING), "unready": ("critical", "not ready")}
 

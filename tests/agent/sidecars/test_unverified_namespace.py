@@ -9,9 +9,9 @@ from agent.ca.leaves import UNVERIFIED_RETRY_S
 from agent.definitions.resources import read_resources
 from agent.net.listening import is_local
 from agent.sidecars.isolation import Isolation
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.builtin import service_identity
 from mesh.acl.identities import require_namespace
-from mesh.acl.rights import AclAuthorizer
 from mesh.acl.tenants import Tenants
 from mesh.model.acl import Rule
 from mesh.model.catalog import Upstream

@@ -10,7 +10,7 @@ from agent.rpc.calls import OWN, Part, ReadResponse, decode_read_response, encod
 from agent.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, missing_part_error
 from agent.state.guard import AuthorizerLookup, Guard
 from agent.system.cluster_time import ClusterTime
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.errors import LimitExceeded, NotFound, PermissionDenied
 from mesh.model.acl import Rule

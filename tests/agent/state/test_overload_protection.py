@@ -21,7 +21,7 @@ from agent.state.overload import REPORTED_MAX, Attempt, OverloadProtection
 from agent.state.read_slots import SLOTS, WAIT_S, ReadSlots
 from agent.system import loop_load
 from agent.telemetry import Metrics
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import OverBudget
 from mesh.model.command import KvSet
 from mesh.model.query import ListKv, ReadOptions

@@ -38,7 +38,7 @@ from agent.rpc.calls import (
 )
 from agent.state import permissions
 from mesh.acl.agents import agent_authorizer
-from mesh.acl.rights import RESOURCES, AclAuthorizer, Rule
+from mesh.acl.authorizer import RESOURCES, AclAuthorizer, Rule
 from mesh.ca.leaf import create_csr
 from mesh.errors import PermissionDenied
 from mesh.model.acl import GatewayScope

@@ -33,8 +33,8 @@ from mesh.authz.observed import Edge, ObservedListener
 from mesh.errors import LimitExceeded, NotLeader, Refused, Unreachable
 from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
 from mesh.proxy.target_report import TargetReport
-from mesh.signals.counts import Counts
-from mesh.signals.report import EdgeMetrics, MetricsRequest, TrafficMetrics
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, TrafficMetrics
 
 
 def saw(service: str, count: int) -> tuple[ObservedListener, ...]:

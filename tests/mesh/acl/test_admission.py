@@ -8,7 +8,7 @@ import pytest
 from mesh.acl import commands
 from mesh.acl.admission import command_to_append
 from mesh.acl.agents import agent_authorizer
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Usage
 from mesh.coordinate import Coordinate
 from mesh.errors import PermissionDenied

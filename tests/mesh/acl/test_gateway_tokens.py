@@ -5,9 +5,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from mesh.acl.authorizer import RESOURCES, AclAuthorizer
 from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.acl.gateway_tokens import as_edited, following_parents, limited_rules, tokens_of_node
-from mesh.acl.rights import RESOURCES, AclAuthorizer
 from mesh.model.acl import GLOBAL_MANAGEMENT, AclToken, GatewayScope, Grants, Rule
 from mesh.model.command import AclDelete, AclSet
 from tests.support.state.acl_states import store_with

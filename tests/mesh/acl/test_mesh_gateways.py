@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from mesh.acl.admission import command_to_append
 from mesh.acl.agents import agent_authorizer
-from mesh.acl.rights import ALLOW_ALL
+from mesh.acl.authorizer import ALLOW_ALL
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.command import FormatsBegin, Register, Transaction

@@ -4,7 +4,7 @@ from typing import get_args
 
 import pytest
 
-from mesh.acl import answers, commands, entries
+from mesh.acl import commands, entries, results
 from mesh.acl.agents import agent_authorizer
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Service
@@ -41,7 +41,7 @@ from tests.support.state.acl_states import DB, PROXY, WEB, may, read, rights, st
 
 def test_every_command_query_and_kind_has_its_rule():
     assert set(get_args(Command)) == commands.RULED
-    assert set(get_args(Query)) == answers.RULED
+    assert set(get_args(Query)) == results.RULED
     assert {*CONFIG_KINDS, RESOURCE} == set(entries._READ)
 
 
@@ -146,7 +146,7 @@ def test_an_unfiltered_result_stays_the_same_object():
     who = rights("service:read:*", "node:read:*")
     for query in (ListServices(), ListServiceHealth("web"), ListServiceNodes("web")):
         value = queries.run(store, query).value
-        assert answers.filter_result(store, who, query, value) is value
+        assert results.filter_result(store, who, query, value) is value
 
 
 def test_a_folder_is_visible_if_any_key_below_it_is():

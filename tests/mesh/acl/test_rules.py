@@ -5,8 +5,8 @@ import random
 import pytest
 
 from agent.definitions.acl_rules import policy_rules
+from mesh.acl.authorizer import RESOURCES, WITHOUT_NAMES, AclAuthorizer
 from mesh.acl.builtin import BUILTIN_POLICIES, TEMPLATES
-from mesh.acl.rights import RESOURCES, WITHOUT_NAMES, AclAuthorizer
 from mesh.acl.rules import rule_warnings
 from mesh.acl.text import rules_text
 from mesh.errors import Refused

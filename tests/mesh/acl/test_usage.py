@@ -1,6 +1,6 @@
 """What is remembered of callers while a cluster only warns, and the policy that comes of it."""
 
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.rules import read_rules
 from mesh.acl.suggestion import SINGLE_NAMES_MAX, least_rules
 from mesh.acl.text import rules_text

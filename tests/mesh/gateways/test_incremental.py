@@ -7,8 +7,8 @@ from mesh.model.ca import CaRoots
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.traffic.credentials import Credential
 from tests.support.gateways.gateway_api import Cluster, gateway, route, to
 

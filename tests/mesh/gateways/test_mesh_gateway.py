@@ -11,8 +11,8 @@ from mesh.proxy.resources import apply_change, difference
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.proxy.sni_index import PASSES_MAX, LoopGuard, SniIndex
 from mesh.proxyconfig.chain_validation import servable_chain
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import as_proxy
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.mesh_gateway import MeshGatewayInputs, MeshGatewayRenderer
 from mesh.proxyconfig.server_names import instance_server_name
 from mesh.wire import encode

@@ -14,8 +14,8 @@ from mesh.model.private_keys import without_private_key
 from mesh.proxy.resources import apply_change, difference
 from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
 from mesh.proxyconfig.chain_validation import servable_chain
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.resources.names import meta_namespace
 from mesh.traffic.credentials import Credential
 from mesh.wire import Codec

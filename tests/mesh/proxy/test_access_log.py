@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from mesh.errors import ConfigError
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.model.match import RouteMatch
+from mesh.proxy.access_log.fast_path import envoy_line
 from mesh.proxy.access_log.flags import LONG_FORMS
 from mesh.proxy.access_log.formats import (
     CONSUL_FORMAT,
@@ -23,7 +24,6 @@ from mesh.proxy.access_log.formats import (
     compile_value,
 )
 from mesh.proxy.access_log.record import LogContext
-from mesh.proxy.access_log.usual import envoy_line
 from mesh.proxy.http_exchange import Exchange, Plan
 from mesh.proxy.route_matching import Route
 from mesh.traffic.route import Forward, Rule, WeightedTarget

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.acl import sliced_answers
+from mesh.acl import sliced_results
 from mesh.model import query as q
 from mesh.model.slices import STEP_ROWS, run_to_end
 from mesh.peering.messages import Instance
@@ -32,7 +32,7 @@ def test_a_peer_is_visible_to_services_and_to_readers_of_the_whole_catalog(query
 
 def test_the_filtered_flag_does_not_reveal_a_hidden_instances_tags():
     asked = q.of_peer("east", q.ListServiceHealth("web", tags=("absent",)))
-    assert run_to_end(sliced_answers.filter_result(store_with(*PEERS), rights(), asked, ())) == ((), True)
+    assert run_to_end(sliced_results.filter_result(store_with(*PEERS), rights(), asked, ())) == ((), True)
 
 
 def test_a_large_service_neither_wakes_nor_slows_the_readers_of_another():

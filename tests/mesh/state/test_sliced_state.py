@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from mesh.acl import answers, sliced_answers
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl import results, sliced_results
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.acl import Rule
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check
@@ -128,8 +128,8 @@ def test_the_sliced_acl_filter_returns_what_the_plain_one_does(saved, query):
     prefixes = (("key", "big/1"), ("node", "n1"), ("service", ""))
     authorizer = AclAuthorizer([Rule(resource, name, is_prefix=True, level="read") for resource, name in prefixes])
     value = queries.run(store, query).value
-    kept, is_less = run_to_end(sliced_answers.filter_result(store, authorizer, query, value))
-    assert kept == answers.filter_result(store, authorizer, query, value)
+    kept, is_less = run_to_end(sliced_results.filter_result(store, authorizer, query, value))
+    assert kept == results.filter_result(store, authorizer, query, value)
     assert is_less == (not isinstance(query, ListServices))
 
 
@@ -171,8 +171,8 @@ def test_all_trees_of_a_read_only_transaction_belong_to_one_state_and_are_filter
     result = run_to_end(steps).value
     assert [row.kv for row in result.rows] == [*entries, log.store.kv.rows["big/1/1"], *entries]
     authorizer = AclAuthorizer([Rule("key", "big/1", is_prefix=True, level="read")])
-    kept, is_less = run_to_end(sliced_answers.filter_result(log.store, authorizer, query, result))
-    assert (kept, is_less) == (answers.filter_result(log.store, authorizer, query, result), True)
+    kept, is_less = run_to_end(sliced_results.filter_result(log.store, authorizer, query, result))
+    assert (kept, is_less) == (results.filter_result(log.store, authorizer, query, result), True)
 
 
 def test_a_transaction_that_fails_after_a_large_deletion_changes_nothing(saved):

@@ -4,7 +4,7 @@ from mesh.model.ca import CaRoots
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.intention import Intention
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.terminating import LinkInputs, RenderedLink, links_of, render_link
 from mesh.traffic.credentials import Credential
 from tests.support.gateways.consul_gateways import Cluster

@@ -1,7 +1,7 @@
 """Small states and callers for tests of what a caller may write and read."""
 
-from mesh.acl import answers, commands
-from mesh.acl.rights import AclAuthorizer, Rule
+from mesh.acl import commands, results
+from mesh.acl.authorizer import AclAuthorizer, Rule
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check
@@ -49,5 +49,5 @@ def may(store: Store, who: AclAuthorizer, command: object) -> bool:
 
 
 def read(store: Store, who: AclAuthorizer, query: object) -> object:
-    answers.require_read(who, query)
-    return answers.filter_result(store, who, query, queries.run(store, query).value)
+    results.require_read(who, query)
+    return results.filter_result(store, who, query, queries.run(store, query).value)

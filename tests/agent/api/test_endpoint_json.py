@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from agent.api.local.endpoint_shapes import report_json
+from agent.api.local.endpoint_json import report_json
 from mesh.proxy.target_report import EndpointReport, TargetReport
 
 

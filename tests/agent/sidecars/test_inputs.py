@@ -6,7 +6,7 @@ import trio
 import trio.testing
 
 from agent.sidecars.chains import READ_AT_ONCE
-from agent.sidecars.facts import ClusterInputs
+from agent.sidecars.inputs import ClusterInputs
 from mesh.errors import NoLeader
 from mesh.model.catalog import Node, Service
 from mesh.model.command import EntriesApply, Register

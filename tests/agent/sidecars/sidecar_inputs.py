@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from mesh.ca import authority
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Proxy, Service, Upstream
-from mesh.proxyconfig.facts import HostInputs, SidecarInputs
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.traffic.chain import compile_chain
 from tests.support.credentials.certificates import NOW_S, new_root

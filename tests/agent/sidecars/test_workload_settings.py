@@ -5,7 +5,7 @@ import pytest
 from agent.definitions.resources import read_resources
 from mesh.proxy.sidecar_config import AccessLogConfig
 from mesh.proxyconfig.render import render
-from tests.agent.sidecars.sidecar_facts import facts
+from tests.agent.sidecars.sidecar_inputs import facts
 from tests.support.resources.effective import effective
 
 BOTH = ("inbound", "outbound")

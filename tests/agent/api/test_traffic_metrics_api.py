@@ -6,18 +6,18 @@ import pytest
 import trio
 
 from agent.api.observability.egress import EgressApi
-from agent.api.observability.signals import TrafficMetricsApi
+from agent.api.observability.traffic_metrics import TrafficMetricsApi
 from agent.http.params import Params
 from agent.http.request import ApiRequest
 from agent.rpc.calls import EdgesGathered
 from agent.system.runtime import Runtime
-from mesh.acl.rights import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.errors import InvalidRequest
 from mesh.model.acl import Rule
 from mesh.model.change import Change, Journal
-from mesh.signals.counts import Counts
-from mesh.signals.egress import EgressKey, EgressRow
-from mesh.signals.report import EdgeMetrics, MetricsRequest, Silent, TrafficMetrics
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.egress import EgressKey, EgressRow
+from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, Silent, TrafficMetrics
 
 BUSY = EdgeMetrics("web", "api", "http", 20.0, Counts(1200, 12, 30, 10, (0, 0, 0, 600, 600)), 60.0)
 TCP = EdgeMetrics("api", "db", "tcp", 0.0, Counts(), 30.0)

@@ -6,9 +6,9 @@ from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 
-from agent.api.common import answers
-from agent.api.common.answers import omit_empty
-from agent.api.common.shapes import rfc3339
+from agent.api.common import response_types
+from agent.api.common.json_forms import rfc3339
+from agent.api.common.response_types import omit_empty
 from mesh.acl.secrets import HIDDEN
 from mesh.model import acl as mesh_acl
 from mesh.model.acl import AclPolicy, AclRole, AclToken, Grants
@@ -61,7 +61,7 @@ class Granted(TypedDict):
 class Indexes(TypedDict):
     """The content hash and Raft indexes of an ACL object."""
 
-    Hash: answers.Base64
+    Hash: response_types.Base64
     CreateIndex: int
     ModifyIndex: int
 
@@ -75,8 +75,8 @@ class Token(Granted, Indexes):
     Roles: NotRequired[Annotated[list[Link], "The attached roles"]]
     Local: Annotated[bool, "True if the token is valid only in this datacenter"]
     AuthMethod: NotRequired[Annotated[str, "The auth method that created the token"]]
-    ExpirationTime: NotRequired[answers.Time]
-    CreateTime: Annotated[answers.Time, "The creation time"]
+    ExpirationTime: NotRequired[response_types.Time]
+    CreateTime: Annotated[response_types.Time, "The creation time"]
 
 
 class FirstToken(Token):

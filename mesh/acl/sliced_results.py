@@ -1,11 +1,11 @@
-"""ACL filters for large query results, in steps. The rules are those of `mesh.acl.answers`."""
+"""ACL filters for large query results, in steps. The rules are those of `mesh.acl.results`."""
 
 from typing import Any
 
 from msgspec.structs import replace
 
-from mesh.acl import answers, commands, selectors
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl import commands, results, selectors
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.query import (
@@ -49,10 +49,10 @@ def filter_result(
 
     If the filter needs a wider query, the result can be newer than `value`, but it still belongs to one state.
     """
-    if isinstance(query, ListKv | ListKvKeys) and answers.may_read_tree(rights, query.prefix):
+    if isinstance(query, ListKv | ListKvKeys) and results.may_read_tree(rights, query.prefix):
         return value, False
     if isinstance(query, ReadPeer):
-        return answers.filter_result(store, rights, query, value), answers.hides_peer(rights, query)
+        return results.filter_result(store, rights, query, value), results.hides_peer(rights, query)
     if isinstance(query, ListKvKeys) and query.separator:
         return (yield from _folders(store, rights, query))
     if isinstance(query, GetCatalogSummary) and _hides_nodes(rights):
@@ -63,7 +63,7 @@ def filter_result(
     kept = yield from _visible(store, rights, query, value)
     whole = selectors.without_selectors(query)
     if whole is None or isinstance(rights, Recording):
-        return kept, kept is not value and not isinstance(query, answers.ONLY_SECRETS_HIDDEN)
+        return kept, kept is not value and not isinstance(query, results.ONLY_SECRETS_HIDDEN)
     _, is_less = yield from _run(store, rights, whole)
     return kept, is_less
 
@@ -79,11 +79,11 @@ def _visible(store: Store, authorizer: AclAuthorizer, query: ReadQuery[object], 
     if isinstance(query, ReadTransaction) and isinstance(value, TransactionAnswer):
         return (yield from _transaction(store, authorizer, query, value))
     if not isinstance(value, tuple):
-        return answers.filter_result(store, authorizer, query, value)
+        return results.filter_result(store, authorizer, query, value)
     kept: list[object] = []
     is_whole = True
     for batch in batches(value):  # the rule for a list decides on each row by itself
-        rows: Any = answers.filter_result(store, authorizer, query, batch)
+        rows: Any = results.filter_result(store, authorizer, query, batch)
         is_whole = is_whole and rows is batch
         kept += rows
         yield
@@ -104,7 +104,7 @@ def _transaction(
     is_whole = True
     for batch in batches(result.rows):
         part = TransactionAnswer(tuple(batch))
-        visible = answers.filter_transaction_result(authorizer, part)
+        visible = results.filter_transaction_result(authorizer, part)
         is_whole = is_whole and visible is part
         kept += visible.rows
         yield

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from mesh.names import fold
-from mesh.signals.counts import NOTHING, Counts
-from mesh.signals.egress import EgressRow
+from mesh.traffic_metrics.counts import NOTHING, Counts
+from mesh.traffic_metrics.egress import EgressRow
 
 MINUTES = 60
 WINDOW_S_MAX = MINUTES * 60.0

@@ -5,8 +5,8 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
-from agent.api.common import answers
-from agent.api.common.answers import omit_empty
+from agent.api.common import response_types
+from agent.api.common.response_types import omit_empty
 from mesh.model.catalog import VirtualIp
 from mesh.model.duration import format_duration
 from mesh.names import fold
@@ -33,8 +33,8 @@ class ChainResolver(TypedDict):
     """A resolver, which selects the target of a request."""
 
     Default: NotRequired[Annotated[bool, "True if no config entry customizes it"]]
-    ConnectTimeout: Annotated[answers.Duration, "The timeout for opening a connection"]
-    RequestTimeout: NotRequired[Annotated[answers.Nanoseconds, "The timeout of a request"]]
+    ConnectTimeout: Annotated[response_types.Duration, "The timeout for opening a connection"]
+    RequestTimeout: NotRequired[Annotated[response_types.Nanoseconds, "The timeout of a request"]]
     Target: Annotated[str, "The ID of the primary target"]
     Failover: NotRequired[Annotated[ChainFailover, "The targets to use when the primary one is unhealthy"]]
 
@@ -60,10 +60,10 @@ class ChainTarget(TypedDict):
     Partition: str
     Datacenter: NotRequired[str]
     Peer: NotRequired[str]
-    MeshGateway: answers.MeshGateway
+    MeshGateway: response_types.MeshGateway
     Subset: Annotated[dict[str, object], "The definition of the subset"]
-    TransparentProxy: Annotated[answers.TransparentProxy, "The settings of transparent mode"]
-    ConnectTimeout: Annotated[answers.Duration, "The timeout for opening a connection"]
+    TransparentProxy: Annotated[response_types.TransparentProxy, "The settings of transparent mode"]
+    ConnectTimeout: Annotated[response_types.Duration, "The timeout for opening a connection"]
     External: NotRequired[Annotated[bool, "True if the service has an external SNI"]]
     SNI: NotRequired[Annotated[str, "The TLS server name"]]
     Name: NotRequired[str]

@@ -10,9 +10,9 @@ from agent.workers.edges import Workers
 from agent.workers.external_traffic import PID, ExternalTraffic
 from agent.workers.place import Worker
 from mesh.errors import LimitExceeded, Unreachable
-from mesh.signals.egress import EgressHistory
-from mesh.signals.memory import Memory, Shown
-from mesh.signals.report import MetricsRequest, Silent, TrafficMetrics, build_report
+from mesh.traffic_metrics.egress import EgressHistory
+from mesh.traffic_metrics.memory import Memory, Shown
+from mesh.traffic_metrics.report import MetricsRequest, Silent, TrafficMetrics, build_report
 
 READ_S = 10.0
 WORKER_TIMEOUT_S = 2.0

@@ -11,22 +11,28 @@ from typing import Annotated, TypedDict
 import trio
 
 from agent.api.common.endpoints import Endpoints, route
-from agent.api.common.shapes import rfc3339
+from agent.api.common.json_forms import rfc3339
 from agent.api.query_descriptions import NUMBER
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from agent.http.permission import by_handler
 from agent.http.request import ApiRequest, ApiResponse, json_response
 from agent.rpc.calls import EdgesGathered
 from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.changes import may_see
-from mesh.acl.rights import AclAuthorizer
 from mesh.errors import InvalidRequest
 from mesh.model.change import ChangeKind, Journal, concerns
 from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
-from mesh.signals.counts import percentile
-from mesh.signals.memory import WINDOW_S_MAX
-from mesh.signals.report import EdgeMetrics, MetricsRequest, TrafficMetrics, by_destination, without_denied_failures
+from mesh.traffic_metrics.counts import percentile
+from mesh.traffic_metrics.memory import WINDOW_S_MAX
+from mesh.traffic_metrics.report import (
+    EdgeMetrics,
+    MetricsRequest,
+    TrafficMetrics,
+    by_destination,
+    without_denied_failures,
+)
 
 WINDOW_S_DEFAULT = 60
 WINDOW_S_MIN = 10

@@ -6,9 +6,9 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from mesh.names import fold
-from mesh.signals.counts import NOTHING, Counts
-from mesh.signals.egress import EgressKey, EgressRow, add_rows
-from mesh.signals.memory import Edge, Memory
+from mesh.traffic_metrics.counts import NOTHING, Counts
+from mesh.traffic_metrics.egress import EgressKey, EgressRow, add_rows
+from mesh.traffic_metrics.memory import Edge, Memory
 
 EDGES_MAX = 20_000  # per agent, busiest first; about 2 MB
 

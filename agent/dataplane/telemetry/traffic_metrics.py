@@ -6,8 +6,8 @@ from agent.dataplane.downstream.builder import Acceptor
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
 from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics, counts_of
-from mesh.signals.counts import Counts, trimmed
-from mesh.signals.memory import Counted
+from mesh.traffic_metrics.counts import Counts, trimmed
+from mesh.traffic_metrics.memory import Counted
 
 
 def count_calls(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:

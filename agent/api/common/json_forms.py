@@ -1,10 +1,10 @@
-"""Conversion of model objects to Consul's JSON, using the types in `answers`. Most empty lists are `[]`, not null."""
+"""Conversion of model objects to Consul's JSON, with `response_types`. Most empty lists are `[]`, not null."""
 
 import hashlib
 from datetime import UTC, datetime
 
-from agent.api.common import answers
-from agent.api.common.answers import omit_empty
+from agent.api.common import response_types
+from agent.api.common.response_types import omit_empty
 from mesh.coordinate import Coordinate
 from mesh.model.ca import CaRoot, CaRoots
 from mesh.model.catalog import (
@@ -45,9 +45,9 @@ def rfc3339(unix_s: float) -> str:
     return f"{moment:%Y-%m-%dT%H:%M:%S}{fraction}Z"
 
 
-def node_json(node: Node, peer: str = "") -> answers.Node:
+def node_json(node: Node, peer: str = "") -> response_types.Node:
     """Convert a node to a row of /v1/catalog/nodes."""
-    json_form: answers.Node = {
+    json_form: response_types.Node = {
         "ID": node.node_id,
         "Node": node.node,
         "Address": node.address,
@@ -59,21 +59,21 @@ def node_json(node: Node, peer: str = "") -> answers.Node:
         "CreateIndex": node.create_index,
         "ModifyIndex": node.modify_index,
     }
-    return omit_empty(json_form, answers.Node)
+    return omit_empty(json_form, response_types.Node)
 
 
-def locality_json(locality: Locality | None) -> answers.Locality:
+def locality_json(locality: Locality | None) -> response_types.Locality:
     """Convert a locality to JSON. None becomes an empty object."""
     if locality is None:
         return {}
-    json_form: answers.Locality = {"Region": locality.region, "Zone": locality.zone}
-    return omit_empty(json_form, answers.Locality)
+    json_form: response_types.Locality = {"Region": locality.region, "Zone": locality.zone}
+    return omit_empty(json_form, response_types.Locality)
 
 
-def service_node_json(row: ServiceNode, peer: str = "") -> answers.CatalogService:
+def service_node_json(row: ServiceNode, peer: str = "") -> response_types.CatalogService:
     """Convert an instance to a row of /v1/catalog/service/:service. The indexes are those of the service."""
     node, service = row.node, row.service
-    json_form: answers.CatalogService = {
+    json_form: response_types.CatalogService = {
         "ID": node.node_id,
         "Node": node.node,
         "Address": node.address,
@@ -99,12 +99,12 @@ def service_node_json(row: ServiceNode, peer: str = "") -> answers.CatalogServic
         "CreateIndex": service.create_index,
         "ModifyIndex": service.modify_index,
     }
-    return omit_empty(json_form, answers.CatalogService)
+    return omit_empty(json_form, response_types.CatalogService)
 
 
-def node_service_json(service: Service, peer: str = "") -> answers.NodeService:
+def node_service_json(service: Service, peer: str = "") -> response_types.NodeService:
     """Convert a service to the JSON of /v1/catalog/node and /v1/health/service."""
-    json_form: answers.NodeService = {
+    json_form: response_types.NodeService = {
         "Kind": service.kind,
         "ID": service.service_id,
         "Service": service.service,
@@ -124,21 +124,21 @@ def node_service_json(service: Service, peer: str = "") -> answers.NodeService:
         "CreateIndex": service.create_index,
         "ModifyIndex": service.modify_index,
     }
-    return omit_empty(json_form, answers.NodeService)
+    return omit_empty(json_form, response_types.NodeService)
 
 
-def tagged_addresses_json(addresses: dict[str, ServiceAddress]) -> dict[str, answers.ServiceAddress]:
+def tagged_addresses_json(addresses: dict[str, ServiceAddress]) -> dict[str, response_types.ServiceAddress]:
     """Convert a service's tagged addresses to JSON, sorted by tag."""
     return {tag: {"Address": one.address, "Port": one.port} for tag, one in sorted(addresses.items())}
 
 
-def proxy_json(proxy: Proxy | None) -> answers.Proxy:
+def proxy_json(proxy: Proxy | None) -> response_types.Proxy:
     """Convert a service's proxy configuration to JSON. None becomes an object with only the required fields."""
     return _NO_PROXY if proxy is None else _proxy_json(proxy)
 
 
-def _proxy_json(proxy: Proxy) -> answers.Proxy:
-    json_form: answers.Proxy = {
+def _proxy_json(proxy: Proxy) -> response_types.Proxy:
+    json_form: response_types.Proxy = {
         "DestinationServiceName": proxy.destination_service_name,
         "DestinationServiceID": proxy.destination_service_id,
         "LocalServiceAddress": proxy.local_service_address,
@@ -152,28 +152,31 @@ def _proxy_json(proxy: Proxy) -> answers.Proxy:
         "MeshGateway": _mesh_gateway(proxy.mesh_gateway_mode),
         "Expose": _expose(proxy.expose),
     }
-    return omit_empty(json_form, answers.Proxy)
+    return omit_empty(json_form, response_types.Proxy)
 
 
-def _expose(expose: Expose) -> answers.Expose:
-    json_form: answers.Expose = {"Checks": expose.checks, "Paths": [_exposed_path(path) for path in expose.paths]}
-    return omit_empty(json_form, answers.Expose)
+def _expose(expose: Expose) -> response_types.Expose:
+    json_form: response_types.Expose = {
+        "Checks": expose.checks,
+        "Paths": [_exposed_path(path) for path in expose.paths],
+    }
+    return omit_empty(json_form, response_types.Expose)
 
 
-def _exposed_path(path: ExposedPath) -> answers.ExposedPath:
-    json_form: answers.ExposedPath = {
+def _exposed_path(path: ExposedPath) -> response_types.ExposedPath:
+    json_form: response_types.ExposedPath = {
         "ListenerPort": path.listener_port,
         "Path": path.path,
         "LocalPathPort": path.local_path_port,
         "Protocol": path.protocol,
         "ParsedFromCheck": False,
     }
-    return omit_empty(json_form, answers.ExposedPath)
+    return omit_empty(json_form, response_types.ExposedPath)
 
 
-def upstream_json(upstream: Upstream) -> answers.Upstream:
+def upstream_json(upstream: Upstream) -> response_types.Upstream:
     """Convert a proxy's upstream to JSON."""
-    json_form: answers.Upstream = {
+    json_form: response_types.Upstream = {
         "DestinationType": upstream.destination_type,
         "DestinationName": upstream.destination_name,
         "DestinationPort": upstream.destination_port,
@@ -185,12 +188,12 @@ def upstream_json(upstream: Upstream) -> answers.Upstream:
         "Config": upstream.config,
         "MeshGateway": _mesh_gateway(upstream.mesh_gateway_mode),
     }
-    return omit_empty(json_form, answers.Upstream)
+    return omit_empty(json_form, response_types.Upstream)
 
 
-def check_json(check: Check, peer: str = "") -> answers.HealthCheck:
+def check_json(check: Check, peer: str = "") -> response_types.HealthCheck:
     """Convert a check to a row of /v1/health/checks and similar endpoints."""
-    json_form: answers.HealthCheck = {
+    json_form: response_types.HealthCheck = {
         "Node": check.node,
         "CheckID": check.check_id,
         "Name": check.name,
@@ -213,7 +216,7 @@ def check_json(check: Check, peer: str = "") -> answers.HealthCheck:
     return json_form
 
 
-def service_health_json(row: ServiceHealth, peer: str = "") -> answers.ServiceEntry:
+def service_health_json(row: ServiceHealth, peer: str = "") -> response_types.ServiceEntry:
     """Convert an instance to a row of /v1/health/service/:service."""
     return {
         "Node": node_json(row.node, peer),
@@ -222,9 +225,9 @@ def service_health_json(row: ServiceHealth, peer: str = "") -> answers.ServiceEn
     }
 
 
-def kv_json(entry: KvEntry) -> answers.KvPair:
+def kv_json(entry: KvEntry) -> response_types.KvPair:
     """Convert a KV entry to JSON. An empty value becomes null."""
-    json_form: answers.KvPair = {
+    json_form: response_types.KvPair = {
         "LockIndex": entry.lock_index,
         "Key": entry.key,
         "Flags": entry.flags,
@@ -233,10 +236,10 @@ def kv_json(entry: KvEntry) -> answers.KvPair:
         "CreateIndex": entry.create_index,
         "ModifyIndex": entry.modify_index,
     }
-    return omit_empty(json_form, answers.KvPair)
+    return omit_empty(json_form, response_types.KvPair)
 
 
-def session_json(session: Session) -> answers.Session:
+def session_json(session: Session) -> response_types.Session:
     """Convert a session to a row of /v1/session/list. The lock delay is in nanoseconds."""
     return {
         "ID": session.session_id,
@@ -252,7 +255,7 @@ def session_json(session: Session) -> answers.Session:
     }
 
 
-def prepared_query_json(query: PreparedQuery) -> answers.PreparedQuery:
+def prepared_query_json(query: PreparedQuery) -> response_types.PreparedQuery:
     """Convert a prepared query to a row of /v1/query."""
     service, failover = query.service, query.service.failover
     return {
@@ -288,12 +291,12 @@ def prepared_query_json(query: PreparedQuery) -> answers.PreparedQuery:
     }
 
 
-def intention_json(intention: Intention) -> answers.Intention:
+def intention_json(intention: Intention) -> response_types.Intention:
     """Convert an intention to JSON."""
     # Audit mode may come from the config entry.
     meta = intention.meta | ({MODE_KEY: "audit"} if intention.audit else {})
     peer, source = split_source(intention.source)
-    json_form: answers.Intention = {
+    json_form: response_types.Intention = {
         "ID": intention.intention_id,
         "Description": intention.description,
         "SourceNS": _NAMESPACE,
@@ -314,7 +317,7 @@ def intention_json(intention: Intention) -> answers.Intention:
         json_form["Action"] = intention.action
     if intention.asked_token:
         json_form["JWT"] = intention.asked_token
-    return omit_empty(json_form, answers.Intention)
+    return omit_empty(json_form, response_types.Intention)
 
 
 def config_entry_json(entry: ConfigEntry) -> JsonObject:
@@ -331,7 +334,7 @@ def config_entry_json(entry: ConfigEntry) -> JsonObject:
     return json_form | {"CreateIndex": entry.create_index, "ModifyIndex": entry.modify_index}
 
 
-def ca_roots_json(roots: CaRoots) -> answers.CaRoots:
+def ca_roots_json(roots: CaRoots) -> response_types.CaRoots:
     """Convert the CA roots to the JSON of /v1/connect/ca/roots, without private keys."""
     return {
         "ActiveRootID": roots.active_root_id,
@@ -340,8 +343,8 @@ def ca_roots_json(roots: CaRoots) -> answers.CaRoots:
     }
 
 
-def _ca_root(root: CaRoot) -> answers.CaRoot:
-    json_form: answers.CaRoot = {
+def _ca_root(root: CaRoot) -> response_types.CaRoot:
+    json_form: response_types.CaRoot = {
         "ID": root.root_id,
         "Name": root.name,
         "SerialNumber": root.serial_number,
@@ -366,13 +369,13 @@ def _ca_root(root: CaRoot) -> answers.CaRoot:
     return json_form
 
 
-def ports_json(service: Service) -> list[answers.ServicePort]:
+def ports_json(service: Service) -> list[response_types.ServicePort]:
     """Convert the named ports of a multi-port service to JSON."""
     return _named_ports(service.ports)
 
 
-def _named_ports(ports: tuple[ServicePort, ...]) -> list[answers.ServicePort]:
-    json_forms: list[answers.ServicePort] = [
+def _named_ports(ports: tuple[ServicePort, ...]) -> list[response_types.ServicePort]:
+    json_forms: list[response_types.ServicePort] = [
         {
             "Name": one.name,
             "Port": one.port,
@@ -382,34 +385,34 @@ def _named_ports(ports: tuple[ServicePort, ...]) -> list[answers.ServicePort]:
         }
         for one in ports
     ]
-    return [omit_empty(json_form, answers.ServicePort) for json_form in json_forms]
+    return [omit_empty(json_form, response_types.ServicePort) for json_form in json_forms]
 
 
-def weights_json(service: Service) -> answers.Weights:
+def weights_json(service: Service) -> response_types.Weights:
     """Convert an instance's weights to JSON."""
     return {"Passing": service.weights.passing, "Warning": service.weights.warning}
 
 
-def connect_json(service: Service) -> answers.Connect:
+def connect_json(service: Service) -> response_types.Connect:
     """Return the `Connect` object, which shows whether an instance is Connect-native."""
     return {"Native": True} if service.connect_native else {}
 
 
-def _transparent_proxy(settings: TransparentProxy) -> answers.TransparentProxy:
-    json_form: answers.TransparentProxy = {
+def _transparent_proxy(settings: TransparentProxy) -> response_types.TransparentProxy:
+    json_form: response_types.TransparentProxy = {
         "OutboundListenerPort": settings.outbound_listener_port,
         "DialedDirectly": settings.dialed_directly,
     }
-    return omit_empty(json_form, answers.TransparentProxy)
+    return omit_empty(json_form, response_types.TransparentProxy)
 
 
-def _mesh_gateway(mode: str) -> answers.MeshGateway:
+def _mesh_gateway(mode: str) -> response_types.MeshGateway:
     return {"Mode": mode} if mode else {}
 
 
-def _definition(definition: CheckDefinition) -> answers.CheckDefinition:
+def _definition(definition: CheckDefinition) -> response_types.CheckDefinition:
     """Convert the definition of a catalog-registered check to JSON, for external monitors."""
-    json_form: answers.CheckDefinition = {
+    json_form: response_types.CheckDefinition = {
         "HTTP": definition.http,
         "Header": {key: list(values) for key, values in sorted(definition.header.items())},
         "Method": definition.method,
@@ -433,14 +436,14 @@ def _definition(definition: CheckDefinition) -> answers.CheckDefinition:
         "DeregisterCriticalServiceAfter": _duration(definition.deregister_critical_service_after_s),
         "SessionName": definition.session_name,
     }
-    return omit_empty(json_form, answers.CheckDefinition)
+    return omit_empty(json_form, response_types.CheckDefinition)
 
 
 def _duration(seconds: float) -> str:
     return format_duration(seconds) if seconds else ""
 
 
-def coordinate_json(coordinate: Coordinate) -> answers.Coordinate:
+def coordinate_json(coordinate: Coordinate) -> response_types.Coordinate:
     """Convert a network coordinate to JSON."""
     return {
         "Vec": list(coordinate.vector),

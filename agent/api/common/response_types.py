@@ -1,4 +1,4 @@
-"""The JSON types shared by API responses. `shapes` builds their values, and the OpenAPI document describes them.
+"""The JSON types shared by API responses. `json_forms` builds their values, and the OpenAPI document describes them.
 
 `omit_empty` drops NotRequired fields that are empty. A type used by only one endpoint is defined next to it.
 """

@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from mesh.proxy.probation import FailureAccrualGate, outcome_of
+from mesh.proxy.failure_accrual import FailureAccrualGate, outcome_of
 from mesh.traffic.policy import Probation
 
 INFINITE = float("inf")

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from mesh.signals.counts import Counts, percentile
-from mesh.signals.memory import EDGES_MAX, Counted, Memory, Shown
-from mesh.signals.report import (
+from mesh.traffic_metrics.counts import Counts, percentile
+from mesh.traffic_metrics.memory import EDGES_MAX, Counted, Memory, Shown
+from mesh.traffic_metrics.report import (
     EdgeMetrics,
     MetricsRequest,
     Silent,

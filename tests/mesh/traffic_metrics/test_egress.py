@@ -10,9 +10,17 @@ from mesh.model.catalog import Proxy, Service
 from mesh.model.config_entry import RESOURCE
 from mesh.proxyconfig.external import egress_of
 from mesh.resources.istio.egress_proposal import is_replaceable, proposed_rules
-from mesh.signals.egress import ROWS_MAX, EgressHistory, EgressKey, EgressLog, EgressRow, is_host_name, server_name_in
-from mesh.signals.report import TrafficMetrics, merge_reports
 from mesh.state.validation import intentions_of
+from mesh.traffic_metrics.egress import (
+    ROWS_MAX,
+    EgressHistory,
+    EgressKey,
+    EgressLog,
+    EgressRow,
+    is_host_name,
+    server_name_in,
+)
+from mesh.traffic_metrics.report import TrafficMetrics, merge_reports
 from tests.support.resources.effective import effective
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar, cast
 from msgspec.structs import replace
 
 from mesh.acl import commands, entries
-from mesh.acl.rights import AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.secrets import HIDDEN, redact_secrets, shown_check
 from mesh.acl.transaction_reads import may_read_row, with_hidden_keys_optional
 from mesh.model.acl import AclRow

@@ -6,8 +6,8 @@ from itertools import combinations
 
 import pytest
 
+from mesh.acl.authorizer import ALLOW_ALL, RESOURCES, WITHOUT_NAMES, AclAuthorizer, Rule
 from mesh.acl.builtin import BUILTIN_POLICIES, node_identity, service_identity
-from mesh.acl.rights import ALLOW_ALL, RESOURCES, WITHOUT_NAMES, AclAuthorizer, Rule
 from mesh.errors import PermissionDenied
 from mesh.model.acl import GLOBAL_MANAGEMENT
 
