@@ -5,8 +5,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 import trio
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from agent.acme.keys import new_key_pem
 from agent.state.watches import Watches
 from mesh.ca.key_pairs import timestamp, validity_s
 from mesh.errors import MeshError, Refused
@@ -28,6 +29,7 @@ from mesh.gateways.reports import CHECK_NAME
 from mesh.model.catalog import EDGE_KINDS
 from mesh.model.command import Command, CommandResult, EntriesApply, Rejected
 from mesh.model.config_entry import RESOURCE
+from mesh.resources.cert_manager import KeyType
 from mesh.resources.document import Document, document_of, entry_of
 from mesh.state.store import Store
 from mesh.state.watch import config_kind_key
@@ -212,3 +214,14 @@ def _log(request: Request, action: Action, outcome: Outcome, order: Order) -> No
     elif isinstance(outcome, Issued):
         until = timestamp(validity_s(outcome.chain_pem)[1])
         _LOG.info("%s: stored a certificate in %s, valid until %s", subject, request.secret, until)
+
+
+def new_key_pem(key_type: KeyType) -> str:
+    """Generate a private key. An RSA key takes up to seconds."""
+    algorithm, _, bits = key_type.partition("-")
+    key = (
+        rsa.generate_private_key(65537, int(bits))
+        if algorithm == "RSA"
+        else ec.generate_private_key(ec.SECP384R1() if bits == "384" else ec.SECP256R1())
+    )
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from agent.analysis.admission import Admission
 from agent.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest_decision
-from agent.analysis.called_port import CalledPort
 from agent.analysis.caller import Caller, find_caller
 from agent.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
 from agent.analysis.filters import config_of
@@ -29,7 +28,7 @@ from mesh.http.path import normalize_path
 from mesh.model.catalog import EDGE_KINDS, Proxy, Service, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.destinations import is_label_of, is_local, query_in, split_label, upstream_label
+from mesh.model.destinations import implied_upstream, is_label_of, is_local, query_in, split_label, upstream_label
 from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace
 from mesh.names import ServiceRef, fold, qualified_name
 from mesh.proxy.sidecar_config import EndpointConfig
@@ -283,6 +282,54 @@ def _caller_settings(
     egress = egress_of(own, config, calls.intentions, default_allow=default_allow)
     defaults = config.entries.get(("service-defaults", fold(caller.service)))
     return CallerContext(datacenter, "", defaults, egress, located.remotes, mode, locality)
+
+
+class CalledPort:
+    """One port of the service `label`. `wanted` is its name or number, or empty if the caller's upstreams decide."""
+
+    def __init__(
+        self, label: str, wanted: str, callers: Iterable[ServiceHealth], facts: UpstreamInputs, here: CallerContext
+    ) -> None:
+        assert facts.chain is not None
+        self._label, self._chain, self._inputs, self._here = label, facts.chain, facts, here
+        upstream = self._upstream(wanted, callers)
+        self.render = render = self._render(upstream)
+        self.port = render.declared_port()
+        self.exists = not render.ports.lacks(self.port)
+        self.other_names = tuple(name for name in render.ports.own.names if name != self.port.name)
+        self.protocol = render.protocol(self.port, is_declared=True)
+        self.listener = render.listener("", upstream.local_bind_port)
+
+    def _upstream(self, wanted: str, callers: Iterable[ServiceHealth]) -> Upstream:
+        """Return the caller's upstream for the port, which may have settings of its own, or else a plain one."""
+        upstreams = (one for row in callers if row.service.proxy for one in row.service.proxy.upstreams)
+        declared = [one for one in upstreams if self.is_destination_of(one)]
+        plain = implied_upstream(self._label)
+        if not wanted:
+            return min(declared, key=lambda one: not self._port_of(one).is_default, default=plain)
+        if wanted.isdecimal() and wanted not in self._render(plain).ports.own.names:
+            plain = replace(plain, config={"service_port": int(wanted)})
+        else:
+            plain = replace(plain, destination_port=wanted)
+        return next((one for one in declared if self._port_of(one) == self._port_of(plain)), plain)
+
+    def _port_of(self, upstream: Upstream) -> Port:
+        return self._render(upstream).declared_port()
+
+    def _render(self, upstream: Upstream) -> UpstreamRender:
+        return UpstreamRender(upstream, self._inputs, self._chain, self._here, [])
+
+    def is_destination_of(self, upstream: Upstream) -> bool:
+        """Return True if an upstream leads to this service, in its cluster."""
+        return fold(upstream_label(upstream, self._here.datacenter)) == fold(self._label)
+
+    def is_called_by(self, upstream: Upstream) -> bool:
+        """Return True if an upstream for this service leads to this port."""
+        return _identity(self._port_of(upstream)) == _identity(self.port)
+
+
+def _identity(port: Port) -> object:
+    return port.name or port.is_implicit or port.numbers
 
 
 def _external_host(name: str, called: CalledPort, here: CallerContext) -> ExternalHost | None:

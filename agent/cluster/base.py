@@ -1,12 +1,13 @@
 """Cluster components that servers and clients share."""
 
 import contextlib
+import ssl
 from collections.abc import Callable
+from pathlib import Path
 
 from agent.acl.own_tokens import OwnTokens, WithRecovery
 from agent.acl.resolver import Resolver
 from agent.ca.agent_certificate import AgentCertificate, TrustSource, first_shown, load_identity
-from agent.cluster.certificate_files import load_configured_tls
 from agent.cluster.gauges import add_member_gauges, add_process_gauges
 from agent.config import AgentConfig
 from agent.config.values import RpcTls
@@ -30,7 +31,7 @@ from agent.gossip.wan import WanPool
 from agent.net.addresses import Address
 from agent.net.shared_port import SharedPort
 from agent.rpc import RpcPool
-from agent.rpc.port_tls import Peer, PortTls
+from agent.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
 from agent.state.backend import Backend
 from agent.state.coordinates import CoordinateSender
 from agent.state.guard import AuthorizerLookup, Guard
@@ -41,7 +42,7 @@ from agent.system.runtime import Runtime
 from agent.telemetry import Metrics
 from mesh.acl.usage import Usage
 from mesh.ca.agents import load_pem, pin_of
-from mesh.errors import LimitExceeded
+from mesh.errors import ConfigError, LimitExceeded
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent, MemberFailed
 from mesh.gossip.members import Member
@@ -254,3 +255,44 @@ class Cluster:
     def local_member(self) -> Member:
         """Return this agent's gossip member record."""
         return self.gossip.local_member()
+
+
+def load_configured_tls(files: RpcTls) -> ConfiguredTls:
+    """Read the configured certificate, key and CA files. Raises ConfigError naming an unusable file."""
+    shown = None
+    if files.cert_file:
+        chain, key = _read("cert_file", files.cert_file), _read("key_file", files.key_file or files.cert_file)
+        try:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(files.cert_file, files.key_file or None)
+        except (OSError, ssl.SSLError) as error:
+            raise ConfigError(f"tls.internal_rpc: cannot use {files.cert_file}: {error}") from error
+        shown = Shown(chain, key, is_certified=True)
+    return ConfiguredTls(
+        shown,
+        _ca_certificates(files),
+        verify_incoming=files.verify_incoming,
+        verify_outgoing=files.verify_outgoing or files.verify_server_hostname,
+        verify_role=files.verify_server_hostname,
+        certifies_clients=files.allow_tls,
+    )
+
+
+def _read(key: str, path: str) -> str:
+    try:
+        return Path(path).read_text("utf-8")
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"tls.internal_rpc.{key}: cannot read {path}: {error}") from error
+
+
+def _ca_certificates(files: RpcTls) -> tuple[str, ...]:
+    """Return each CA certificate as PEM, from `ca_file` or else from all files in `ca_path`."""
+    paths = [files.ca_file] if files.ca_file else []
+    if not paths and files.ca_path:
+        paths = sorted(str(path) for path in Path(files.ca_path).rglob("*") if path.is_file())
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for path in paths:
+        try:
+            context.load_verify_locations(path)
+        except (OSError, ssl.SSLError) as error:
+            raise ConfigError(f"tls.internal_rpc.ca_file: cannot use {path}: {error}") from error
+    return tuple(ssl.DER_cert_to_PEM_cert(der) for der in context.get_ca_certs(binary_form=True))

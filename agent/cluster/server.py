@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import Final, NamedTuple
 
 import trio
 
@@ -27,8 +28,6 @@ from agent.cluster.leading import make_duties
 from agent.cluster.proxy_status import ProxyStatuses
 from agent.cluster.publishing import make_subscription_server
 from agent.cluster.raft_inbox import RaftInbox
-from agent.cluster.remotes import RemoteClusters
-from agent.cluster.replication import LocalState, add_replication
 from agent.cluster.tokens import ServerTokens
 from agent.cluster.trust import PROOF_S as PROOF_S
 from agent.cluster.trust import Introductions, LocalTrust, proves_server_role
@@ -36,11 +35,19 @@ from agent.cluster.voter_clocks import VoterClocks
 from agent.config import PORT_OFF, AgentConfig
 from agent.config.values import Limits
 from agent.credentials.key_requests import KeyRequests
+from agent.definitions import configured_entries
+from agent.federation.demand import ImportDemand
+from agent.federation.importer import Importer
+from agent.federation.link import Federation
 from agent.federation.removal import remove_datacenter
 from agent.gossip.servers import CLUSTER_TAG, WAN_PORT_TAG, ServerMember, server_tags
 from agent.gossip.wan import WanPool
 from agent.leader.duties import LeaderDuties
+from agent.leader.replication.control import ReplicationControl
+from agent.leader.replication.feed import EntryFeed
+from agent.leader.replication.follower import EntryFollower
 from agent.leader.session_keeper import SessionKeeper
+from agent.leader.token_copies import AclReplicator
 from agent.leader.voters import VoterReconciler
 from agent.net.addresses import Address, join_address
 from agent.peering.context import Context
@@ -58,6 +65,7 @@ from agent.rpc.calls import (
     BootstrapCall,
     ConfigureCaCall,
     DiagnosticsCall,
+    EntryBatchCall,
     ImportIntermediateCall,
     JoinCall,
     JournalCall,
@@ -67,12 +75,14 @@ from agent.rpc.calls import (
     ProxyStatusCall,
     RemoveDatacenterCall,
     RenewSessionCall,
+    ReplicationCall,
     RetireRootsCall,
     ServerSettings,
     ServerSettingsCall,
     SigningRequestCall,
     SignLeafCall,
     TrustCall,
+    WantImportsCall,
 )
 from agent.state.backends.formats import ClusterFormats
 from agent.state.backends.leader_calls import LeaderCalls
@@ -81,6 +91,7 @@ from agent.state.backends.reads import LocalReads
 from agent.state.backends.remote_servers import RemoteServers
 from agent.state.backends.server import ServerBackend
 from agent.state.backends.writes import LocalWrites
+from agent.state.guard import Guard
 from agent.state.request_limits import RequestLimits
 from agent.state.usage_reports import keep_reporting
 from agent.state.watches import WatchedState, Watches
@@ -109,6 +120,36 @@ _LOG = logging.getLogger("mesh.agent")
 
 LOOK_S = 0.5  # polling interval for conditions that have no event
 _COPIES = "consul.leader.replication.acl-tokens"  # prefix of the leader's ACL replication metrics
+
+# The assembly of a server's parts for the replication of config entries.
+_GAUGES: Final = "consul.leader.replication.config-entries"
+
+
+class RemoteClusters:
+    """A server's parts for calls between datacenters and clusters, with their RPC handlers and the leader's tasks."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        store: Store,
+        backend: ServerBackend,
+        writes: LocalWrites,
+        *,
+        duties: LeaderDuties,
+        servers: RemoteServers,
+        registries: Sequence[WatchRegistry],
+    ) -> None:
+        federation = Federation(store, backend, writes.apply_here, servers.of, runtime.random_source("federation"))
+        importer = self.importer = Importer(federation, servers.datacenters)
+        servers.on_change = importer.members_changed
+        backend.answer(WantImportsCall, importer.want)
+        duties.add(importer.run)
+        self._demand = ImportDemand(registries, backend.ask)
+
+    async def run(self) -> None:
+        """Run the tasks that every server has, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._demand.run)
 
 
 class ServerCluster(Cluster):
@@ -622,3 +663,56 @@ class ServerCluster(Cluster):
     async def hand_over(self) -> None:
         """Transfer leadership if this server is the leader, which avoids waiting for an election timeout."""
         await departure.hand_over_leadership(self.raft, self._leader)
+
+
+class LocalState(NamedTuple):
+    """A server's state, and the parts through which it is read, written and authorized."""
+
+    store: Store
+    watches: Watches
+    reads: LocalReads
+    writes: LocalWrites
+    guard: Guard
+
+
+def add_replication(
+    config: AgentConfig,
+    runtime: Runtime,
+    metrics: Metrics,
+    state: LocalState,
+    backend: ServerBackend,
+    duties: LeaderDuties,
+    tokens: AclReplicator | None = None,
+) -> None:
+    """Register the RPC handlers, the leader's task and the gauges for the replication of config entries."""
+    store, watches, reads, writes, guard = state
+    datacenter = config.datacenter
+    verify = partial(reads.verify, ReadOptions())
+    follower = EntryFollower(
+        store,
+        watches,
+        writes.apply_here,
+        lambda call: backend.in_datacenter(config.primary_datacenter).ask(call),
+        runtime.random_source("replication"),
+        datacenter=datacenter,
+        configured=config.primary_datacenter,
+        bootstrapped=[entry.key for entry in configured_entries(config.bootstrap_entries)],
+    )
+    feed = EntryFeed(store, watches, verify, runtime.new_uuid, datacenter=datacenter, primary=follower.primary)
+    control = ReplicationControl(
+        store,
+        follower,
+        verify,
+        lambda call: guard.rights(call.asker, call),
+        datacenter=datacenter,
+        unix_time_s=runtime.unix_time_s,
+        tokens=tokens,
+    )
+    backend.answer(EntryBatchCall, feed.answer)
+    backend.answer(ReplicationCall, control.answer)
+    duties.add_first(follower.begin)
+    duties.add(follower.run)
+    if follower.primary:
+        metrics.gauge(f"{_GAUGES}.status", lambda: float(follower.is_working))
+        metrics.gauge(f"{_GAUGES}.index", lambda: float(follower.index))
+        metrics.gauge("mesh.replication.lag_seconds", lambda: follower.lag_s)

@@ -15,13 +15,12 @@ import trio
 from agent.ca.leaves import LeafManager
 from agent.checks.runner import CheckRunner
 from agent.config import AgentConfig
-from agent.credentials.resolver import ResolverContext
+from agent.credentials.resolver import ResolverContext, Use
 from agent.credentials.store import Credentials
 from agent.definitions import configured_checks, configured_services
 from agent.gateways import GatewayHost, GatewayManager
 from agent.gateways.tokens import GatewayTokens
 from agent.gossip.servers import ServerList, parse_server
-from agent.host.file_keys import authorize_file
 from agent.host.proxy_monitor import ProxyMonitor
 from agent.jwks.key_sets import KeySets
 from agent.net.addresses import LOOPBACK, has_ipv6
@@ -49,9 +48,11 @@ from agent.workers.groups import HostWorkers
 from agent.workers.process import default_workers
 from agent.workers.traffic_metrics import TrafficMetricsReader
 from agent.workers.views import WorkerViews
-from mesh.errors import ConfigError, MeshError
+from mesh.errors import ConfigError, MeshError, PermissionDenied
+from mesh.gateways.key_access import require_file_key
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
 from mesh.model.catalog import GATEWAY_KINDS, SIDECAR_KIND, Node, Service
+from mesh.names import fold
 from mesh.proxy.sync_status import ProxySync, SyncState, with_roots
 from mesh.proxyconfig.endpoints import locality_of
 
@@ -434,3 +435,19 @@ async def keep_running(name: str, run: Callable[[], Awaitable[object]], *, is_ov
             pause_s = backoff.fail(started)
             _LOG.exception("%s crashed; starting it again in %g s", name, pause_s)
         await trio.sleep(pause_s)
+
+
+async def authorize_file(
+    state: LocalState, requests: OpenRequests | None, is_external: Callable[[str], bool], use: Use
+) -> None:
+    """Raise a MeshError unless the proxy's token has what the key's rule requires.
+
+    An external proxy gets no key that its stream would be denied, so its other traffic is not affected.
+    """
+    needed = use.rule.to_receive if is_external(use.proxy_id) else use.rule.to_use
+    tenant = state.tenants.get(fold(use.proxy_id))
+    if needed and not (tenant is not None and tenant.grant.writes_all):
+        if requests is None:
+            raise PermissionDenied("Permission denied: this host cannot look up ACL tokens")
+        grant = await requests.grant(state.token_of(use.proxy_id) or None)
+        require_file_key(grant.require(), use.ref, needed)

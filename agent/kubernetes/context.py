@@ -3,13 +3,12 @@
 import trio
 
 from agent.http.api_client import AgentClient
-from agent.kubernetes.backends import Backends
 from agent.kubernetes.client import KubeClient
 from agent.kubernetes.events import Events
-from agent.kubernetes.exposures import Exposures
-from agent.kubernetes.informer import Informer
+from agent.kubernetes.informer import Informer, Pending
 from mesh.kubernetes.controller_config import ControllerConfig
-from mesh.kubernetes.kinds import NAMESPACE, POD, SERVICE
+from mesh.kubernetes.gateways.exposure import Exposure
+from mesh.kubernetes.kinds import NAMESPACE, POD, SERVICE, Key
 from mesh.kubernetes.objects import Object, Pod, Service
 
 
@@ -41,3 +40,45 @@ class Context:
             for informer in informers:
                 await informer.synced.wait()
             task_status.started()
+
+
+class Backends:
+    """The Services that routes lead to, which the task for custom resources passes to the catalog sync.
+
+    `changed` has the Services that were added or removed.
+    """
+
+    def __init__(self) -> None:
+        self.keys: frozenset[Key] = frozenset()
+        self.changed = Pending[Key]()
+
+    def replace(self, keys: frozenset[Key]) -> None:
+        """Replace the set."""
+        for key in self.keys ^ keys:
+            self.changed.add(key)
+        self.keys = keys
+
+
+class Exposures:
+    """The exposure of each Gateway, which the provisioner passes to the task that writes statuses.
+
+    `changed` has the keys of the Gateways whose status may be out of date.
+    """
+
+    def __init__(self) -> None:
+        self.changed = Pending[Key]()
+        self._known: dict[Key, Exposure] = {}
+
+    def of(self, gateway: Key) -> Exposure | None:
+        """Return a Gateway's exposure, or None if the provisioner has not seen the Gateway yet."""
+        return self._known.get(gateway)
+
+    def set(self, gateway: Key, exposure: Exposure) -> None:
+        """Store a Gateway's exposure."""
+        if self._known.get(gateway) != exposure:
+            self._known[gateway] = exposure
+            self.changed.add(gateway)
+
+    def retain(self, gateways: frozenset[Key]) -> None:
+        """Forget all other Gateways."""
+        self._known = {key: one for key, one in self._known.items() if key in gateways}

@@ -6,6 +6,7 @@ case-insensitive, as in the catalog: `Web` and `web` are the same service.
 """
 
 import logging
+import time
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
@@ -27,7 +28,6 @@ from agent.services.entries import (
 )
 from agent.services.entries import Source as Source
 from agent.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
-from agent.services.sidecar_ports import SidecarPorts
 from agent.services.stored_upgrade import migrate
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
@@ -45,6 +45,9 @@ CHECKS_MAX = 4 * SERVICES_MAX
 OUTPUT_FRAME_BYTES = 1024  # room for text around a target's output, such as the URL or the aliased check
 
 _LOG = logging.getLogger("mesh.local_state")
+
+# Port allocation for sidecars that are registered without a port.
+HOLD_S = 10.0  # a deregistered sidecar drains for 8 s
 
 
 def unknown_service(service_id: str) -> NotFound:
@@ -631,3 +634,53 @@ class LocalState:
 
 def _of_service(row: Check, service: Service) -> Check:
     return replace(row, service_name=service.service, service_tags=service.tags)
+
+
+class SidecarPorts:
+    """An allocator of the lowest free port in a range, for sidecars that are registered without a port."""
+
+    def __init__(
+        self, ports: tuple[int, int], is_used: Callable[[int], bool], now_s: Callable[[], float] = time.time
+    ) -> None:
+        self._low, self._high = ports
+        self._is_used = is_used
+        self._now_s = now_s
+        self._free_from = self._low
+        self._draining: dict[int, tuple[str, float]] = {}  # by port: the former sidecar's key, and when it left
+
+    def hold(self, port: int, key: str) -> None:
+        """Keep the port of a deregistered sidecar from other sidecars while it drains."""
+        if self._low <= port <= self._high:
+            self._draining[port] = key, self._now_s()
+
+    def lowest_free(self, key: str = "") -> int:
+        """Return the lowest unused port for the sidecar `key`. Raises InvalidRequest if all are in use.
+
+        The port of another sidecar that still drains is used only if there is no other.
+        """
+        now_s = self._now_s()
+        for port in [port for port, (_, since_s) in self._draining.items() if abs(now_s - since_s) >= HOLD_S]:
+            del self._draining[port]
+            self.release((port,))
+        for port, (former, _) in self._draining.items():
+            if former == key and not self._is_used(port):
+                return port
+        # The second search finds ports that were freed without `release`: those of config entries.
+        for start in (self._free_from, self._low):
+            for port in range(start, self._high + 1):
+                if port not in self._draining and not self._is_used(port):
+                    self._free_from = port
+                    return port
+        for port in self._draining:
+            if not self._is_used(port):
+                return port
+        raise InvalidRequest(
+            f"Invalid SidecarService: none of the ports {self._low} to {self._high} is free; set a Port or raise "
+            "ports.sidecar_max_port"
+        )
+
+    def release(self, ports: Iterable[int]) -> None:
+        """Make these ports available for allocation again, unless they are still in use."""
+        for port in ports:
+            if self._low <= port < self._free_from and not self._is_used(port):
+                self._free_from = port

@@ -3,9 +3,9 @@
 `registrations` reports which local services have changed, `registered` holds the proxy services, and `inputs` watches
 the cluster state. `chains` caches discovery chains, `scopes` selects the config entries to watch, and `certificates`
 holds the leaves. `render_cache` passes these inputs to `mesh.proxyconfig`, which renders one sidecar's configuration.
-`isolation` removes listeners on other services' ports, and `departures` drains deregistered sidecars. `wanted_configs`
-holds the valid configurations and detects port conflicts, `delivery` sends them to a `data_plane`, and `manager`
-coordinates these modules. `tracing` and `otel_variables` read the `OTEL_*` environment variables.
+`isolation` removes listeners on other services' ports, and `departures` drains deregistered sidecars. `manager`
+coordinates these modules, holds the valid configurations and detects port conflicts, and `delivery` sends them to a
+`data_plane`. `tracing` and `otel_variables` read the `OTEL_*` environment variables.
 
 Three modules work without a running sidecar: `chain_check` validates configuration changes, `scoped_chain` compiles one
 discovery chain, and `connection_policies` authorizes connections that no Mesh sidecar receives.

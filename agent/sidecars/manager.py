@@ -9,6 +9,7 @@ import dataclasses
 import itertools
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
@@ -35,7 +36,6 @@ from agent.sidecars.registrations import LocalServices, Registrations
 from agent.sidecars.render_cache import CachedRenderer
 from agent.sidecars.rule_index import RuleIndex
 from agent.sidecars.tracing import Tracing
-from agent.sidecars.wanted_configs import WantedConfigs
 from agent.state.backend import Backend
 from agent.state.intention_default import IntentionDefault
 from agent.system.runtime import Runtime
@@ -541,3 +541,44 @@ def _collision(config: SidecarConfig, key: ListenerKey, owner: str) -> str:
     message = f"{key.address} port {key.port} is already in use by {owner}"
     transparent = any(one.role == "transparent" and one.bind_port == key.port for one in config.outbound)
     return f"{message}; each sidecar needs its own TransparentProxy.OutboundListenerPort" if transparent else message
+
+
+class WantedConfigs:
+    """The servable configurations by proxy ID, and the number of sidecars that need each address and port."""
+
+    def __init__(self) -> None:
+        self.configs: dict[str, SidecarConfig] = {}
+        self._claims: Counter[ListenerKey] = Counter()
+        self._contested: set[ListenerKey] = set()
+
+    @property
+    def collide(self) -> bool:
+        """True if two sidecars need the same address and port."""
+        return bool(self._contested)
+
+    def put(self, proxy_id: str, config: SidecarConfig | None) -> None:
+        """Store the sidecar's configuration, or remove it if `config` is None."""
+        former = self.configs.get(proxy_id)
+        if config is not None:
+            self.configs[proxy_id] = config
+        elif former is not None:
+            del self.configs[proxy_id]
+        before, after = (frozenset[ListenerKey]() if one is None else one.sockets for one in (former, config))
+        for key in after - before:
+            self._count(key, self._claims[key] + 1)
+        for key in before - after:
+            self._count(key, self._claims[key] - 1)
+
+    def clear(self) -> None:
+        """Remove all configurations."""
+        for proxy_id in tuple(self.configs):
+            self.put(proxy_id, None)
+
+    def _count(self, key: ListenerKey, claims: int) -> None:
+        self._claims[key] = claims
+        if claims > 1:
+            self._contested.add(key)
+        else:
+            self._contested.discard(key)
+        if not claims:
+            del self._claims[key]

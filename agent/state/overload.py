@@ -2,8 +2,8 @@
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import NamedTuple, Never, TypeVar
 
 import trio
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from agent.config.values import LimitMode
 from agent.logs.repeats import RepeatedLog
 from agent.rpc.calls import Origin, OverloadStatus, Principal, ReadCall, ThrottledCaller
-from agent.state.read_slots import ReadSlots
 from agent.system.loop_load import LoopLoad
 from agent.system.slices import measure_slices
 from agent.telemetry import Metrics
@@ -31,6 +30,10 @@ REPORTED_MAX = 64  # callers in the status report; also the label sets of the me
 NAME_CHARS_MAX = 128  # of the names that another agent reports
 
 T = TypeVar("T")
+
+# A limit on the costly reads that one caller has in flight.
+SLOTS = 4
+WAIT_S = 5.0  # then the read runs without a slot, so that this limit never makes a read fail
 
 
 class Attempt(NamedTuple):
@@ -180,3 +183,38 @@ class OverloadProtection:
             reader.accessor,
             self.mode,
         )
+
+
+class ReadSlots:
+    """A limit on the costly reads that one caller has in flight.
+
+    Each caller has a first-in, first-out queue, which the limit on connections bounds.
+
+    An agent's reads share a few connections to the servers. Dozens of large responses for one caller would delay the
+    small responses for all others, even while no event loop is saturated.
+    """
+
+    def __init__(self) -> None:
+        self._queues: dict[Hashable, trio.CapacityLimiter] = {}
+
+    def __len__(self) -> int:
+        return len(self._queues)
+
+    @asynccontextmanager
+    async def slot(self, caller: Hashable) -> AsyncIterator[None]:
+        """Wait until the caller has fewer than four reads in flight, for at most 5 seconds."""
+        queue = self._queues.setdefault(caller, trio.CapacityLimiter(SLOTS))
+        has_slot = False
+        try:
+            with trio.move_on_after(WAIT_S):
+                try:
+                    queue.acquire_nowait()  # without a checkpoint, at which another read could delete the queue
+                except trio.WouldBlock:
+                    await queue.acquire()
+                has_slot = True
+            yield
+        finally:
+            if has_slot:
+                queue.release()
+                if not queue.borrowed_tokens:
+                    del self._queues[caller]

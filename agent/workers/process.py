@@ -6,20 +6,22 @@ workers of a gateway have theirs in a folder of `<data_dir>/gateway-workers/`.
 
 import hashlib
 import logging
+import math
 import os
 import shutil
 import signal
 import stat
 import subprocess
 import tempfile
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from agent.system import program
+from agent.system.cgroups import GROUPS, OWN_GROUPS, own_groups, read_setting
 from agent.workers.control_client import ControlClient, connect
-from agent.workers.cores import usable_cores
 from mesh.errors import ConfigError, Unreachable
 
 _LOG = logging.getLogger("mesh.supervisor")
@@ -250,3 +252,27 @@ async def _reap(process: trio.Process) -> None:
     status = await process.wait()
     if status != 0:
         _LOG.warning("proxy worker process %d exited with status %d", process.pid, status)
+
+
+def usable_cores(groups: Path = GROUPS, own: Path = OWN_GROUPS) -> int:
+    """Return the number of cores in this process's CPU affinity, capped by its cgroup CPU quota, rounded up.
+
+    The quota may come from a Kubernetes limit, systemd's CPUQuota or `docker run --cpus`. Parent cgroups count too.
+    """
+    try:
+        cores = len(os.sched_getaffinity(0))
+    except AttributeError:  # not on macOS
+        cores = os.cpu_count() or 1
+    return max(1, min([cores, *(math.ceil(limit) for limit in _limits(groups, own))]))
+
+
+def _limits(groups: Path, own: Path) -> Iterator[float]:
+    """Yield the CPU quotas of this process's cgroups and their ancestors, in cores."""
+    for group in own_groups("cpu", groups, own):
+        yield from _share(*read_setting(group / "cpu.max").split())  # version 2
+        yield from _share(read_setting(group / "cpu.cfs_quota_us"), read_setting(group / "cpu.cfs_period_us"))
+
+
+def _share(quota: str = "", period: str = "") -> Iterator[float]:
+    if quota.strip().isdigit() and period.strip().isdigit():  # otherwise unlimited: `max`, -1 or no file
+        yield int(quota) / int(period)

@@ -17,6 +17,7 @@ import trio
 
 from agent.dataplane.control import Drain, Ping, Pong
 from agent.netns.client import BrokerClient
+from agent.netns.protocol import Added, Removed
 from agent.system.backoff import Backoff
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
@@ -24,7 +25,6 @@ from agent.workers.adoption import Adoption
 from agent.workers.configurator import Configurator
 from agent.workers.drainer import Drainer
 from agent.workers.metrics import WorkerMetrics
-from agent.workers.namespaces import NamespaceFollower
 from agent.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Worker, WorkerSlot
 from agent.workers.process import WorkerDirectory, WorkerStarter
 from agent.workers.rollout import configure_worker
@@ -427,3 +427,46 @@ class WorkerSupervisor:
             if place.worker is not successor:
                 successor.client.kill()
         await self._drainer.drain(worker)
+
+
+class NamespaceFollower:
+    """The task that keeps the listening sockets in step with the broker. `reconfigure` requests a `configure`."""
+
+    def __init__(
+        self, broker: BrokerClient, sockets: SocketTable, configurator: Configurator, reconfigure: Callable[[], None]
+    ) -> None:
+        self._broker = broker
+        self._sockets = sockets
+        self._configurator = configurator
+        self._reconfigure = reconfigure
+        self._added: set[str] = set()
+        self._removed: set[str] = set()
+        self._changed = trio.Event()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Follow the broker until cancelled. Start this after the sockets of running workers have been adopted."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._broker.run, self._record_change)
+            task_status.started()
+            while True:
+                await self._changed.wait()
+                async with self._configurator.lock:
+                    self._changed = trio.Event()
+                    added, removed, self._added, self._removed = self._added, self._removed, set(), set()
+                    await self._apply(added, removed)
+
+    def _record_change(self, change: Added | Removed) -> None:
+        (self._added if isinstance(change, Added) else self._removed).add(change.namespace)
+        self._changed.set()
+
+    async def _apply(self, added: set[str], removed: set[str]) -> None:
+        stale = self._configurator.stale
+        stale |= self._sockets.in_namespaces(removed)
+        for key in self._sockets.in_namespaces(added) - stale:
+            try:
+                if not await self._sockets.offer(key):
+                    stale.add(key)
+            except Unreachable as error:
+                _LOG.warning("cannot pass a listening socket of the network namespace %s on: %s", key.namespace, error)
+        if stale or any(key.namespace in added for key in self._configurator.taken):
+            self._reconfigure()

@@ -2,8 +2,10 @@
 
 # Old module path: current module path. If the old path is now a package, that package forwards the old names.
 MOVED_MODULES: dict[str, str] = {
+    "agent.acme.keys": "agent.acme.issuing",
     "agent.addresses": "agent.net.addresses",
     "agent.alias_checks": "agent.checks.aliases",
+    "agent.analysis.called_port": "agent.analysis.explanation",
     "agent.analysis.caller_findings": "agent.analysis.checks.callers",
     "agent.analysis.policy_findings": "agent.analysis.checks.policies",
     "agent.analysis.port_findings": "agent.analysis.checks.ports",
@@ -54,6 +56,7 @@ MOVED_MODULES: dict[str, str] = {
     "agent.api.internal_ui": "agent.api.discovery.internal_ui",
     "agent.api.keyring": "agent.api.operations.keyring",
     "agent.api.kv": "agent.api.coordination.kv",
+    "agent.api.local.caller_cluster": "agent.api.local.connect",
     "agent.api.local.endpoint_shapes": "agent.api.local.endpoint_json",
     "agent.api.local.host_facts": "agent.api.local.host_info",
     "agent.api.observability.signals": "agent.api.observability.traffic_metrics",
@@ -64,6 +67,7 @@ MOVED_MODULES: dict[str, str] = {
     "agent.api.registration": "agent.api.discovery.registration",
     "agent.api.resources": "agent.api.service_mesh.resources",
     "agent.api.service_mesh.chain_shape": "agent.api.service_mesh.chain_json",
+    "agent.api.service_mesh.entry_status": "agent.api.service_mesh.config_entries",
     "agent.api.sessions": "agent.api.coordination.sessions",
     "agent.api.shapes": "agent.api.common.json_forms",
     "agent.api.shared": "agent.api.common.shared",
@@ -115,8 +119,9 @@ MOVED_MODULES: dict[str, str] = {
     "agent.cli.connect": "agent.cli.service_mesh.connect",
     "agent.cli.debug": "agent.cli.diagnosis.debug",
     "agent.cli.demo": "agent.cli.demo.command",
+    "agent.cli.demo.logs": "agent.cli.demo.command",
     "agent.cli.demo_app": "agent.cli.demo.app",
-    "agent.cli.demo_logs": "agent.cli.demo.logs",
+    "agent.cli.demo_logs": "agent.cli.demo.command",
     "agent.cli.diagnosis.connection_findings": "agent.analysis.checks.connection",
     "agent.cli.diagnosis.findings": "agent.analysis.checks.cluster",
     "agent.cli.diagnosis.policy_findings": "agent.analysis.checks.cluster",
@@ -142,6 +147,7 @@ MOVED_MODULES: dict[str, str] = {
     "agent.cli.monitor": "agent.cli.local.monitor",
     "agent.cli.nftables": "agent.cli.local.nftables",
     "agent.cli.observability.signals_view": "agent.cli.observability.traffic_view",
+    "agent.cli.operations.usage": "agent.cli.operations.operator",
     "agent.cli.operator": "agent.cli.operations.operator",
     "agent.cli.output": "agent.cli.common.output",
     "agent.cli.proxy_config": "agent.cli.service_mesh.proxy_config",
@@ -152,6 +158,7 @@ MOVED_MODULES: dict[str, str] = {
     "agent.cli.run_agent": "agent.cli.local.run_agent",
     "agent.cli.secure": "agent.cli.security.secure",
     "agent.cli.service_files": "agent.cli.local.service_files",
+    "agent.cli.service_mesh.gateway_status": "agent.cli.service_mesh.resources",
     "agent.cli.services": "agent.cli.local.services",
     "agent.cli.signals": "agent.cli.common.signals",
     "agent.cli.signals_view": "agent.cli.observability.traffic_view",
@@ -163,12 +170,17 @@ MOVED_MODULES: dict[str, str] = {
     "agent.cli.tls": "agent.cli.security.tls",
     "agent.cli.top": "agent.cli.observability.top",
     "agent.cli.ui": "agent.cli.local.ui",
-    "agent.cli.usage": "agent.cli.operations.usage",
+    "agent.cli.usage": "agent.cli.operations.operator",
     "agent.cli.validate": "agent.cli.local.validate",
     "agent.cli.value_file": "agent.cli.common.value_file",
     "agent.cli.watch": "agent.cli.coordination.watch",
     "agent.cli.workers": "agent.cli.local.workers",
     "agent.cluster.allegiance": "agent.cluster.cluster_pinning",
+    "agent.cluster.certificate_files": "agent.cluster.base",
+    "agent.cluster.remotes": "agent.cluster.server",
+    "agent.cluster.replication": "agent.cluster.server",
+    "agent.config.acl_reading": "agent.config.loader",
+    "agent.config.tls_keys": "agent.config.keys",
     "agent.coordinates": "agent.state.coordinates",
     "agent.dataplane.accepted": "agent.dataplane.downstream.accepted",
     "agent.dataplane.access_log": "agent.dataplane.telemetry.access_log",
@@ -237,8 +249,11 @@ MOVED_MODULES: dict[str, str] = {
     "agent.follow": "agent.state.follow",
     "agent.garbage": "agent.system.garbage",
     "agent.http.answer_heads": "agent.http.response_heads",
+    "agent.http.last_request": "agent.http.connection",
     "agent.json_fields": "mesh.compat.json_fields",
     "agent.kubernetes.agent_client": "agent.http.api_client",
+    "agent.kubernetes.backends": "agent.kubernetes.context",
+    "agent.kubernetes.exposures": "agent.kubernetes.context",
     "agent.leader.token_news": "agent.leader.token_updates",
     "agent.leadership": "agent.raft.leadership",
     "agent.leaf_files": "agent.ca.leaf_files",
@@ -266,6 +281,7 @@ MOVED_MODULES: dict[str, str] = {
     "agent.rpc.subscription_calls": "agent.rpc.calls",
     "agent.rpc.traffic_calls": "agent.rpc.calls",
     "agent.runtime": "agent.system.runtime",
+    "agent.services.sidecar_ports": "agent.services.local_state",
     "agent.sidecars.admission": "agent.analysis.admission",
     "agent.sidecars.analysis": "agent.analysis.findings",
     "agent.sidecars.changes": "agent.analysis.changes",
@@ -277,8 +293,10 @@ MOVED_MODULES: dict[str, str] = {
     "agent.sidecars.proxy_defaults": "mesh.proxyconfig.proxy_defaults",
     "agent.sidecars.upstreams": "mesh.proxyconfig.upstreams",
     "agent.sidecars.virtual": "mesh.proxyconfig.virtual",
+    "agent.sidecars.wanted_configs": "agent.sidecars.manager",
     "agent.snapshot_archive": "agent.backups.snapshot_archive",
     "agent.state.backends.asking": "agent.state.backends.server_calls",
+    "agent.state.read_slots": "agent.state.overload",
     "agent.steps": "agent.state.steps",
     "agent.strict_json": "agent.parsing.strict_json",
     "agent.subscribers": "agent.system.subscribers",
@@ -287,7 +305,11 @@ MOVED_MODULES: dict[str, str] = {
     "agent.version": "agent.system.version",
     "agent.watch_handlers": "agent.watches.handlers",
     "agent.watch_views": "agent.watches.views",
+    "agent.workers.cores": "agent.workers.process",
+    "agent.workers.deadline": "agent.workers.control_client",
+    "agent.workers.namespaces": "agent.workers.supervisor",
     "agent.workers.signals": "agent.workers.traffic_metrics",
+    "agent.workers.statistics": "agent.workers.metrics",
     "mesh.acl.answers": "mesh.acl.results",
     "mesh.acl.rights": "mesh.acl.authorizer",
     "mesh.acl.sliced_answers": "mesh.acl.sliced_results",
@@ -307,6 +329,7 @@ MOVED_MODULES: dict[str, str] = {
     "mesh.proxy.router": "mesh.proxy.route_matching",
     "mesh.proxy.unreached": "mesh.proxy.app_unreachable",
     "mesh.proxyconfig.facts": "mesh.proxyconfig.inputs",
+    "mesh.proxyconfig.regions": "mesh.proxyconfig.upstreams",
     "mesh.resources.authorization": "mesh.resources.istio.authorization",
     "mesh.resources.destination_rule": "mesh.resources.istio.destination_rule",
     "mesh.resources.gateway_api": "mesh.resources.gateway_api.schemas",
@@ -364,11 +387,11 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "of_subscriptions": "agent.analysis.checks.connection:check_subscriptions",
     },
     "agent.analysis.checks.remote_clusters": {
-        "of_remote_clusters": "agent.analysis.checks.remote_clusters:check_remote_clusters"
+        "of_remote_clusters": "agent.analysis.checks.remote_clusters:check_remote_clusters",
     },
     "agent.analysis.checks.remote_references": {"Problem": "agent.analysis.released:RemoteProblem"},
     "agent.analysis.checks.replication": {
-        "of_entry_replication": "agent.analysis.checks.replication:check_entry_replication"
+        "of_entry_replication": "agent.analysis.checks.replication:check_entry_replication",
     },
     "agent.analysis.checks.servers": {
         "of_backups": "agent.analysis.checks.servers:check_backups",
@@ -463,14 +486,14 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.api.observability.overview": {"reason": "agent.api.observability.overview:unhealthy_reason"},
     "agent.api.observability.tap": {"Taken": "agent.api.observability.tap:PollResult"},
     "agent.api.observability.traffic_metrics": {
-        "SignalsApi": "agent.api.observability.traffic_metrics:TrafficMetricsApi"
+        "SignalsApi": "agent.api.observability.traffic_metrics:TrafficMetricsApi",
     },
     "agent.api.operations.agent_tls": {"why_open": "agent.api.operations.agent_tls:unprotected_warning"},
     "agent.api.query_descriptions": {"describe_parameter": "agent.api.released:describe_parameter"},
     "agent.api.routes": {"SIGNALS_SINCE_S": "agent.api.routes:TRAFFIC_METRICS_SINCE_S"},
     "agent.api.service_mesh.chain_json": {"chain_shape": "agent.api.service_mesh.chain_json:chain_json"},
-    "agent.api.service_mesh.entry_status": {
-        "shape_with_status": "agent.api.service_mesh.entry_status:json_with_status"
+    "agent.api.service_mesh.config_entries": {
+        "shape_with_status": "agent.api.service_mesh.config_entries:json_with_status",
     },
     "agent.backends": {},
     "agent.backends.server": {
@@ -502,7 +525,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "agent.cli.common.failing_hops": {"ask_failing_hop": "agent.cli.common.failing_hops:find_failing_hop"},
     "agent.cli.common.known_services": {"tell_unknown": "agent.cli.common.known_services:warn_unknown"},
     "agent.cli.common.output": {"counted": "mesh.errors:format_count"},
-    "agent.cli.demo.logs": {"telling_lines": "agent.cli.demo.logs:error_lines"},
+    "agent.cli.demo.command": {"telling_lines": "agent.cli.demo.command:error_lines"},
     "agent.cli.diagnosis.check": {"T": "mesh.wire:T", "ranked": "agent.cli.diagnosis.check:sort_findings"},
     "agent.cli.diagnosis.check_queries": {"of_rejection": "agent.cli.diagnosis.check_queries:explain_rejection"},
     "agent.cli.diagnosis.host_findings": {
@@ -526,8 +549,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "uncertified": "agent.cli.security.agent_tls:uncertified_agents",
     },
     "agent.cli.service_mesh.envoy_addresses": {"resolved": "agent.cli.service_mesh.envoy_addresses:resolve_host"},
+    "agent.cluster.base": {"given_tls": "agent.cluster.base:load_configured_tls"},
     "agent.cluster.bootstrap": {"ANSWER_S": "agent.cluster.bootstrap:RESPONSE_S"},
-    "agent.cluster.certificate_files": {"given_tls": "agent.cluster.certificate_files:load_configured_tls"},
     "agent.cluster.cluster_pinning": {"Allegiance": "agent.cluster.cluster_pinning:ClusterPinning"},
     "agent.cluster.departure": {"hand_over": "agent.cluster.departure:hand_over_leadership"},
     "agent.cluster.trust": {
@@ -547,7 +570,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "with_origin": "mesh.filters.access:with_origin",
     },
     "agent.dataplane.downstream.downstream_tls": {
-        "REFUSALS_LOGGED_MAX": "agent.dataplane.downstream.downstream_tls:REJECTIONS_LOGGED_MAX"
+        "REFUSALS_LOGGED_MAX": "agent.dataplane.downstream.downstream_tls:REJECTIONS_LOGGED_MAX",
     },
     "agent.dataplane.downstream.http_accepted": {
         "HEAD_TIMEOUT_S": "agent.dataplane.downstream.http1_session:HEAD_TIMEOUT_S",
@@ -599,7 +622,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "shake_hands": "agent.dataplane.tls.records:continue_handshake",
     },
     "agent.dataplane.upstream.abandoned_responses": {
-        "Unclaimed": "agent.dataplane.upstream.abandoned_responses:AbandonedResponses"
+        "Unclaimed": "agent.dataplane.upstream.abandoned_responses:AbandonedResponses",
     },
     "agent.dataplane.upstream.channel": {"HttpDialed": "agent.dataplane.upstream.channel:HttpChannel"},
     "agent.dataplane.upstream.target": {"Target": "agent.dataplane.upstream.target:PooledTarget"},
@@ -791,7 +814,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Watches": "agent.state.watches:Watches",
     },
     "agent.watches.views": {"News": "agent.watches.views:Update"},
-    "agent.workers.deadline": {"processor_wait_s": "agent.workers.deadline:cpu_wait_s"},
+    "agent.workers.control_client": {"processor_wait_s": "agent.workers.control_client:cpu_wait_s"},
     "agent.workers.place": {
         "Found": "agent.workers.place:FoundWorker",
         "Place": "agent.workers.place:WorkerSlot",

@@ -28,16 +28,19 @@ from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_of, ip_address, matchi
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
 from mesh.proxyconfig.port_routes import ChainPorts, PortTarget
-from mesh.proxyconfig.regions import by_region, for_policy
 from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
 from mesh.proxyconfig.server_names import service_server_name
 from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import is_http_like
 from mesh.traffic.external_hosts import is_external
+from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.policy import Limits, LoadBalancing
-from mesh.traffic.ports import Port
+from mesh.traffic.ports import Port, TlsPolicy
 from mesh.traffic.service_resources import parse_target
+
+# Istio's locality failover: the caller's region comes first, then the region that a rule names, then all others.
+_RANKS = 5  # the caller's region in its datacenter and in others, the named region, and the rest likewise
 
 
 @dataclass(frozen=True)
@@ -381,3 +384,37 @@ def listener_protocol(protocol: str, service: str, warnings: list[str]) -> Sidec
 def needs_http2(protocol: str) -> bool:
     """Return whether applications with this protocol are sent HTTP/2 without negotiation."""
     return is_http_like(protocol) and protocol != "http"
+
+
+def for_policy(target: ChainTarget, policy: TargetPolicy) -> ChainTarget:
+    """Return the target without its groups by region if those are for another port, or for other callers."""
+    if _pairs(policy) or not any(group.is_by_region for group in target.instances):
+        return target
+    return replace(target, instances=tuple(group for group in target.instances if not group.is_by_region))
+
+
+def _pairs(policy: TargetPolicy) -> tuple[tuple[str, str], ...]:
+    return policy.failover_regions if isinstance(policy, TlsPolicy) else ()
+
+
+def by_region(
+    endpoints: tuple[EndpointConfig, ...], target: ChainTarget, policy: TargetPolicy, locality: str, datacenter: str
+) -> tuple[EndpointConfig, ...]:
+    """Return the endpoints with the priorities of the policy. Their `priority` is the position of their group.
+
+    A local endpoint is in the caller's region if either has no locality. Groups from a resolver's failover come last.
+    """
+    if not (pairs := _pairs(policy)):
+        return endpoints
+    regional = 1 + sum(group.is_by_region for group in target.instances)
+    own = locality.partition("/")[0] or datacenter
+    preferred = dict(reversed(pairs)).get(own)
+
+    def rank(endpoint: EndpointConfig) -> int:
+        if endpoint.priority >= regional:
+            return _RANKS + endpoint.priority - regional
+        is_remote = endpoint.priority > 0
+        region = (endpoint.locality.partition("/")[0] or own) if locality or is_remote else own
+        return is_remote if region == own else 2 if region == preferred else 3 + is_remote
+
+    return tuple(replace(one, priority=int(rank(one))) for one in endpoints)

@@ -1,6 +1,6 @@
 """/v1/agent/connect: CA roots, leaf certificates and authorization for applications that handle mTLS themselves."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, NotRequired, Protocol, TypedDict
 
 import trio
@@ -9,13 +9,13 @@ from agent.api.common import response_types
 from agent.api.common.endpoints import route
 from agent.api.common.family import StateFamily
 from agent.api.common.json_forms import ca_roots_json, rfc3339
-from agent.api.local.caller_cluster import origin_of
 from agent.api.service_mesh.audit_mode import audited_services
 from agent.ca.declarations import Declaration, declaration_of
 from agent.ca.leaves import Leaf
 from agent.http.permission import PUBLIC, Precheck, by_agent, by_handler
 from agent.http.request import READ, ApiRequest, ApiResponse, index_header, json_response
 from agent.parsing.strict_json import Fields
+from agent.rpc.failures import is_unknown_to_server
 from agent.sidecars.connection_policies import ConnectionPolicies
 from agent.state.backend import Backend
 from agent.state.intention_default import DefaultAllow, is_allowed_by_default
@@ -27,10 +27,12 @@ from mesh.acl.tenants import owner_of
 from mesh.authz import authorize
 from mesh.authz.peers import peer_caller
 from mesh.ca.leaf import pem_to_der, stated_in
-from mesh.ca.svid import read_svid
-from mesh.errors import InvalidIdentity, InvalidRequest
+from mesh.ca.svid import read_svid, verify_chain
+from mesh.errors import InvalidIdentity, InvalidRequest, MeshError
 from mesh.model.catalog import Service
-from mesh.model.query import GetCaRoots, MatchIntentions, ReadOptions
+from mesh.model.peering import is_exported
+from mesh.model.query import GetCaRoots, ListRemoteClusters, MatchIntentions, ReadOptions
+from mesh.model.remotes import Origin, RemoteCluster
 from mesh.model.workload_identity import UNVERIFIED, identity_problem
 from mesh.names import ServiceRef, SpiffeId, fold, parse_spiffe_id
 
@@ -257,3 +259,45 @@ def _leaf_json(service: str, leaf: Leaf) -> LeafCertificate:
     if account:
         json_form["CertServiceAccount"] = account
     return json_form
+
+
+async def origin_of(
+    backend: Backend, datacenter: str, identity: SpiffeId, target: str, pem: str, now_s: float
+) -> Origin:
+    """Return the cluster of a caller that an application has authenticated: this one, a datacenter or a peer.
+
+    Raise InvalidIdentity if the caller's cluster may not call the service `target`. `pem` is the caller's certificate
+    chain, or empty.
+    """
+    own = (await backend.read(GetCaRoots(), ReadOptions())).value
+    zone = identity.trust_domain, identity.datacenter
+    is_own = zone == (own.trust_domain, datacenter)
+    remotes = () if is_own and not pem else await _remote_clusters(backend)
+    # A peer can have this cluster's trust domain, so only the pair identifies a cluster.
+    claimed = [] if is_own else [one for one in remotes if (one.trust_domain, one.datacenter) == zone]
+    remote = min(claimed, key=lambda one: bool(one.origin.peer), default=None)
+    if remote is None and identity.trust_domain != own.trust_domain:
+        raise InvalidIdentity(f"Identity from an external trust domain: {identity.trust_domain}")
+    origin = Origin() if remote is None else remote.origin
+    if remote is not None and origin.peer and not (remote.roots_pem and is_exported(remote.exported, target)):
+        raise InvalidIdentity(f"The service {target} is not exported to the {origin}")
+    if pem and remotes:  # an application that trusts several clusters' roots accepts any of them for any identity
+        local = [one for root in own.roots for one in (root.root_cert_pem, *root.intermediate_certs_pem)]
+        _require_issued(pem, local if remote is None else remote.roots_pem, now_s)
+    return origin
+
+
+async def _remote_clusters(backend: Backend) -> tuple[RemoteCluster, ...]:
+    try:
+        return (await backend.read(ListRemoteClusters(), ReadOptions())).value
+    except MeshError as error:
+        if is_unknown_to_server(error):
+            return ()
+        raise
+
+
+def _require_issued(pem: str, roots_pem: Sequence[str], now_s: float) -> None:
+    try:
+        verify_chain(pem_to_der(pem), [der for root in roots_pem for der in pem_to_der(root)], now_s=now_s)
+    except InvalidIdentity as error:
+        raise InvalidIdentity(f"The certificate is not from the cluster that its SPIFFE ID names: {error}") from None

@@ -1,8 +1,9 @@
 """/v1/config: config entries."""
 
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Annotated, Never, TypedDict
+from typing import Annotated, Final, Never, TypedDict
 
 from agent.analysis.checks.policies import PolicyChecks
 from agent.analysis.workloads import MemberTags
@@ -12,20 +13,23 @@ from agent.api.common.family import ReadResult, StateFamily
 from agent.api.common.filtering import filter_rows
 from agent.api.common.json_forms import JsonObject, config_entry_json
 from agent.api.common.warnings import WARNING, warning_headers
-from agent.api.service_mesh.entry_status import KINDS_WITH_STATUS, EntryStatuses, json_with_status
 from agent.definitions.certificate_check import require_stored_key
 from agent.definitions.config_entry import checked_config_entry, entry_schema
 from agent.http.permission import PUBLIC, Precheck, by_handler, by_servers, peek, readable
 from agent.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, ResponseSpec, json_response, require_applied
 from agent.parsing.notices import collect_warnings
 from agent.parsing.strict_json import MalformedJson
-from agent.sidecars.chain_check import check_chains, check_rules
+from agent.sidecars.chain_check import check_chains, check_rules, offload
+from agent.sidecars.scopes import ENTRIES_BY_KIND, merge_entries
 from agent.state.backend import Backend
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.entries import require_write
+from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import Code, InvalidRequest, NotFound, Refused
 from mesh.gateways.acme.orders import is_internal
+from mesh.gateways.consul.compiler import ConsulCompiler
+from mesh.gateways.model import Condition, Status
 from mesh.model.command import ConfigEntryDelete, ConfigEntrySet
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.kubernetes_services import is_declaration
@@ -33,8 +37,15 @@ from mesh.model.ownership import require_local
 from mesh.model.private_keys import same_contents
 from mesh.model.query import GetConfigEntry, ListConfigEntries, ReadOptions
 from mesh.state.validation import CONFIG_KINDS, intentions_of
+from mesh.traffic.effective import Entries
+from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
+from mesh.traffic.graph import by_name
+from mesh.traffic.sources import Source, entry_source
 
 _NO_NAME = "Must provide both a kind and name to delete"
+
+# The `Status` of api-gateway, http-route and tcp-route entries, which is computed for each read.
+KINDS_WITH_STATUS: Final = (API_GATEWAY, HTTP_ROUTE, TCP_ROUTE)
 
 
 class EntryName(TypedDict):
@@ -211,3 +222,45 @@ def _kind(request: ApiRequest) -> str:
     if kind not in CONFIG_KINDS:
         raise Refused(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
     return kind
+
+
+class EntryStatuses:
+    """The `Status` of api-gateway, http-route and tcp-route entries, which is computed for each read.
+
+    The compiled gateways are cached between reads.
+    """
+
+    def __init__(self, datacenter: str) -> None:
+        self._configs = ConfigCompiler()
+        self._compiler = ConsulCompiler(datacenter)
+        self._lock = threading.Lock()  # a compilation may run in a thread, and continues if its request is cancelled
+
+    async def read(self, backend: Backend, options: ReadOptions) -> Mapping[Source, Status]:
+        """Return the status of every entry. A route's status depends on entries that its reader need not see."""
+        stored = by_name(merge_entries([(await backend.read(query, options)).value for query in ENTRIES_BY_KIND]))
+        return await offload(stored, lambda: self._statuses(stored))
+
+    def _statuses(self, stored: Entries) -> Mapping[Source, Status]:
+        with self._lock:
+            return self._compiler.compile(self._configs.compile(stored)).statuses
+
+
+def json_with_status(entry: ConfigEntry, statuses: Mapping[Source, Status]) -> JsonObject:
+    """Convert an entry to JSON, with its conditions in Consul's form."""
+    conditions = statuses.get(entry_source(entry), Status()).conditions
+    return config_entry_json(entry) | {"Status": {"Conditions": [_condition(entry, one) for one in conditions]}}
+
+
+def _condition(entry: ConfigEntry, condition: Condition) -> JsonObject:
+    """Convert a condition. Its `Resource` is a route's parent, a gateway's listener, or the entry itself."""
+    kind, name, section = entry.kind, entry.name, condition.subject
+    if kind != API_GATEWAY and condition.subject:
+        kind, (name, _colon, section) = API_GATEWAY, condition.subject.partition(":")
+    return {
+        "Type": condition.type,
+        "Status": str(condition.status),
+        "Reason": condition.reason,
+        "Message": condition.message,
+        "Resource": {"Kind": kind, "Name": name, "SectionName": section},
+        "LastTransitionTime": None,
+    }

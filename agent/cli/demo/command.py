@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import secrets
 import shutil
 import signal
@@ -27,7 +28,6 @@ from rich.markup import escape
 from rich.table import Table
 
 from agent.cli.common.flags import GoCommand
-from agent.cli.demo.logs import error_lines
 from agent.cli.security.agent_tls import TLS, uncertified_agents
 from agent.http.api_client import AgentClient, AgentError, open_agent_client
 from agent.net.unix_peers import peer_of
@@ -55,6 +55,10 @@ _LOOKING = (
 # Each running demo reserves its own block of ports, so that several demos can run concurrently.
 _FIRST_PORT, _LAST_PORT, _BLOCK_PORTS = 18500, 19500, 100
 _SIDECAR_PORTS = 4
+
+# Log excerpts that help to explain why the demo failed.
+_ERROR_LINE = re.compile(r"\[(ERROR|WARN)\]|^[\w.]*(Error|Exception)\b")
+_LINES_MAX = 3  # the last matching lines of each log
 
 
 def _print(console: Console, shown: str | Table) -> None:
@@ -595,3 +599,12 @@ def _clear(folder: Path, *, failed: bool) -> None:
 def demo(*, once: bool) -> None:
     """Start five agents and two services on this machine, and show a gateway, mTLS, intentions and failover."""
     raise SystemExit(trio.run(lambda: _run(once=once)))
+
+
+def error_lines(folder: Path) -> list[str]:
+    """Return the last three error, warning or exception lines of each log in `folder`, prefixed with the file name."""
+    found: list[str] = []
+    for path in sorted((*folder.glob("*.log"), *folder.glob("*/worker.log"))):
+        lines = [line for line in path.read_text(errors="replace").splitlines() if _ERROR_LINE.search(line)]
+        found += [f"{path.relative_to(folder)}: {line}" for line in lines[-_LINES_MAX:]]
+    return found

@@ -3,7 +3,7 @@
 import difflib
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import click
 
@@ -14,7 +14,6 @@ from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.manifest_files import read_manifests
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.service_mesh.explanation_view import print_call_explanation, print_url_explanation
-from agent.cli.service_mesh.gateway_status import add_statuses, failed_reasons
 from agent.definitions.access_faults import NOT_DROPPED
 from agent.definitions.resources import Reading, name_of, read_resources
 from agent.http.api_client import is_filtered
@@ -34,6 +33,10 @@ _VALIDATION_S_MAX = 600.0  # an agent needs minutes to validate ten thousand res
 _COLUMNS = ("Kind", "Namespace", "Name", "State")
 _DELETED_TOGETHER = 1000
 _DIFFERENT = 2  # exit status when `diff` finds changes or `analyze` finds problems
+
+# The status conditions of gateways and routes, as `mesh get` and `mesh apply` print them.
+_KIND_ENDINGS = ("gateway", "gateway.networking.istio.io", "route", "virtualservice", "listenerset", "certificate")
+_KEY = ("Kind", "Namespace", "Name")
 
 
 def _files(*, required: bool) -> Callable[[F], F]:
@@ -571,3 +574,24 @@ def _to_yaml(value: object) -> str:
     import yaml
 
     return str(yaml.safe_dump(value, sort_keys=False, allow_unicode=True))
+
+
+def add_statuses(api: Api, rows: Iterable[dict[str, Any]]) -> None:
+    """Add `Status` to each row that has one, and a note for each of its problems. Older agents report none."""
+    wanted = [row for row in rows if row["Kind"].lower().endswith(_KIND_ENDINGS)]
+    statuses = cast(list[dict[str, Any]], (api.aside("/v1/gateways") if wanted else None) or [])
+    by_key = {_key(one): one for one in statuses}
+    for row in wanted:
+        if status := by_key.get(_key(row)):
+            row["Status"] = {name: value for name, value in status.items() if name not in _KEY}
+            row["Notes"] = [*row.get("Notes", ()), *status["Problems"]]
+
+
+def _key(row: Mapping[str, Json]) -> tuple[str, ...]:
+    return tuple(str(row.get(field) or "").lower() for field in _KEY)
+
+
+def failed_reasons(row: Mapping[str, Any]) -> str:
+    """Return the reasons of a row's failed conditions for a table, or "" if it has none."""
+    conditions = row.get("Status", {}).get("Conditions", ())
+    return ", ".join(dict.fromkeys(one["Reason"] for one in conditions if one["Problem"]))

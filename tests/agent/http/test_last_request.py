@@ -3,7 +3,7 @@
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from agent.http.last_request import LastRequest
+from agent.http.connection import LastRequest
 from mesh.http.events import END
 from mesh.http.h1 import ServerConnection
 

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 from agent.definitions import ServiceDefinition, check_definition, service_definition
 from agent.services import local_files
 from agent.services.entries import truncate_output
-from agent.services.local_state import LocalState
-from agent.services.sidecar_ports import HOLD_S
+from agent.services.local_state import HOLD_S, LocalState
 from agent.sidecars.departures import OUTBOUND_S
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, NotFound, StorageFailed

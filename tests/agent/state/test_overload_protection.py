@@ -17,8 +17,7 @@ from agent.rpc.calls import Origin
 from agent.rpc.failures import error_to_failure
 from agent.rpc.result_parts import PART_BYTES
 from agent.state import overload
-from agent.state.overload import REPORTED_MAX, Attempt, OverloadProtection
-from agent.state.read_slots import SLOTS, WAIT_S, ReadSlots
+from agent.state.overload import REPORTED_MAX, SLOTS, WAIT_S, Attempt, OverloadProtection, ReadSlots
 from agent.system import loop_load
 from agent.telemetry import Metrics
 from mesh.acl.authorizer import AclAuthorizer

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from agent.workers.cores import usable_cores
+from agent.workers.process import usable_cores
 
 
 @pytest.fixture

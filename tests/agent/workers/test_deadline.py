@@ -4,7 +4,7 @@ import os
 
 import trio
 
-from agent.workers.deadline import STARVED_S_MAX, Deadline, cpu_wait_s
+from agent.workers.control_client import STARVED_S_MAX, Deadline, cpu_wait_s
 
 
 async def test_time_spent_waiting_for_a_cpu_does_not_count(autojump_clock):

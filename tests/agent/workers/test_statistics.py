@@ -1,6 +1,6 @@
 """The counters of several workers as those of one."""
 
-from agent.workers.statistics import WorkerStatistics
+from agent.workers.metrics import WorkerStatistics
 
 
 def test_merged_statistics_never_fall_when_a_worker_goes():
