@@ -11,32 +11,40 @@ from pathlib import Path
 
 import trio
 
-from agent.api.metrics_port import metrics_server
-from agent.api.middleware.audit_log import AuditLog
-from agent.api.probes import Probes, Running
-from agent.api.routes import Api
-from agent.cluster import ClientCluster, ServerCluster, open_server
+from agent.cluster.client import ClientCluster
+from agent.cluster.gossip.join import Joining, lan_joining, wan_joining
+from agent.cluster.gossip.user_events import UserEvents
 from agent.cluster.joining import joined_by_token
-from agent.config import AgentConfig, needs_restart, node_id, prepare_data_dir
-from agent.config.values import Telemetry
-from agent.dns.resolver import Resolver
-from agent.dns.server import DnsServer
-from agent.dns.setup import dns_resolver, dns_servers
-from agent.gossip.join import Joining, lan_joining, wan_joining
-from agent.gossip.user_events import UserEvents
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.read_cache import ReadCache
+from agent.common.config import AgentConfig, needs_restart, node_id, prepare_data_dir
+from agent.common.config.values import Telemetry
+from agent.common.http.server import HttpServer
+from agent.common.http.setup import http_settings, listen_addresses
+from agent.common.http.tls import HttpsContexts
+from agent.common.telemetry.metrics import MergedMetrics, Metrics
+from agent.common.telemetry.names import MetricNames
+from agent.common.telemetry.senders import MetricSender
 from agent.host.gauges import HostGauges, listener_certificates
 from agent.host.grpc_ports import GrpcPorts
 from agent.host.host import Host, keep_running, own_node
 from agent.host.remote_exec import RemoteExecutor
-from agent.http.server import HttpServer
-from agent.http.setup import http_settings, listen_addresses
-from agent.http.tls import HttpsContexts
-from agent.logs.lines import AgentLog, agent_log, change_level
-from agent.net.addresses import join_address
-from agent.net.spare_descriptors import AGENT_SPARES, hold_spares
-from agent.state.backend import Backend
-from agent.state.read_cache import ReadCache
+from agent.host.watches.definition import configured_watches
+from agent.host.watches.handlers import WatchHandlers
+from agent.interfaces.api.metrics_port import metrics_server
+from agent.interfaces.api.middleware.audit_log import AuditLog
+from agent.interfaces.api.probes import Probes, Running
+from agent.interfaces.api.routes import Api
+from agent.interfaces.dns.resolver import Resolver
+from agent.interfaces.dns.server import DnsServer
+from agent.interfaces.dns.setup import dns_resolver, dns_servers
+from agent.interfaces.ui.pages import Pages
+from agent.server.opening import open_server
+from agent.server.server import ServerCluster
 from agent.system.file_changes import follow_files
+from agent.system.logs.lines import AgentLog, agent_log, change_level
+from agent.system.net.addresses import join_address
+from agent.system.net.spare_descriptors import AGENT_SPARES, hold_spares
 from agent.system.process import (
     locked_data_dir,
     notify_systemd,
@@ -48,12 +56,6 @@ from agent.system.process import (
 from agent.system.reload_requests import serve_reloads
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, VERSION, BuildInfo
-from agent.telemetry.metrics import MergedMetrics, Metrics
-from agent.telemetry.names import MetricNames
-from agent.telemetry.senders import MetricSender
-from agent.ui.pages import Pages
-from agent.watches.definition import configured_watches
-from agent.watches.handlers import WatchHandlers
 from mesh.errors import ConfigError, MeshError
 
 _LOG = logging.getLogger("mesh.agent")

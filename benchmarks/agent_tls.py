@@ -17,7 +17,7 @@ SHARE_MIN = 0.85
 
 # The same sources, whose agents call each other in the clear.
 _PLAIN = """
-from agent.rpc import port_tls
+from agent.common.rpc import port_tls
 
 port_tls.PortTls.dial = lambda *_: None
 """

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import trio
 
-from agent.gossip.driver import GossipDriver
+from agent.cluster.gossip.driver import GossipDriver
 from benchmarks.sidecar_pairs import verdict
 from mesh.errors import Unreachable
 from mesh.gossip.config import LAN

@@ -19,8 +19,8 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
-from agent.gossip.driver import GossipDriver
-from agent.net.endpoints import bind_sockets
+from agent.cluster.gossip.driver import GossipDriver
+from agent.system.net.endpoints import bind_sockets
 from benchmarks.sidecar_pairs import rss_mib, verdict
 from mesh.gossip.broadcast import retransmit_limit
 from mesh.gossip.config import LAN

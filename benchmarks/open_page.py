@@ -16,11 +16,11 @@ from pathlib import Path
 
 import trio
 
-from agent.api.observability.traffic_metrics import TrafficMetricsApi
-from agent.http.params import Params
-from agent.http.request import ApiRequest
-from agent.rpc.calls import EdgesGatherCall, EdgesGathered, decode_result, encode_result
-from agent.state.backends.edge_board import METRICS_CACHE_S
+from agent.common.http.params import Params
+from agent.common.http.request import ApiRequest
+from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered, decode_result, encode_result
+from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
+from agent.server.state.edge_board import METRICS_CACHE_S
 from agent.system.runtime import Runtime
 from mesh.model.change import Journal
 from mesh.traffic_metrics.counts import Counts

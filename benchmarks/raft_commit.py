@@ -21,8 +21,8 @@ from pathlib import Path
 
 import trio
 
-from agent.raft.driver import LeadershipChanged, RaftDriver
-from agent.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
+from agent.server.raft.driver import LeadershipChanged, RaftDriver
+from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
 from mesh.errors import MeshError
 from mesh.raft.config import RaftConfig
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
-from agent.http.request import READ
+from agent.common.http.request import READ
 from tests.support.agents.processes import AgentProcess
 
 COMMON = (*READ, "dc", "pretty")

@@ -11,7 +11,7 @@ import click
 from agent.cli.common.flags import ApiOption
 from agent.cli.main import cli
 from agent.cli.registry import COMMANDS, SECTIONS
-from agent.config import FLAGS
+from agent.common.config import FLAGS
 
 _HEAD = """# Commands
 

@@ -1,10 +1,5 @@
-"""Cluster membership of an agent: gossip and RPC, plus Raft, the state store and leader duties on servers.
+"""Cluster membership of every agent: gossip, certificates, ACLs and access to the replicated state.
 
-The HTTP API, health checks and sidecars are not part of this package; `agent.app` starts them.
+`base` assembles the parts that servers and clients share, and `client` adds those of a client. `agent.server` adds
+those of a server.
 """
-
-from agent.cluster.client import ClientCluster
-from agent.cluster.opening import open_server
-from agent.cluster.server import ServerCluster
-
-__all__ = ["ClientCluster", "ServerCluster", "open_server"]

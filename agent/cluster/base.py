@@ -5,17 +5,15 @@ import ssl
 from collections.abc import Callable
 from pathlib import Path
 
-from agent.acl.own_tokens import OwnTokens, WithRecovery
-from agent.acl.resolver import Resolver
-from agent.ca.agent_certificate import AgentCertificate, TrustSource, first_shown, load_identity
+from agent.cluster.acl.own_tokens import OwnTokens, WithRecovery
+from agent.cluster.acl.resolver import Resolver
+from agent.cluster.ca.agent_certificate import AgentCertificate, TrustSource, first_shown, load_identity
 from agent.cluster.gauges import add_member_gauges, add_process_gauges
-from agent.config import AgentConfig
-from agent.config.values import RpcTls
-from agent.gossip.driver import GossipDriver
-from agent.gossip.keyring_file import KeyringFile
-from agent.gossip.name_conflicts import NameConflicts
-from agent.gossip.security_tags import security_tags
-from agent.gossip.servers import (
+from agent.cluster.gossip.driver import GossipDriver
+from agent.cluster.gossip.keyring_file import KeyringFile
+from agent.cluster.gossip.name_conflicts import NameConflicts
+from agent.cluster.gossip.security_tags import security_tags
+from agent.cluster.gossip.servers import (
     CERTIFIED,
     CLOCK_TAG,
     ENCRYPTED,
@@ -27,19 +25,21 @@ from agent.gossip.servers import (
     parse_server,
     retention_s,
 )
-from agent.gossip.wan import WanPool
-from agent.net.addresses import Address
-from agent.net.shared_port import SharedPort
-from agent.rpc import RpcPool
-from agent.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
-from agent.state.backend import Backend
-from agent.state.coordinates import CoordinateSender
-from agent.state.guard import AuthorizerLookup, Guard
-from agent.state.open_requests import OpenRequests
-from agent.state.overload import OverloadProtection
+from agent.cluster.gossip.wan import WanPool
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.coordinates import CoordinateSender
+from agent.cluster.state.guard import AuthorizerLookup, Guard
+from agent.cluster.state.open_requests import OpenRequests
+from agent.cluster.state.overload import OverloadProtection
+from agent.common.config import AgentConfig
+from agent.common.config.values import RpcTls
+from agent.common.rpc import RpcPool
+from agent.common.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
+from agent.common.telemetry import Metrics
 from agent.system.cluster_time import ClusterRuntime, ClusterTime
+from agent.system.net.addresses import Address
+from agent.system.net.shared_port import SharedPort
 from agent.system.runtime import Runtime
-from agent.telemetry import Metrics
 from mesh.acl.usage import Usage
 from mesh.ca.agents import load_pem, pin_of
 from mesh.errors import ConfigError, LimitExceeded

@@ -4,21 +4,21 @@ from collections.abc import Callable
 
 import trio
 
-from agent.acl.client_resolver import ClientResolver
+from agent.cluster.acl.client_resolver import ClientResolver
 from agent.cluster.base import GOSSIP_LEAVE_DEADLINE_S, Cluster
 from agent.cluster.cluster_pinning import ClusterPinning
+from agent.cluster.gossip.servers import client_tags
+from agent.cluster.state.backends.client import ClientBackend
+from agent.cluster.state.request_limits import CallRate
+from agent.cluster.state.usage_reports import keep_reporting
+from agent.cluster.subscriptions.client import SubscriptionClient
+from agent.cluster.subscriptions.views import Views
 from agent.cluster.trust import RemoteTrust
-from agent.config import AgentConfig
-from agent.config.values import Limits
-from agent.gossip.servers import client_tags
-from agent.state.backends.client import ClientBackend
-from agent.state.request_limits import CallRate
-from agent.state.usage_reports import keep_reporting
-from agent.subscriptions.client import SubscriptionClient
-from agent.subscriptions.views import Views
+from agent.common.config import AgentConfig
+from agent.common.config.values import Limits
+from agent.common.telemetry import Metrics
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
-from agent.telemetry import Metrics
 from mesh.gossip.config import GossipConfig
 from mesh.state.store import Store
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import trio
 
-from agent.gossip.servers import ServerList, ServerMember
+from agent.cluster.gossip.servers import ServerList, ServerMember
 from agent.system.files import replace_file
 
 _LOG = logging.getLogger("mesh.client")

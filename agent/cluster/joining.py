@@ -12,15 +12,15 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
-from agent.ca.agent_certificate import SavedIdentity, load_identity, save_identity
-from agent.config import AgentConfig
-from agent.gossip.join import knows_peers
-from agent.gossip.keyring_file import KeyringFile
-from agent.net.addresses import Address, join_address, split_address
-from agent.rpc import RpcPool
-from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, JoinCall, JoinResponse, TrustCall, decode_result
-from agent.rpc.port_tls import PortTls, Shown
+from agent.cluster.ca.agent_certificate import SavedIdentity, load_identity, save_identity
+from agent.cluster.gossip.join import knows_peers
+from agent.cluster.gossip.keyring_file import KeyringFile
+from agent.common.config import AgentConfig
+from agent.common.rpc import RpcPool
+from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, JoinCall, JoinResponse, TrustCall, decode_result
+from agent.common.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import Backoff
+from agent.system.net.addresses import Address, join_address, split_address
 from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import ConfigError, MeshError, OutcomeUnknown, Refused, Unreachable

@@ -44,9 +44,9 @@ from agent.dataplane.process.shutdown import DEFAULT_DRAIN, Shutdown
 from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit, reap_children
 from agent.dataplane.tables import Tables
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_environment
-from agent.logs.lines import TextFormatter
-from agent.net.spare_descriptors import WORKER_SPARES, hold_spares
 from agent.system.garbage import shorten_gc_pauses
+from agent.system.logs.lines import TextFormatter
+from agent.system.net.spare_descriptors import WORKER_SPARES, hold_spares
 from mesh.errors import ConfigError, MeshError
 
 _LOG = logging.getLogger("mesh.dataplane")

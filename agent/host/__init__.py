@@ -1,1 +1,4 @@
-"""Per-host components: `host` runs services, checks and sidecars, and `remote_exec` runs `mesh exec` jobs."""
+"""What runs on every host for its services: registrations, health checks, sidecars, gateways and watches.
+
+`host` assembles these parts, and `remote_exec` runs `mesh exec` jobs.
+"""

@@ -7,13 +7,13 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from agent.config import AgentConfig
+from agent.common.config import AgentConfig
+from agent.common.rpc.port_tls import PortTls
+from agent.common.telemetry import Metrics
+from agent.common.telemetry.certificates import Certificates, add_bundle, add_chain, export_certificates
+from agent.common.telemetry.metrics import Reading
+from agent.common.telemetry.open_files import OpenFiles, open_files
 from agent.host.host import Host
-from agent.rpc.port_tls import PortTls
-from agent.telemetry import Metrics
-from agent.telemetry.certificates import Certificates, add_bundle, add_chain, export_certificates
-from agent.telemetry.metrics import Reading
-from agent.telemetry.open_files import OpenFiles, open_files
 from mesh.ca.key_pairs import validities_s
 from mesh.proxy.sync_status import SYNCED
 

@@ -14,16 +14,16 @@ from typing import Final
 
 import trio
 
-from agent.config import PORT_OFF, AgentConfig
-from agent.config.values import DEV_GRPC_PORT, PEERING_PORT, Listener, TlsListener
+from agent.cluster.state.open_requests import OpenRequests
+from agent.common.config import PORT_OFF, AgentConfig
+from agent.common.config.values import DEV_GRPC_PORT, PEERING_PORT, Listener, TlsListener
+from agent.common.http.tls import https_context
+from agent.common.rpc.tls_stream import TlsStream
 from agent.host.host import Host
-from agent.http.tls import https_context
-from agent.logs.repeats import RepeatedLog
-from agent.net.reasons import reason_of
-from agent.net.shared_port import SharedPort
-from agent.rpc.tls_stream import TlsStream
-from agent.state.open_requests import OpenRequests
 from agent.system.gate import HANDSHAKES
+from agent.system.logs.repeats import RepeatedLog
+from agent.system.net.reasons import reason_of
+from agent.system.net.shared_port import SharedPort
 from mesh.errors import ConfigError
 
 _LOG = logging.getLogger("mesh.xds")
@@ -142,8 +142,8 @@ class GrpcPorts:
     async def _load(self) -> Serve:
         async with self._loading:
             if self._serve is None:
-                await trio.to_thread.run_sync(importlib.import_module, "agent.xds.server")  # takes 0.2 s
-                from agent.xds.server import XdsServer
+                await trio.to_thread.run_sync(importlib.import_module, "agent.integrations.envoy.server")  # takes 0.2 s
+                from agent.integrations.envoy.server import XdsServer
 
                 host = self._host
                 self._serve = XdsServer(

@@ -12,42 +12,42 @@ from pathlib import Path
 import msgspec
 import trio
 
-from agent.ca.leaves import LeafManager
-from agent.checks.runner import CheckRunner
-from agent.config import AgentConfig
-from agent.credentials.resolver import ResolverContext, Use
-from agent.credentials.store import Credentials
-from agent.definitions import configured_checks, configured_services
-from agent.gateways import GatewayHost, GatewayManager
-from agent.gateways.tokens import GatewayTokens
-from agent.gossip.servers import ServerList, parse_server
+from agent.cluster.ca.leaves import LeafManager
+from agent.cluster.credentials.resolver import ResolverContext, Use
+from agent.cluster.credentials.store import Credentials
+from agent.cluster.gossip.servers import ServerList, parse_server
+from agent.cluster.jwks.key_sets import KeySets
+from agent.cluster.state.backends.server_calls import Datacenter
+from agent.cluster.state.intention_default import IntentionDefault
+from agent.cluster.state.open_requests import OpenRequests
+from agent.common.config import AgentConfig
+from agent.common.definitions import configured_checks, configured_services
+from agent.host.checks.runner import CheckRunner
+from agent.host.gateways import GatewayHost, GatewayManager
+from agent.host.gateways.tokens import GatewayTokens
 from agent.host.proxy_monitor import ProxyMonitor
-from agent.jwks.key_sets import KeySets
-from agent.net.addresses import LOOPBACK, has_ipv6
-from agent.netns.client import BrokerClient
-from agent.services.local_state import LocalState, Source
-from agent.services.owners import ProxyOwners
-from agent.services.synchronizer import Synchronizer
-from agent.sidecars import HostInputs, Problem, SidecarManager
-from agent.sidecars.divided import DividedPlane
-from agent.sidecars.external_proxies import ExternalProxies
-from agent.sidecars.isolation import Isolation
-from agent.sidecars.rule_index import RuleIndex
-from agent.sidecars.tracing import tracing_from_environment
-from agent.state.backends.server_calls import Datacenter
-from agent.state.intention_default import IntentionDefault
-from agent.state.open_requests import OpenRequests
+from agent.host.services.local_state import LocalState, Source
+from agent.host.services.owners import ProxyOwners
+from agent.host.services.synchronizer import Synchronizer
+from agent.host.sidecars import HostInputs, Problem, SidecarManager
+from agent.host.sidecars.divided import DividedPlane
+from agent.host.sidecars.external_proxies import ExternalProxies
+from agent.host.sidecars.isolation import Isolation
+from agent.host.sidecars.rule_index import RuleIndex
+from agent.host.sidecars.tracing import tracing_from_environment
+from agent.host.workers.edges import EdgePolls, EdgeReporter, TrafficMemory
+from agent.host.workers.external_traffic import ExternalTraffic
+from agent.host.workers.failed_hosts import FailedHosts
+from agent.host.workers.groups import HostWorkers
+from agent.host.workers.process import default_workers
+from agent.host.workers.traffic_metrics import TrafficMetricsReader
+from agent.host.workers.views import WorkerViews
 from agent.system.backoff import Backoff
 from agent.system.cluster_time import ClusterTime
+from agent.system.net.addresses import LOOPBACK, has_ipv6
+from agent.system.netns.client import BrokerClient
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
-from agent.workers.edges import EdgePolls, EdgeReporter, TrafficMemory
-from agent.workers.external_traffic import ExternalTraffic
-from agent.workers.failed_hosts import FailedHosts
-from agent.workers.groups import HostWorkers
-from agent.workers.process import default_workers
-from agent.workers.traffic_metrics import TrafficMetricsReader
-from agent.workers.views import WorkerViews
 from mesh.errors import ConfigError, MeshError, PermissionDenied
 from mesh.gateways.key_access import require_file_key
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined

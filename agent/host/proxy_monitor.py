@@ -6,8 +6,8 @@ from typing import Final
 
 import trio
 
-from agent.services.local_state import LocalState
-from agent.sidecars.external_proxies import ExternalProxies
+from agent.host.services.local_state import LocalState
+from agent.host.sidecars.external_proxies import ExternalProxies
 from mesh.errors import MeshError
 from mesh.model.catalog import Service
 from mesh.model.check import ENVOY_DENIED_NAME, CheckDefinition

@@ -13,9 +13,9 @@ from pathlib import Path
 import msgspec
 import trio
 
-from agent.checks.types.commands import start_command
-from agent.gossip.user_events import UserEvent
-from agent.state.backend import Backend
+from agent.cluster.gossip.user_events import UserEvent
+from agent.cluster.state.backend import Backend
+from agent.host.checks.types.commands import start_command
 from mesh.acl.agents import COMMANDS
 from mesh.errors import MeshError, Refused
 from mesh.model.command import KvLock, Rejected

@@ -1,1 +1,4 @@
-"""Process and host utilities: clocks, randomness, files, signals and build information."""
+"""What every process of Mesh needs from the operating system: clocks, files, signals, sockets and the log.
+
+A worker imports nothing else of `agent` but `agent.dataplane`.
+"""

@@ -1,7 +1,7 @@
 """Cluster time: the local clock, corrected to the time that a majority of the voters supports.
 
 A host's clock can be hours off, for example after a resume or without NTP. Certificates, tokens and ACME orders are
-therefore dated and validated in cluster time. Servers determine it together (`agent.cluster.voter_clocks`), and other
+therefore dated and validated in cluster time. Servers determine it together (`agent.server.voter_clocks`), and other
 agents learn it from their server. Between two updates it runs on the monotonic clock, so a step of the host's clock
 has no effect.
 """
@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from agent.net.addresses import Address, join_address
+from agent.system.net.addresses import Address, join_address
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 

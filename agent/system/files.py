@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from agent.net.spare_descriptors import refill_spares, with_spares
+from agent.system.net.spare_descriptors import refill_spares, with_spares
 
 _FALLOC_FL_KEEP_SIZE = 1
 

@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from agent.net.spare_descriptors import with_spares
+from agent.system.net.spare_descriptors import with_spares
 
 
 def _write_all(descriptor: int, data: bytes) -> None:

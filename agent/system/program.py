@@ -2,6 +2,8 @@
 
 The child runs the same files as its parent. `python -m` would search the working directory first, where a user may well
 have a file or directory named `agent` or `mesh`.
+
+This file must keep its path: an agent that is running during an upgrade starts its next worker through it.
 """
 
 import importlib.util

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from agent.net.unix_peers import peer_of
+from agent.system.net.unix_peers import peer_of
 from mesh.errors import MeshError, Refused, Unreachable
 
 _LOG = logging.getLogger("mesh.agent")

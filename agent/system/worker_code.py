@@ -6,15 +6,7 @@ import sys
 from pathlib import Path
 
 _ROOT = Path(__file__).parents[2]
-_OURS = (
-    "mesh/**/*",
-    "agent/dataplane/**/*",
-    "agent/logs/*",
-    "agent/net/*",
-    "agent/netns/*",
-    "agent/system/*",
-    "*__mypyc.*",
-)
+_OURS = ("mesh/**/*", "agent/dataplane/**/*", "agent/system/**/*", "*__mypyc.*")
 _WITHOUT_EFFECT = "built.py"  # excluded because its version changes with every commit
 
 

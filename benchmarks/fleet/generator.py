@@ -15,21 +15,21 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from agent.ca.agent_authority import proof
-from agent.ca.agent_certificate import SavedIdentity
-from agent.config.loader import load
-from agent.gossip.driver import GossipDriver
-from agent.gossip.servers import client_tags, parse_server
-from agent.rpc import RpcPool, connection, pool
-from agent.rpc.calls import CALLS, RPC_TIMEOUT_S, JoinCall, decode_result
-from agent.state import usage_reports
-from agent.subscriptions import client as subscription_client
+from agent.cluster.ca.agent_certificate import SavedIdentity
+from agent.cluster.gossip.driver import GossipDriver
+from agent.cluster.gossip.servers import client_tags, parse_server
+from agent.cluster.state import usage_reports
+from agent.cluster.subscriptions import client as subscription_client
+from agent.common.config.loader import load
+from agent.common.rpc import RpcPool, connection, pool
+from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, JoinCall, decode_result
 from agent.system.process import raise_descriptor_limit
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
 from benchmarks.fleet.simulated import SharedGossip, SimulatedAgent, node_name
 from benchmarks.fleet.workload import Workload
 from mesh.ca import agents
+from mesh.ca.agents import proof
 from mesh.gossip.events import GossipEvent, MemberEvent, MemberJoined
 from mesh.gossip.members import Member
 from mesh.subscriptions import subscriber

@@ -11,18 +11,18 @@ from unittest.mock import patch
 import trio
 from msgspec.structs import replace
 
-from agent.ca.agent_certificate import SavedIdentity
+from agent.cluster.ca.agent_certificate import SavedIdentity
 from agent.cluster.client import ClientCluster
-from agent.config import AgentConfig
-from agent.config.documents import Document, Origin
-from agent.config.values import RawDefinition
-from agent.gossip.driver import GossipDriver
-from agent.gossip.name_conflicts import NameConflicts
+from agent.cluster.gossip.driver import GossipDriver
+from agent.cluster.gossip.name_conflicts import NameConflicts
+from agent.common.config import AgentConfig
+from agent.common.config.documents import Document, Origin
+from agent.common.config.values import RawDefinition
+from agent.common.rpc.port_tls import PortTls
+from agent.common.telemetry import Metrics
 from agent.host.host import Host, own_node
-from agent.rpc.port_tls import PortTls
-from agent.sidecars.registered import health_of
+from agent.host.sidecars.registered import health_of
 from agent.system.runtime import Runtime
-from agent.telemetry import Metrics
 from benchmarks.fleet.workload import FLIPPED_NODE, POPULAR, Workload, address_of
 from mesh.errors import MeshError
 from mesh.gossip.events import GossipEvent

@@ -6,6 +6,7 @@ This lets the revocation of a node invalidate all certificates that were signed 
 """
 
 import hashlib
+import hmac
 from base64 import urlsafe_b64encode
 from functools import lru_cache
 from ipaddress import ip_address
@@ -221,3 +222,11 @@ def _builder(
         .not_valid_after(utc(now_s + life_s))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
+
+
+def proof(gossip_key: bytes, purpose: str, content: bytes) -> bytes:
+    """Return an HMAC of `purpose` and `content` that proves that the sender has the gossip key.
+
+    The HMAC is valid only for this purpose and content, so it cannot be reused for another request.
+    """
+    return hmac.digest(gossip_key, f"mesh {purpose} ".encode() + content, "sha256")

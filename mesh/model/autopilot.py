@@ -9,7 +9,9 @@ class AutopilotConfig(msgspec.Struct, frozen=True):
     cleanup_dead_servers: bool = True
     last_contact_threshold_s: float = 0.2
     max_trailing_logs: int = 250
-    min_quorum: int = 0  # dead servers are removed only if this many live ones remain; 0: see `agent.leader.voters`
+    min_quorum: int = (
+        0  # dead servers are removed only if this many live ones remain; 0: see `agent.server.leader.voters`
+    )
     server_stabilization_time_s: float = 10.0
     redundancy_zone_tag: str = ""
     disable_upgrade_migration: bool = False

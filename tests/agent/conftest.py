@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from agent.http.server import HttpServer, TcpListen
-from agent.http.settings import HttpSettings
+from agent.common.http.server import HttpServer, TcpListen
+from agent.common.http.settings import HttpSettings
 from agent.system.runtime import Runtime
 from tests.support.state.api_server import Answer, Api, all_routes, read_answer
 from tests.support.state.described_responses import client_of

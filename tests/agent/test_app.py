@@ -14,10 +14,10 @@ import trio
 import trio.testing
 
 from agent.app import run_agent
-from agent.cluster import ServerCluster
-from agent.config import AgentConfig
-from agent.config.values import Ports
+from agent.common.config import AgentConfig
+from agent.common.config.values import Ports
 from agent.host.host import Host
+from agent.server.server import ServerCluster
 from agent.system.process import locked_data_dir, notify_systemd
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError

@@ -1,4 +1,7 @@
-"""Code reacts to an error's class, code, position or path. Only `agent/parsing/error_texts.py` interprets messages."""
+"""Code reacts to an error's class, code, position or path.
+
+Only `agent/common/parsing/error_texts.py` interprets messages.
+"""
 
 import ast
 import re
@@ -7,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agent.parsing import error_texts
+from agent.common.parsing import error_texts
 
 ROOT = Path(__file__).parents[2]
 FALLBACK = Path(error_texts.__file__)

@@ -5,10 +5,10 @@ from importlib.resources import files
 
 import pytest
 
-from agent.analysis import traffic_metrics
+from agent.interfaces.analysis import traffic_metrics
 
 
 @pytest.mark.parametrize("name", ["FAILURES_MIN", "WARNING_SHARE", "FAILING_SHARE"])
 def test_the_web_ui_has_the_threshold_of_mesh_check(name):
-    script = files("agent.ui").joinpath("static/core/judge.js").read_text()
+    script = files("agent.interfaces.ui").joinpath("static/core/judge.js").read_text()
     assert re.findall(rf"const {name} = ([\d.]+);", script) == [str(getattr(traffic_metrics, name))]

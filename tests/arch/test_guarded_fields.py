@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 import msgspec
 import pytest
 
-from agent.definitions.entry_schemas import KIND_CLASSES, Always, KeepZero, Named, schema_of
+from agent.common.definitions.entry_schemas import KIND_CLASSES, Always, KeepZero, Named, schema_of
 from mesh.acl.entries import require_write
 from mesh.errors import PermissionDenied
 from mesh.gateways.resource_access import TEAM_KINDS, may_manage

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from mesh.compat.table import MOVED_MODULES, MOVED_NAMES
+from mesh.compat.table import MOVED_MODULES, MOVED_NAMES, MOVED_PACKAGES
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
@@ -60,6 +60,28 @@ def test_an_unknown_name_of_a_moved_module_is_still_an_error():
         from agent.cli.acl import no_such_name  # noqa: F401
 
 
+def test_the_modules_of_a_moved_package_are_loaded_once_under_both_paths():
+    program = (
+        "import agent.api.coordination.kv as old, agent.interfaces.api.coordination.kv as new; assert old is new\n"
+        "from agent.api import kv; assert kv is new\n"  # moved twice
+        "from agent.state import watches; assert watches.__name__ == 'agent.server.state.watches'\n"
+        "from agent.config import *; AgentConfig\n"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_a_module_of_a_moved_package_runs_by_its_old_path():
+    def output(module):
+        return subprocess.check_output([sys.executable, "-m", module], timeout=60)
+
+    assert output("agent.config.reference") == output("agent.common.config.reference") != b""
+
+
+def test_an_unknown_module_of_a_moved_package_is_still_an_error():
+    with pytest.raises(ModuleNotFoundError, match=r"agent\.api\.no_such_module"):
+        importlib.import_module("agent.api.no_such_module")
+
+
 def test_no_source_uses_an_old_path_or_the_compatibility_package():
     root = Path(__file__).parents[2]
     sources = [
@@ -73,6 +95,6 @@ def test_no_source_uses_an_old_path_or_the_compatibility_package():
         (str(path.relative_to(root)), module)
         for path in sources
         for module in re.findall(r"^ *from ([\w.]+) import", path.read_text(), re.MULTILINE)
-        if module.startswith("mesh.compat") or module in gone
+        if module.startswith("mesh.compat") or module in gone or ".".join(module.split(".")[:2]) in MOVED_PACKAGES
     ]
     assert found == [("mesh/__init__.py", "mesh.compat.finder")]

@@ -32,7 +32,7 @@ runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 COLLECTIONS_MAX = 25  # with the collector running, the imports of each of these programs cause 40 to 160
 
 UNUSED_BY_CLIENTS = {"anyio", "h2", "pygments", "rich", "trio"}
-PARSERS = {"agent.config", "agent.definitions", "cryptography", "mesh.resources", "yaml"}
+PARSERS = {"agent.common.config", "agent.common.definitions", "cryptography", "mesh.resources", "yaml"}
 
 
 def run(module, *arguments):

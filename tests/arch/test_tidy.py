@@ -3,6 +3,7 @@
 import ast
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -54,7 +55,10 @@ def test_every_module_has_a_docstring(modules):
     ("module", "unwanted"),
     [
         ("agent.cli.main, agent.cli.version", {"trio", "httpx", "rich", "msgspec", "cryptography"}),
-        ("agent.app", {"opentelemetry", "rich", "click", "re2", "google", "mesh.envoy", "mesh.xds", "agent.xds"}),
+        (
+            "agent.app",
+            {"opentelemetry", "rich", "click", "re2", "google", "mesh.envoy", "mesh.xds", "agent.integrations.envoy"},
+        ),
         ("agent.dataplane.worker", {"opentelemetry", "rich", "click", "httpx", "re2"}),
     ],
 )
@@ -69,16 +73,25 @@ _SETTINGS_READ_BY_NOBODY_ELSE = {"raft_multiplier"}
 
 
 def test_every_setting_has_an_effect(modules):
-    values = ast.parse((ROOT / "agent/config/values.py").read_text())
+    values = ast.parse((ROOT / "agent/common/config/values.py").read_text())
     fields = [field for each in values.body if isinstance(each, ast.ClassDef) for field in each.body]
     settings = {
         field.target.id for field in fields if isinstance(field, ast.AnnAssign) and isinstance(field.target, ast.Name)
     }
-    showing = ("agent/config", "agent/api/local/debug_config")  # to read and to show is no effect
+    showing = ("agent/common/config", "agent/interfaces/api/local/debug_config")  # to read and to show is no effect
     readers = [path for path in modules if path.startswith("agent/") and not path.startswith(showing)]
-    readers.append("agent/config/values.py")  # what its own methods hand out
+    readers.append("agent/common/config/values.py")  # what its own methods hand out
     read = {attribute for path in readers for attribute in modules[path].attributes}
     assert settings - read == _SETTINGS_READ_BY_NOBODY_ELSE
+
+
+def test_every_module_of_the_agent_is_in_a_layer(modules):
+    """import-linter can check that only for layers that are direct children of a package."""
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    (layers,) = (one["layers"] for one in contracts if one["name"].startswith("layers of the agent"))
+    listed = tuple(f"agent.{name}." for layer in layers for name in layer.split())
+    names = [module.name for module in modules.values() if module.name.startswith("agent.")]
+    assert [name for name in names if name.count(".") > 1 and not f"{name}.".startswith(listed)] == []
 
 
 def test_there_are_no_import_cycles(modules):

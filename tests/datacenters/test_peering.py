@@ -5,8 +5,8 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
-from agent.config import PORT_OFF
-from agent.rpc.calls import AgentTlsCall, RenewServicesRoot
+from agent.common.config import PORT_OFF
+from agent.common.rpc.calls import AgentTlsCall, RenewServicesRoot
 from mesh.errors import MeshError
 from mesh.model.catalog import Node, Service
 from mesh.model.command import ConfigEntrySet, Deregister, Transaction

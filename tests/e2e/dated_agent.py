@@ -19,7 +19,7 @@ class DatedAgent(AgentProcess):
             f"import time; real = time.time; ahead_s = {self.starts_at_s} - real()\n"
             "time.time = lambda: real() + ahead_s\n"
             # Workers keep the real clock, by which the certificates have expired. An agent's pings correct it.
-            "from agent.workers import supervisor\n"
+            "from agent.host.workers import supervisor\n"
             "ping = supervisor.Ping; supervisor.Ping = lambda _: ping(ahead_s)\n"
             "from agent.__main__ import main; main()"
         )

@@ -16,10 +16,10 @@ from dataclasses import dataclass
 
 import pytest
 
+from agent.common.rpc.frames import Call, Hello, Purpose, message_frame, preface
 from agent.dataplane.control import Ping as WorkerPing
 from agent.dataplane.control import frame as control_frame
-from agent.rpc.frames import Call, Hello, Purpose, message_frame, preface
-from agent.workers.process import WorkerDirectory
+from agent.host.workers.process import WorkerDirectory
 from tests.support.agents.meshed_cluster import API_SIDECAR_PORT, TO_API, TO_ECHO, meshed
 from tests.support.agents.processes import HTTP_PORT, RPC_PORT, SERF_PORT, rss_mib, wait_until
 from tests.support.host.loopback import loopback_address

@@ -14,10 +14,10 @@ import dns.rcode
 import pytest
 import trio
 
-from agent.ca.agent_certificate import load_identity
-from agent.rpc import RpcPool
-from agent.rpc.calls import CALLS, ApplyCall, ArchiveCall, Call, ReadCall, SignLeafCall
-from agent.rpc.port_tls import PortTls, Shown
+from agent.cluster.ca.agent_certificate import load_identity
+from agent.common.rpc import RpcPool
+from agent.common.rpc.calls import CALLS, ApplyCall, ArchiveCall, Call, ReadCall, SignLeafCall
+from agent.common.rpc.port_tls import PortTls, Shown
 from agent.system.runtime import Runtime
 from mesh.ca.agents import new_key
 from mesh.ca.leaf import create_csr

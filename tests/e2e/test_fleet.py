@@ -13,12 +13,12 @@ from msgspec.structs import replace
 from agent.dataplane.control import REQUESTS, Ack, Drain, FrameReader, Ping, Pong, Stats, StatsReply, frame
 from agent.dataplane.io.sockets import listen
 from agent.dataplane.process.shutdown import OUTBOUND_LAST_S
+from agent.host.workers import place as place_module
+from agent.host.workers import supervisor as supervisor_module
+from agent.host.workers.place import Worker
+from agent.host.workers.process import WorkerStarter
+from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.runtime import Runtime
-from agent.workers import place as place_module
-from agent.workers import supervisor as supervisor_module
-from agent.workers.place import Worker
-from agent.workers.process import WorkerStarter
-from agent.workers.supervisor import WorkerSupervisor
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import EndpointConfig, WorkerConfig
@@ -390,7 +390,7 @@ async def test_an_upgraded_agent_replaces_its_workers_under_load(host, nursery, 
         before = await host.all_ready(supervisor)
         agent.cancel_scope.cancel()
     with Load(host.address, OUTBOUND, requests_per_s=100) as load:
-        monkeypatch.setattr("agent.workers.adoption.worker_code", lambda: "of another build")
+        monkeypatch.setattr("agent.host.workers.adoption.worker_code", lambda: "of another build")
         supervisor = await host.supervise(nursery)
         with trio.fail_after(READY_S):
             while not supervisor.running:

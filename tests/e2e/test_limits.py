@@ -7,9 +7,9 @@ from urllib.parse import quote
 
 import pytest
 
-from agent.api.middleware.early_denial import NAMED_BODY_BYTES_MAX
-from agent.definitions.acl_rules import RULES_MAX
-from agent.parsing.strict_json import DOCUMENT_VALUES_MAX
+from agent.common.definitions.acl_rules import RULES_MAX
+from agent.common.parsing.strict_json import DOCUMENT_VALUES_MAX
+from agent.interfaces.api.middleware.early_denial import NAMED_BODY_BYTES_MAX
 from mesh.model.prepared_query import VARIABLES_MAX
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.needs import needs_history

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from agent.backups.snapshot_archive import blocks, read_archive
+from agent.server.backups.snapshot_archive import blocks, read_archive
 from mesh.model.formats import ADDITIONS
 from mesh.state import snapshot
 from tests.e2e.dated_agent import server_with_data

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 
 from agent.cli.diagnosis.host_findings import check_redirections
 from agent.cli.main import cli
-from agent.net import nft as nft_program
+from agent.system.net import nft as nft_program
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
 
 pytestmark = needs_namespaces

@@ -18,7 +18,7 @@ from typing import TextIO
 import pytest
 import trio
 
-from agent.gossip.driver import GossipDriver
+from agent.cluster.gossip.driver import GossipDriver
 from mesh.gossip.config import LAN
 from mesh.gossip.events import GossipEvent, QueryReceived, UserEventReceived
 from mesh.gossip.internal_queries import KeyResponse, encode_key_request
@@ -154,7 +154,7 @@ def mesh_process(
     """An agent of ours in a process of its own, to be killed; its log has a line for each event."""
     program = (
         "import logging, random, sys, trio\n"
-        "from agent.gossip.driver import GossipDriver\n"
+        "from agent.cluster.gossip.driver import GossipDriver\n"
         "from mesh.errors import Unreachable\n"
         "from mesh.gossip.config import LAN\n"
         "async def main():\n"

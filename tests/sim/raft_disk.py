@@ -10,8 +10,8 @@ from pathlib import Path
 from random import Random
 from typing import BinaryIO
 
-from agent.raft.disk import Row, StateRow
-from agent.raft.store import DurableRaftStore, _state_row
+from agent.server.raft.disk import Row, StateRow
+from agent.server.raft.store import DurableRaftStore, _state_row
 from mesh.raft.messages import WITHHELD, HardState
 
 ROWS_PER_DELETE = 10
@@ -44,7 +44,10 @@ class _Writing(io.BytesIO):
 
 
 class SimulatedDisk:
-    """`LogTable` and `Folder` at once; see `agent.raft.disk`. Each change is a step where power or disk can fail."""
+    """`LogTable` and `Folder` at once; see `agent.server.raft.disk`.
+
+    Each change is a step where power or disk can fail.
+    """
 
     def __init__(self, name: str, rng: Random) -> None:
         self.steps_left: int | None = None

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from agent.raft.store import DurableRaftStore
+from agent.server.raft.store import DurableRaftStore
 from mesh.raft.peer import Peer
 from tests.sim.raft_disk import SimulatedDisk
 from tests.sim.raft_invariants import Seen

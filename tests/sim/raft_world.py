@@ -17,7 +17,7 @@ from random import Random
 
 import msgspec
 
-from agent.raft.store import _snapshot_parts
+from agent.server.raft.store import _snapshot_parts
 from mesh.errors import LimitExceeded, NotFound, NotLeader, Refused, StorageFailed
 from mesh.raft.config import RaftConfig
 from mesh.raft.messages import (

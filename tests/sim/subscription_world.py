@@ -8,10 +8,10 @@ import random
 import zlib
 from collections import Counter, deque
 
-from agent.acl.resolver import ServerResolver
-from agent.cluster.publishing import GuardedState
-from agent.rpc.calls import Principal
-from agent.state.guard import AuthorizerLookup, Guard
+from agent.cluster.acl.resolver import ServerResolver
+from agent.cluster.state.guard import AuthorizerLookup, Guard
+from agent.common.rpc.calls import Principal
+from agent.server.publishing import GuardedState
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.usage import Usage
 from mesh.errors import MeshError

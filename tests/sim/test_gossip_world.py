@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from agent.gossip.servers import client_tags, retention_s
+from agent.cluster.gossip.servers import client_tags, retention_s
 from mesh.gossip.config import LAN
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated, NameConflicted
 from mesh.simulation.network import uniform_delay

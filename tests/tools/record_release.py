@@ -68,8 +68,9 @@ def checkout(commit: str) -> Path:
 def judge(sources: Path, target: Path) -> None:
     """Runs the tests of that version that have the state apply entries, and keeps the entries."""
     shutil.copy(Path(__file__).with_name("record_judgements.py"), sources)
-    folders = ("mesh/state", "mesh/peering", "agent/api", "agent/ca", "agent/leader", "agent/peering")
-    command = [sys.executable, "-P", "-m", "pytest", "-p", "record_judgements", *(f"tests/{one}" for one in folders)]
+    patterns = ("mesh/state", "mesh/peering", *(f"agent/**/{name}" for name in ("api", "ca", "leader", "peering")))
+    folders = [path.relative_to(sources) for pattern in patterns for path in sorted(sources.glob(f"tests/{pattern}"))]
+    command = [sys.executable, "-P", "-m", "pytest", "-p", "record_judgements", *folders]
     environment = {**os.environ, "PYTHONPATH": str(sources), "JUDGEMENTS": str(target)}
     subprocess.run(command, cwd=sources, env=environment, check=True)
 

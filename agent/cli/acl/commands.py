@@ -96,7 +96,7 @@ def grant(*, accessor: str, permission: str, name: str, prefix: bool, **_: objec
     The rule goes into the token's own policy, granted-ACCESSOR, and replaces that policy's rule for the same name.
     It combines with other policies' rules for the same name: deny beats write, write beats list, list beats read.
     """
-    from agent.definitions.acl_rules import policy_rules
+    from agent.common.definitions.acl_rules import policy_rules
     from mesh.acl.authorizer import RESOURCES, WITHOUT_NAMES
     from mesh.acl.text import rules_text
     from mesh.errors import Refused
@@ -132,7 +132,7 @@ def grant(*, accessor: str, permission: str, name: str, prefix: bool, **_: objec
 
 def _fail_if_denied(api: Api, accessor: str, rule: "Rule") -> None:
     """Exit with an error if the newly granted `rule` has no effect, because another policy of the token denies it."""
-    from agent.definitions.acl_rules import policy_rules
+    from agent.common.definitions.acl_rules import policy_rules
 
     expanded = row_of(api.get(f"/v1/acl/token/{segment(accessor)}", {"expanded": "true"}))
     for row in rows_of(expanded.get("ExpandedPolicies") or []):

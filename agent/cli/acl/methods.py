@@ -73,7 +73,7 @@ def _body(api: Api, given: dict[str, object], old: Row) -> Row:
 
 
 def _inline(api: Api, text: str) -> Row:
-    from agent.config.documents import read_value as parse
+    from agent.common.config.documents import read_value as parse
     from mesh.errors import ConfigError
 
     try:

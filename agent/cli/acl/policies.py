@@ -58,8 +58,8 @@ def _text(api: Api, rules: str) -> Json:
 
     Exit with an error if the rules are invalid. Print a note for each rule that is probably a mistake.
     """
-    from agent.definitions.acl_rules import policy_rules
-    from agent.parsing.saved_text import saved_text
+    from agent.common.definitions.acl_rules import policy_rules
+    from agent.common.parsing.saved_text import saved_text
     from mesh.acl.rules import rule_warnings
     from mesh.errors import Refused
 

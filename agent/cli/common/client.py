@@ -16,8 +16,8 @@ import httpx
 
 from agent.cli.common.flags import API_FLAGS, is_true
 from agent.cli.common.signals import ended_by_reader
-from agent.http.api_client import TOKEN_HEADER, ApiError, Client, Params, is_filtered
-from agent.parsing.saved_text import saved_text
+from agent.common.http.api_client import TOKEN_HEADER, ApiError, Client, Params, is_filtered
+from agent.common.parsing.saved_text import saved_text
 from agent.system.imports import hidden_modules
 from mesh.errors import Code, CodedError, Unreachable
 

@@ -65,7 +65,7 @@ def _external_hosts(api: Api) -> Iterator[str]:
     if not isinstance(resources, list) or not resources:
         return
     # Imported here because the manifest parser takes longer to load than most commands take to run.
-    from agent.definitions.resources import read_resources
+    from agent.common.definitions.resources import read_resources
     from mesh.resources.document import document_of
 
     for resource in resources:

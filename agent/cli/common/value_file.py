@@ -14,7 +14,7 @@ from agent.cli.common.client import Api, Json
 from mesh.errors import ConfigError
 
 if TYPE_CHECKING:
-    from agent.config.documents import Document
+    from agent.common.config.documents import Document
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ def read_value(api: Api, file: str) -> Json:
 
     The file's extension selects the format. The default is HCL, which includes JSON.
     """
-    from agent.config import documents
+    from agent.common.config import documents
 
     return cast(Json, _parse_file(api, file, documents.read_value))
 
@@ -57,7 +57,7 @@ def _consul_document(data: bytes, name: str, suffix: str) -> "Document":
 
     If the file is a Kubernetes-style manifest instead, the error suggests `mesh apply`.
     """
-    from agent.config import documents
+    from agent.common.config import documents
 
     try:
         document = documents.read_text(data, name, suffix)
@@ -77,7 +77,7 @@ def _reject_resources(name: str, api_versions: list[str]) -> None:
 
 
 def _parse_file(api: Api, file: str, parse: Callable[[bytes, str, str], T]) -> T:
-    from agent.config import documents
+    from agent.common.config import documents
 
     data = _read(api, file)
     suffix = documents.suffix_of(Path(file))

@@ -12,7 +12,7 @@ from typing import Protocol
 import httpx
 
 from agent.cli.common.client import Json, segment
-from agent.http.api_client import Params
+from agent.common.http.api_client import Params
 
 # Flags that Consul's clients mark such keys with (api/lock.go, api/semaphore.go)
 _LOCK_FLAGS = 0x2DDCCBC058A50C18

@@ -13,7 +13,7 @@ from agent.cli.common.flags import GoCommand, api_flags
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_json
 from agent.cli.common.signals import UNREAD_STATUS, end_by_signals, ended_by_reader
-from agent.watches.views import KINDS, MissingParameter, Progress, Update, view_of
+from agent.host.watches.views import KINDS, MissingParameter, Progress, Update, view_of
 from mesh.errors import InvalidRequest
 
 

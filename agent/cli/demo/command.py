@@ -29,9 +29,9 @@ from rich.table import Table
 
 from agent.cli.common.flags import GoCommand
 from agent.cli.security.agent_tls import TLS, uncertified_agents
-from agent.http.api_client import AgentClient, AgentError, open_agent_client
-from agent.net.unix_peers import peer_of
+from agent.common.http.api_client import AgentClient, AgentError, open_agent_client
 from agent.system import program
+from agent.system.net.unix_peers import peer_of
 from mesh.errors import Unreachable
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 

@@ -9,17 +9,26 @@ from typing import Any, Final
 
 import click
 
-from agent.analysis.checks import cluster, connection, proxies, remote_clusters, replication, servers, settings, traffic
-from agent.analysis.checks.finding import Finding, Level
-from agent.analysis.traffic_metrics import Level as Style
-from agent.analysis.traffic_metrics import Traffic
 from agent.cli.common.client import Api, CallFailed, Json, connect, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, printable
 from agent.cli.diagnosis import host_findings
 from agent.cli.diagnosis.check_queries import Queries
 from agent.cli.observability.traffic_view import styled
-from agent.gossip.security_tags import PRIMARY_TAG
+from agent.cluster.gossip.security_tags import PRIMARY_TAG
+from agent.interfaces.analysis.checks import (
+    cluster,
+    connection,
+    proxies,
+    remote_clusters,
+    replication,
+    servers,
+    settings,
+    traffic,
+)
+from agent.interfaces.analysis.checks.finding import Finding, Level
+from agent.interfaces.analysis.traffic_metrics import Level as Style
+from agent.interfaces.analysis.traffic_metrics import Traffic
 from mesh.model.summary import EXTERNAL_SOURCE
 
 _GROUPS: Final = ("host", "agent", "cluster", "access", "certificates", "gateways", "services", "configuration")

@@ -8,13 +8,13 @@ from typing import Final, TypeVar
 import httpx
 import msgspec
 
-from agent.analysis.checks.finding import Finding
-from agent.analysis.checks.traffic import Call
-from agent.analysis.traffic_metrics import FailingHop
 from agent.cli.common.client import Api, CallFailed, ErrorResponse, segment
 from agent.cli.common.failing_hops import find_failing_hop
-from agent.http.api_client import is_filtered
-from agent.parsing.error_texts import missing_permission
+from agent.common.http.api_client import is_filtered
+from agent.common.parsing.error_texts import missing_permission
+from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.checks.traffic import Call
+from agent.interfaces.analysis.traffic_metrics import FailingHop
 from mesh.errors import OUTAGES, Code
 from mesh.names import fold
 

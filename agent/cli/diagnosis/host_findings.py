@@ -15,11 +15,11 @@ from typing import Final
 import click
 from cryptography.x509 import load_der_x509_certificate
 
-from agent.analysis.checks.cluster import Usage, check_disk, files_finding
-from agent.analysis.checks.finding import Finding
 from agent.cli.local import nftables
-from agent.config.values import Ports
-from agent.net.addresses import split_address
+from agent.common.config.values import Ports
+from agent.interfaces.analysis.checks.cluster import Usage, check_disk, files_finding
+from agent.interfaces.analysis.checks.finding import Finding
+from agent.system.net.addresses import split_address
 from mesh.redirection import AGENT_PORTS
 
 _UNSYNCHRONISED: Final = 5  # TIME_ERROR of adjtimex(2)

@@ -32,8 +32,8 @@ def cni(*, uninstall: bool, log_level: str, **flags: Any) -> None:  # noqa: ANN4
     """Install the CNI plugin, and redirect the traffic of this node's pods."""
     import trio
 
-    from agent.kubernetes.cni.program import CniProcess, Settings
-    from agent.logs.lines import agent_log
+    from agent.integrations.kubernetes.cni.program import CniProcess, Settings
+    from agent.system.logs.lines import agent_log
     from agent.system.process import stop_signals
     from mesh.errors import ConfigError
 

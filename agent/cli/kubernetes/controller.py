@@ -23,11 +23,11 @@ def controller(config_file: Path, kubeconfig: Path | None, http_addr: str, log_l
     import msgspec
     import trio
 
-    from agent.http.api_client import open_agent_client
-    from agent.kubernetes.client import open_kube_client
-    from agent.kubernetes.context import Context
-    from agent.kubernetes.controller import run_controller
-    from agent.logs.lines import agent_log
+    from agent.common.http.api_client import open_agent_client
+    from agent.integrations.kubernetes.client import open_kube_client
+    from agent.integrations.kubernetes.context import Context
+    from agent.integrations.kubernetes.controller import run_controller
+    from agent.system.logs.lines import agent_log
     from agent.system.process import stop_signals
     from mesh.errors import ConfigError
     from mesh.kubernetes.controller_config import ControllerConfig

@@ -13,8 +13,8 @@ from agent.cli.common.flags import GoCommand
 from agent.cli.kubernetes.controller import LOG_LEVEL
 
 if TYPE_CHECKING:
-    from agent.config import AgentConfig
-    from agent.kubernetes.proxy.program import Role
+    from agent.common.config import AgentConfig
+    from agent.integrations.kubernetes.proxy.program import Role
 
 _PATH = click.Path(path_type=Path)
 _TOKEN_FILE = "/var/run/secrets/mesh/token"
@@ -48,10 +48,10 @@ def _pod_address() -> str:
 
 def _role(run_dir: Path | None) -> "Role":
     if run_dir is None:
-        from agent.kubernetes.proxy.sidecar import SidecarRole
+        from agent.integrations.kubernetes.proxy.sidecar import SidecarRole
 
         return SidecarRole()
-    from agent.kubernetes.proxy.node import NodeRole
+    from agent.integrations.kubernetes.proxy.node import NodeRole
 
     return NodeRole(run_dir)
 
@@ -77,7 +77,7 @@ def _run(
         import trio
 
         from agent.cli.local.run_agent import read_configuration
-        from agent.kubernetes.proxy.program import Settings, run_program
+        from agent.integrations.kubernetes.proxy.program import Settings, run_program
         from agent.system.garbage import THOROUGH_EVERY, Idle, shorten_gc_pauses
         from agent.system.runtime import Runtime
         from mesh.errors import ConfigError

@@ -11,7 +11,7 @@ def redirect(exclusions: str) -> None:
     """Redirect this pod's TCP connections to its sidecar. It needs the capability NET_ADMIN."""
     import msgspec
 
-    from agent.net.nft import run_nft
+    from agent.system.net.nft import run_nft
     from mesh.errors import ConfigError
     from mesh.kubernetes.cni.rules import sidecar_rules
     from mesh.kubernetes.settings import Exclusions

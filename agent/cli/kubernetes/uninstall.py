@@ -12,8 +12,8 @@ def uninstall(namespace: str, timeout: float) -> None:
     """Remove the CNI plugin and the pods' rules from all nodes. `helm uninstall` runs this."""
     import trio
 
-    from agent.kubernetes.client import open_kube_client
-    from agent.kubernetes.cni import uninstaller
+    from agent.integrations.kubernetes.client import open_kube_client
+    from agent.integrations.kubernetes.cni import uninstaller
     from mesh.errors import MeshError
     from mesh.kubernetes.kinds import Key
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import click
 
-from agent.net.listening import listeners
-from agent.net.nft import run_nft
+from agent.system.net.listening import listeners
+from agent.system.net.nft import run_nft
 from mesh.errors import ConfigError
 from mesh.redirection import Redirection, nftables_script, proxy_id_of, redirection_of, table_name
 

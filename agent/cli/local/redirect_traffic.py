@@ -11,7 +11,7 @@ from agent.cli.common.client import Json, connect, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.local import nftables
-from agent.net.addresses import has_ipv6
+from agent.system.net.addresses import has_ipv6
 from mesh.errors import ConfigError
 from mesh.redirection import AGENT_PORTS, OUTBOUND_PORT, Redirection, nftables_script
 

@@ -11,9 +11,9 @@ import click
 import msgspec
 
 from agent.cli.common.flags import GoCommand
-from agent.config import FLAGS, KEYS, AgentConfig, Flag, load
-from agent.config.documents import FORMATS
-from agent.parsing.notices import collect_warnings
+from agent.common.config import FLAGS, KEYS, AgentConfig, Flag, load
+from agent.common.config.documents import FORMATS
+from agent.common.parsing.notices import collect_warnings
 from agent.system.capabilities import withhold_from_children
 from agent.system.first_process import leave_to_child
 from agent.system.imports import gc_paused
@@ -44,8 +44,8 @@ def read_configuration(
     Raise ConfigError if it is invalid. If `lenient` is true, invalid settings that an earlier release accepted produce
     warnings, which are stored in the result's `notices`.
     """
-    from agent.definitions import check_definitions
-    from agent.watches.definition import configured_watches
+    from agent.common.definitions import check_definitions
+    from agent.host.watches.definition import configured_watches
     from mesh.errors import ConfigError
 
     with collect_warnings(lenient=lenient) as notices:

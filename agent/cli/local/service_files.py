@@ -4,10 +4,10 @@ from typing import cast
 
 from agent.cli.common.client import Api, Json
 from agent.cli.common.value_file import read_document
-from agent.config.documents import Keys, Origin
-from agent.config.values import RawDefinition
-from agent.definitions import configured_services
-from agent.parsing.strict_json import Block
+from agent.common.config.documents import Keys, Origin
+from agent.common.config.values import RawDefinition
+from agent.common.definitions import configured_services
+from agent.common.parsing.strict_json import Block
 from mesh.errors import ConfigError
 
 _LISTS = ("checks", "upstreams", "paths", "ports")  # the fields of a service definition that are lists of objects

@@ -9,7 +9,7 @@ from agent.cli.common.client import Api, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoGroup, Pair, api_flags
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.service_mesh.exports import export, exported_services, imported_services
-from agent.net.addresses import split_address
+from agent.system.net.addresses import split_address
 
 
 @click.group(cls=GoGroup)

@@ -9,7 +9,7 @@ import click
 from agent.cli.common.flags import F
 
 if TYPE_CHECKING:
-    from agent.migrate.cluster import Cluster
+    from agent.integrations.migrate.cluster import Cluster
 
 _TIMEOUT_S = 120.0
 _HINT = "check that the agent is running, and the values of {0}http-addr and {0}ca-file"
@@ -36,7 +36,7 @@ def consul_flags(function: F) -> F:
 def connect_consul(timeout_s: float = _TIMEOUT_S) -> "Cluster":
     """Create the client for Consul. `timeout_s` must be longer than the wait of any blocking query."""
     from agent.cli.common.client import http_client
-    from agent.migrate.cluster import Cluster
+    from agent.integrations.migrate.cluster import Cluster
 
     address = click.get_current_context().params.get("consul_http_addr")
     if not address:
@@ -47,7 +47,7 @@ def connect_consul(timeout_s: float = _TIMEOUT_S) -> "Cluster":
 def connect_mesh(timeout_s: float = _TIMEOUT_S) -> "Cluster":
     """Create the client for Mesh from the common API flags."""
     from agent.cli.common.client import agent_address, default_params, http_client
-    from agent.migrate.cluster import Cluster
+    from agent.integrations.migrate.cluster import Cluster
 
     return Cluster("Mesh", http_client(agent_address(), timeout_s), default_params(), hint=_HINT.format("-"))
 

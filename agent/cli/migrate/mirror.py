@@ -46,11 +46,11 @@ def mirror(
     """
     import trio
 
-    from agent.logs.lines import agent_log
-    from agent.migrate.mirror.pairing import Pair
-    from agent.migrate.mirror.runner import Mirror
-    from agent.migrate.source import other_tenants
-    from agent.net.addresses import split_address
+    from agent.integrations.migrate.mirror.pairing import Pair
+    from agent.integrations.migrate.mirror.runner import Mirror
+    from agent.integrations.migrate.source import other_tenants
+    from agent.system.logs.lines import agent_log
+    from agent.system.net.addresses import split_address
     from agent.system.process import stop_signals
     from mesh.errors import MeshError, Refused
 

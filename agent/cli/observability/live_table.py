@@ -4,7 +4,6 @@ from typing import Final, Literal, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
 
-from agent.analysis.traffic_metrics import Level, Traffic
 from agent.cli.common.output import printable
 from agent.cli.observability.traffic_view import (
     SORTS,
@@ -17,6 +16,7 @@ from agent.cli.observability.traffic_view import (
     services_table,
     sort_rows,
 )
+from agent.interfaces.analysis.traffic_metrics import Level, Traffic
 
 Style = Level | Literal["title", "selected"]
 

@@ -6,7 +6,6 @@ import sys
 import click
 import msgspec
 
-from agent.analysis.traffic_metrics import Traffic
 from agent.cli.common.client import Api, connect
 from agent.cli.common.failing_hops import find_failing_hop
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
@@ -22,6 +21,7 @@ from agent.cli.observability.traffic_view import (
     sort_rows,
     styled,
 )
+from agent.interfaces.analysis.traffic_metrics import Traffic
 from mesh.model.destinations import is_local
 from mesh.names import fold
 

@@ -11,13 +11,13 @@ import click
 import msgspec
 import trio
 
-from agent.analysis.traffic_metrics import Traffic
 from agent.cli.common.client import Api, CallFailed, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.terminal import Terminal, is_interactive
 from agent.cli.observability.live_table import LiveTable
 from agent.cli.observability.stat import NOT_EXPECTED, show
 from agent.cli.observability.traffic_view import SORTS, Overview
+from agent.interfaces.analysis.traffic_metrics import Traffic
 
 _REFRESH_S = 5.0  # agents sample their counters every ten seconds
 _PATHS = ("/v1/mesh/traffic", "/v1/mesh/overview")

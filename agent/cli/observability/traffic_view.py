@@ -9,8 +9,8 @@ import click
 import msgspec
 from rich.cells import cell_len, set_cell_size
 
-from agent.analysis.traffic_metrics import Level, Traffic, TrafficMetrics
 from agent.cli.common.output import printable
+from agent.interfaces.analysis.traffic_metrics import Level, Traffic, TrafficMetrics
 from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
 

@@ -7,7 +7,7 @@ from agent.cli.common.flags import GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_columns, print_json, print_table
 from agent.cli.common.value_file import read_argument
-from agent.http.api_client import Params
+from agent.common.http.api_client import Params
 
 _SHORT_ID_CHARACTERS = 8
 _TAGS_GAP = " " * 6

@@ -15,7 +15,7 @@ from agent.cli.common.output import print_json, print_table
 from agent.cli.security.agent_tls import ACL_MODE, acl_summary
 
 if TYPE_CHECKING:
-    from agent.backups.snapshot_archive import ArchiveMeta
+    from agent.server.backups.snapshot_archive import ArchiveMeta
 
 _FILENAME_PARTS = {"version": "Version", "dc": "Datacenter", "node": "NodeName"}  # in the agent's Config
 
@@ -42,7 +42,7 @@ def _fail(message: str) -> NoReturn:
 @api_flags
 def save(*, file: Path, facts: str, **_: object) -> None:
     """Save a snapshot of the cluster's state to FILE. Only you can read the file, as it contains the CA's key."""
-    from agent.backups.snapshot_archive import read_archive
+    from agent.server.backups.snapshot_archive import read_archive
     from agent.system.files import replace_file
     from mesh.errors import ProtocolError
 
@@ -122,7 +122,7 @@ def restore(*, file: Path, **_: object) -> None:
 @format_flag
 def inspect(*, file: Path, with_keys: bool, depth: int, prefix: str, output_format: str) -> None:
     """Verify the snapshot in FILE and summarize its contents. Needs no agent."""
-    from agent.backups.snapshot_archive import blocks
+    from agent.server.backups.snapshot_archive import blocks
     from mesh.state.snapshot import contents, contents_by_key
 
     with _open(file) as (meta, state):
@@ -157,7 +157,7 @@ def decode(*, file: Path) -> None:
     """Print the snapshot in FILE as JSON, one object per line. The output includes private keys and KV values."""
     import msgspec
 
-    from agent.backups.snapshot_archive import blocks
+    from agent.server.backups.snapshot_archive import blocks
     from mesh.state.snapshot import frames
 
     with _open(file) as (meta, state):
@@ -175,7 +175,7 @@ def _print_row(name: str, data: object) -> None:
 @contextmanager
 def _open(file: Path) -> Iterator[tuple["ArchiveMeta", IO[bytes]]]:
     """Open and verify a snapshot archive. Exit if it cannot be read."""
-    from agent.backups.snapshot_archive import read_archive
+    from agent.server.backups.snapshot_archive import read_archive
     from mesh.errors import ProtocolError
 
     try:

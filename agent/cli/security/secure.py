@@ -15,7 +15,7 @@ from agent.cli.acl.output import row_of
 from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import GoCommand, api_flags
 from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of, uncertified_agents
-from agent.http.api_client import Params
+from agent.common.http.api_client import Params
 
 KEYRING = "/v1/operator/keyring"
 

@@ -10,10 +10,10 @@ from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_json
 from agent.cli.common.value_file import read_document
-from agent.config.documents import Origin
-from agent.config.values import RawDefinition
-from agent.definitions import configured_entries
-from agent.parsing.notices import collect_warnings
+from agent.common.config.documents import Origin
+from agent.common.config.values import RawDefinition
+from agent.common.definitions import configured_entries
+from agent.common.parsing.notices import collect_warnings
 from mesh.errors import ConfigError
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.state.validation import intentions_of

@@ -27,7 +27,7 @@ from agent.cli.service_mesh.envoy_proxies import (
     register_gateway,
     set_owner,
 )
-from agent.net.addresses import Address
+from agent.system.net.addresses import Address
 from mesh.envoy.bootstrap import JSON_KEYS, BootstrapArguments, PrometheusOptions, bootstrap
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND

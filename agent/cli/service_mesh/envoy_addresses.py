@@ -12,8 +12,8 @@ import click
 
 from agent.cli.common.client import Api, setting
 from agent.cli.service_mesh.envoy_checks import accepts
-from agent.net.addresses import Address, split_address
-from agent.parsing.saved_text import saved_text
+from agent.common.parsing.saved_text import saved_text
+from agent.system.net.addresses import Address, split_address
 from mesh.envoy.bootstrap import AgentAddress
 from mesh.errors import ConfigError
 
@@ -24,8 +24,8 @@ _GRPC_TLS_PORT = 8503
 def flag_address(flag: str, text: str, *, default_port: int | None = None) -> Address:
     """Parse `HOST:PORT`, which may contain a go-sockaddr template. The host of `:PORT` is empty."""
     if "{{" in text:
-        from agent.config.interfaces import interface_addresses
-        from agent.config.sockaddr import expand
+        from agent.common.config.interfaces import interface_addresses
+        from agent.common.config.sockaddr import expand
 
         try:
             text = expand(text, interface_addresses)

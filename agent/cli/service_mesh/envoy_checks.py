@@ -7,8 +7,8 @@ import tempfile
 from collections.abc import Sequence
 from typing import Final
 
-from agent.net.addresses import join_address
-from agent.net.reasons import reason_of
+from agent.system.net.addresses import join_address
+from agent.system.net.reasons import reason_of
 from mesh.envoy.bootstrap import AgentAddress
 
 TIMEOUT_S: Final = 30.0

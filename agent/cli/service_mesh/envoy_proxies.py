@@ -6,7 +6,7 @@ import click
 
 from agent.cli.common.client import Api, Json, segment
 from agent.cli.service_mesh.envoy_addresses import flag_address, is_bindable
-from agent.net.addresses import join_address
+from agent.system.net.addresses import join_address
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, SIDECAR_KIND, TERMINATING_KIND
 from mesh.model.owners import OWNER
 from mesh.names import fold

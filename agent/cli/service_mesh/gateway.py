@@ -10,7 +10,7 @@ import click
 from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, Pair, namespaced_api_flags
 from agent.cli.common.output import printable
-from agent.net.addresses import split_address
+from agent.system.net.addresses import split_address
 from mesh.gateways.default_labels import default_labels
 from mesh.gateways.reports import CHALLENGES, CHECK_NAME, LISTENING, NO_LISTENERS, STARTING
 from mesh.model.catalog import EDGE_KINDS, GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND

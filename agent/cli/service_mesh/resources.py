@@ -14,9 +14,9 @@ from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.manifest_files import read_manifests
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.service_mesh.explanation_view import print_call_explanation, print_url_explanation
-from agent.definitions.access_faults import NOT_DROPPED
-from agent.definitions.resources import Reading, name_of, read_resources
-from agent.http.api_client import is_filtered
+from agent.common.definitions.access_faults import NOT_DROPPED
+from agent.common.definitions.resources import Reading, name_of, read_resources
+from agent.common.http.api_client import is_filtered
 from mesh.errors import ConfigError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import is_local
@@ -543,7 +543,7 @@ def _entry_row(entry: dict[str, Json]) -> dict[str, Json]:
 
 
 def _entry_json(entry: ConfigEntry) -> dict[str, Json]:
-    from agent.api.common.json_forms import config_entry_json
+    from agent.interfaces.api.common.json_forms import config_entry_json
 
     return cast(dict[str, Json], config_entry_json(entry))
 

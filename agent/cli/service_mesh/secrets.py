@@ -7,7 +7,7 @@ import click
 
 from agent.cli.common.client import connect
 from agent.cli.common.flags import FreeCommand, GoGroup, namespaced_api_flags
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from mesh.resources.secret_manifests import TLS_TYPE
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)

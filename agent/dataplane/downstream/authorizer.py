@@ -9,7 +9,7 @@ from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics, Sample
 from agent.dataplane.tls.identity import SidecarIdentity
-from agent.logs.repeats import RepeatedLog
+from agent.system.logs.repeats import RepeatedLog
 from mesh.authz import SourceRule, Verdict
 from mesh.authz.observed import EdgeTable, ObservedListener
 from mesh.authz.rules import reads_addresses

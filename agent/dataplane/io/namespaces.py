@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Final
 
 from agent.dataplane.io.reactor import READABLE, Reactor
-from agent.netns import protocol
-from agent.netns.protocol import SOCKETS_MAX, Added, Dial, Removed, Sockets, close_all
+from agent.system.netns import protocol
+from agent.system.netns.protocol import SOCKETS_MAX, Added, Dial, Removed, Sockets, close_all
 from mesh.errors import ProtocolError
 
 IPV4: Final = int(socket.AF_INET)

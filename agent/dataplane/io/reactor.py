@@ -24,7 +24,7 @@ import trio
 
 from agent.dataplane.io.calibration import typical_event_s
 from agent.dataplane.io.stalled_streams import StalledStreams
-from agent.logs.repeats import RepeatedLog
+from agent.system.logs.repeats import RepeatedLog
 
 _LOG = logging.getLogger("mesh.dataplane")
 

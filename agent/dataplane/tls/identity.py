@@ -9,8 +9,8 @@ from typing import Final, Literal
 from msgspec.structs import replace
 
 from agent.dataplane.tls.contexts import client_context, peer_chain_der, server_context
-from agent.net.key_exchange import quick_curve
 from agent.system.cluster_time import ClusterTime
+from agent.system.net.key_exchange import quick_curve
 from mesh.authz.peers import peer_caller
 from mesh.ca.svid import Role, Svid, check_chain_size, claimed_id, read_svid, verify_chain
 from mesh.errors import InvalidIdentity

@@ -10,7 +10,7 @@ from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.sockets import leave_unpaced
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls
-from agent.net.key_exchange import quick_curve
+from agent.system.net.key_exchange import quick_curve
 from mesh.errors import ConfigError, InvalidIdentity, Unreachable
 from mesh.proxy.liveness import keepalive_of
 from mesh.traffic.policy import PoolPolicy

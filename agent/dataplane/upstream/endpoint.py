@@ -3,7 +3,7 @@
 import logging
 
 from agent.dataplane.upstream.target_base import TargetBase
-from agent.net.listening import is_local
+from agent.system.net.listening import is_local
 from mesh.acl.ports import leads_to
 from mesh.http.head import ResponseHead
 from mesh.proxy.balancing import PeakEwma

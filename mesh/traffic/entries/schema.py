@@ -35,7 +35,7 @@ Partition = Annotated[str, "Present for Consul compatibility; admin partitions a
 SamenessGroup = Annotated[str, "Present for Consul compatibility; sameness groups are not supported"]
 Peer = Annotated[str, "The name of a cluster peer"]
 
-# The name of each type in `agent.definitions.entry_schemas`, and its reader.
+# The name of each type in `agent.common.definitions.entry_schemas`, and its reader.
 LEAVES: Mapping[object, tuple[str, Callable[[Table, str], object]]] = {
     str: ("text", Table.text),
     bool: ("flag", Table.flag),

@@ -11,8 +11,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from agent.analysis.checks import cluster
-from agent.analysis.checks.cluster import (
+from agent.cli.diagnosis import host_findings
+from agent.cli.diagnosis.check import check
+from agent.cli.main import cli
+from agent.host.sidecars.external_proxies import NOT_CONNECTED
+from agent.interfaces.analysis.checks import cluster
+from agent.interfaces.analysis.checks.cluster import (
     AgentSelf,
     AgentsTls,
     Certified,
@@ -29,11 +33,7 @@ from agent.analysis.checks.cluster import (
     Service,
     Usage,
 )
-from agent.analysis.traffic_metrics import ServiceRow, Silent, Traffic
-from agent.cli.diagnosis import host_findings
-from agent.cli.diagnosis.check import check
-from agent.cli.main import cli
-from agent.sidecars.external_proxies import NOT_CONNECTED
+from agent.interfaces.analysis.traffic_metrics import ServiceRow, Silent, Traffic
 from tests.support.host.loopback import free_ports
 
 GIB = 2**30

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.analysis.checks.cluster import Analyzed, check_policies
-from agent.analysis.checks.finding import Finding, config_finding
 from agent.cli.diagnosis.check import sort_findings
+from agent.interfaces.analysis.checks.cluster import Analyzed, check_policies
+from agent.interfaces.analysis.checks.finding import Finding, config_finding
 
 MANUAL = (Path(__file__).parents[3] / "docs/reference/resources.md").read_text()
 LEVELS = dict(re.findall(r"^\| `([a-z-]+)` \|.*\| (warning|failure|unknown) \|$", MANUAL, re.MULTILINE))

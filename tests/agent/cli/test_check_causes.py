@@ -6,16 +6,16 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import pytest
 
-from agent.analysis.checks import cluster, connection
-from agent.analysis.checks.cluster import AgentSelf, Analyzed, Health, Member, Overview, Server, Service
-from agent.analysis.checks.connection import Gauge, Metrics, check_connection, has_subscriptions
-from agent.analysis.checks.finding import Finding
-from agent.analysis.checks.servers import check_raft_membership
-from agent.analysis.checks.traffic import Call, ExternalCalls, ObservedEgress, check_egress, check_traffic
-from agent.analysis.traffic_metrics import EdgeRow, Silent, Traffic
 from agent.cli.common.client import Api, CallFailed
 from agent.cli.diagnosis.check import sort_findings
 from agent.cli.diagnosis.check_queries import Queries
+from agent.interfaces.analysis.checks import cluster, connection
+from agent.interfaces.analysis.checks.cluster import AgentSelf, Analyzed, Health, Member, Overview, Server, Service
+from agent.interfaces.analysis.checks.connection import Gauge, Metrics, check_connection, has_subscriptions
+from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.checks.servers import check_raft_membership
+from agent.interfaces.analysis.checks.traffic import Call, ExternalCalls, ObservedEgress, check_egress, check_traffic
+from agent.interfaces.analysis.traffic_metrics import EdgeRow, Silent, Traffic
 
 ALIVE, FAILED = 1, 4
 CLIENT = Member("c1", ALIVE, {"role": "node"})

@@ -6,7 +6,7 @@ from agent.cli.coordination.kv import put
 from agent.cli.local.run_agent import agent
 from agent.cli.main import cli
 from agent.cli.service_mesh.resources import get
-from agent.config import FLAGS
+from agent.common.config import FLAGS
 
 
 @pytest.mark.parametrize(

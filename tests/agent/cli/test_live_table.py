@@ -3,7 +3,6 @@
 import pytest
 from rich.cells import cell_len
 
-from agent.analysis.traffic_metrics import EdgeRow, ServiceRow, Silent, Traffic, TrafficMetrics
 from agent.cli.observability.live_table import LiveTable
 from agent.cli.observability.traffic_view import (
     Overview,
@@ -15,6 +14,7 @@ from agent.cli.observability.traffic_view import (
     services_table,
     sort_rows,
 )
+from agent.interfaces.analysis.traffic_metrics import EdgeRow, ServiceRow, Silent, Traffic, TrafficMetrics
 
 
 def edge(source: str, destination: str, requests: int, failed: int = 0, **fields: object) -> EdgeRow:

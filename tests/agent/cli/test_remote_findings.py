@@ -2,12 +2,12 @@
 
 import pytest
 
-from agent.analysis.checks.cluster import Overview
-from agent.analysis.checks.remote_clusters import Peering, RemoteCluster, check_remote_clusters
-from agent.analysis.checks.traffic import check_traffic
-from agent.analysis.traffic_metrics import EdgeRow, FailingHop, ServiceRow, Traffic
 from agent.cli.common.failing_hops import failing_hop
 from agent.cli.observability import traffic_view
+from agent.interfaces.analysis.checks.cluster import Overview
+from agent.interfaces.analysis.checks.remote_clusters import Peering, RemoteCluster, check_remote_clusters
+from agent.interfaces.analysis.checks.traffic import check_traffic
+from agent.interfaces.analysis.traffic_metrics import EdgeRow, FailingHop, ServiceRow, Traffic
 from mesh.federation import import_problem
 
 EDGE = EdgeRow(source="web", destination="api@dc2", requests=10, failed=10)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.analysis.checks.replication import EntryReplication, Restriction, check_entry_replication
+from agent.interfaces.analysis.checks.replication import EntryReplication, Restriction, check_entry_replication
 
 
 def findings(primary="dc1", *, enabled=True, **fields):

@@ -2,16 +2,16 @@
 
 import pytest
 
-from agent.analysis.checks.cluster import AgentSelf, Member
-from agent.analysis.checks.settings import (
+from agent.cluster.gossip.security_tags import security_tags
+from agent.cluster.gossip.servers import CLIENT_ROLE, SERVER_ROLE, VERSION_TAG
+from agent.common.config import load
+from agent.interfaces.analysis.checks.cluster import AgentSelf, Member
+from agent.interfaces.analysis.checks.settings import (
     AuthMethod,
     check_auth_method,
     check_intention_policies,
     check_server_settings,
 )
-from agent.config import load
-from agent.gossip.security_tags import security_tags
-from agent.gossip.servers import CLIENT_ROLE, SERVER_ROLE, VERSION_TAG
 
 DENY, ALLOW = 'default_intention_policy = "deny"', 'default_intention_policy = "allow"'
 OLDER = None

@@ -9,15 +9,14 @@ from contextlib import suppress
 import pytest
 import trio
 
-from agent.ca.agent_authority import trust_of
-from agent.ca.agent_certificate import FILE, load_identity
 from agent.cluster import trust
+from agent.cluster.ca.agent_certificate import FILE, load_identity
+from agent.cluster.gossip.servers import parse_server
 from agent.cluster.joining import joined_by_token
-from agent.config import AgentConfig
-from agent.gossip.servers import parse_server
-from agent.rpc import RpcPool, open_connection
-from agent.rpc.caller import Caller
-from agent.rpc.calls import (
+from agent.common.config import AgentConfig
+from agent.common.rpc import RpcPool, open_connection
+from agent.common.rpc.caller import Caller
+from agent.common.rpc.calls import (
     CALLS,
     AgentTlsCall,
     ApplyCall,
@@ -28,8 +27,9 @@ from agent.rpc.calls import (
     RotateAuthority,
     StatusCall,
 )
-from agent.rpc.frames import Purpose
-from agent.rpc.port_tls import PortTls, Shown
+from agent.common.rpc.frames import Purpose
+from agent.common.rpc.port_tls import PortTls, Shown
+from agent.server.ca.agent_authority import trust_of
 from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import MeshError, OutcomeUnknown, Refused, Unreachable
@@ -92,7 +92,7 @@ async def test_a_revoked_machine_is_denied_within_a_second():
 
 
 async def test_datacenters_exchange_their_agent_cas_before_they_require_mtls(monkeypatch):
-    monkeypatch.setattr(trust, "INTRODUCTION_INTERVAL_S", 0.1)
+    monkeypatch.setattr("agent.server.trust.INTRODUCTION_INTERVAL_S", 0.1)
     async with world(expect=1) as here, world(expect=1) as there:
         near = await here.start_server("s1", wan_port=0)
         away = await there.start_server("s1", wan_port=0, datacenter="dc2")

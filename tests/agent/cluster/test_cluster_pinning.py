@@ -6,7 +6,7 @@ import msgspec
 import trio
 
 from agent.cluster.cluster_pinning import BESIDE_S, ClusterPinning
-from agent.gossip.servers import CLUSTER_TAG, ServerList
+from agent.cluster.gossip.servers import CLUSTER_TAG, ServerList
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft
 from mesh.gossip.members import Member
 from tests.support.agents.flaky_servers import member

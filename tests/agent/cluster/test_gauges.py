@@ -2,9 +2,10 @@
 
 import re
 
-from agent.cluster.gauges import add_member_gauges, add_process_gauges, add_state_gauges
-from agent.rpc.calls import JoinCall
-from agent.telemetry import Metrics
+from agent.cluster.gauges import add_member_gauges, add_process_gauges
+from agent.common.rpc.calls import JoinCall
+from agent.common.telemetry import Metrics
+from agent.server.gauges import add_state_gauges
 from mesh.errors import Refused
 from mesh.gateways.acme.orders import Order, order_document
 from mesh.gossip.members import Member

@@ -6,12 +6,11 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.ca.agent_authority import REPEAT_S
-from agent.ca.agent_certificate import load_identity, save_identity
+from agent.cluster.ca.agent_certificate import load_identity, save_identity
+from agent.cluster.gossip.keyring_file import KeyringFile
 from agent.cluster.joining import joined_by_token, parse_join_token
-from agent.config import AgentConfig
-from agent.gossip.keyring_file import KeyringFile
-from agent.rpc.calls import (
+from agent.common.config import AgentConfig
+from agent.common.rpc.calls import (
     CALLS,
     AgentTlsCall,
     CreateJoinToken,
@@ -21,7 +20,8 @@ from agent.rpc.calls import (
     ShowAgentTls,
     TrustCall,
 )
-from agent.rpc.server import RpcServer
+from agent.common.rpc.server import RpcServer
+from agent.server.ca.agent_authority import REPEAT_S
 from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import ConfigError, Refused
@@ -112,7 +112,7 @@ async def test_a_used_up_token_repeats_only_the_same_join(change):
 
 
 async def test_the_joins_of_other_hosts_do_not_end_a_joining_hosts_connection(monkeypatch, caplog):
-    monkeypatch.setattr("agent.rpc.server.RETURN_S", 0.0)
+    monkeypatch.setattr("agent.common.rpc.server.RETURN_S", 0.0)
     async with world(expect=1) as cluster:
         server = await closed(cluster)
         token = await token_of(server, uses=30)

@@ -6,9 +6,9 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from agent.cluster.trust import hold_s
-from agent.gossip.servers import ServerList
-from agent.rpc.calls import AgentTlsCall, CreateJoinToken, JoinCall, RevokeAgent, TrustCall
+from agent.cluster.gossip.servers import ServerList
+from agent.common.rpc.calls import AgentTlsCall, CreateJoinToken, JoinCall, RevokeAgent, TrustCall
+from agent.server.trust import hold_s
 from mesh.ca import agents
 from mesh.errors import Refused
 from mesh.gossip.events import MemberJoined, MemberReaped, MemberUpdated

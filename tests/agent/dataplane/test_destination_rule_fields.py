@@ -414,11 +414,11 @@ ROWS = [
 ]
 # Fields whose effect needs a peer that stops responding. The tests check the translation, and then the pings.
 PINGS = (
-    "tests/agent/sidecars/test_connection_settings.py::test_a_destination_rule_sets_tcp_and_http_timeouts_separately",
+    "tests/agent/host/sidecars/test_connection_settings.py::test_a_destination_rule_sets_tcp_and_http_timeouts_separately",
     "tests/agent/dataplane/test_dead_peers.py::test_http2_pings_detect_a_peer_that_does_not_respond",
 )
 ELSEWHERE = {f"trafficPolicy.connectionPool.http.http2KeepAlive.{name}": PINGS for name in ("interval", "timeout")}
-EXTERNAL = "tests/agent/sidecars/test_external_hosts.py::test_"
+EXTERNAL = "tests/agent/host/sidecars/test_external_hosts.py::test_"
 ELSEWHERE |= {
     field: (EXTERNAL + test,)
     for test, fields in {

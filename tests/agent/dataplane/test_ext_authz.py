@@ -10,9 +10,9 @@ import msgspec
 import pytest
 import trio
 
-from agent.config.hcl import parse_hcl
-from agent.definitions.config_entry import checked_config_entry
-from agent.definitions.resources import read_resources
+from agent.common.config.hcl import parse_hcl
+from agent.common.definitions.config_entry import checked_config_entry
+from agent.common.definitions.resources import read_resources
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz.consul import extensions_of
 from mesh.model.command import EntriesApply

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from agent.dataplane.tls.contexts import server_context
-from agent.net.key_exchange import offered_groups
+from agent.system.net.key_exchange import offered_groups
 from mesh.proxy.sidecar_config import EndpointConfig
 from tests.support.host.loopback import free_ports
 from tests.support.sidecars.mesh_pair import Pair

@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.definitions.config_entry import checked_config_entry, config_entry
+from agent.common.definitions.config_entry import checked_config_entry, config_entry
 from mesh.envoy.options import Options
 from mesh.envoy.render import render
 from mesh.errors import Refused

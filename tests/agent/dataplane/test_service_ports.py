@@ -6,11 +6,11 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.analysis.changes import traffic_changes
-from agent.analysis.checks.traffic_config import analyse
-from agent.analysis.explanation import ExplainedRequest, explain
-from agent.definitions.resources import read_resources
-from agent.rpc.calls import EdgesGathered
+from agent.common.definitions.resources import read_resources
+from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.analysis.changes import traffic_changes
+from agent.interfaces.analysis.checks.traffic_config import analyse
+from agent.interfaces.analysis.explanation import ExplainedRequest, explain
 from tests.support.resources.field_table import manifest
 from tests.support.resources.shaped_documents import TEXTS
 from tests.support.sidecars.port_mesh import CLOSED, REQUEST, client_hello, exchange, port_mesh

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from agent.sidecars import Tracing
+from agent.host.sidecars import Tracing
 from mesh.model.command import VirtualIpsBegin
 from mesh.resources.kinds import MESH_SETTINGS
 from tests.support.credentials import issuers
@@ -403,18 +403,18 @@ async def test_telemetry_and_mesh_settings_take_effect(autojump_clock, tmp_path)
 
 # -- coverage
 
-EXTERNAL_TESTS = "tests/agent/sidecars/test_external_hosts.py"
+EXTERNAL_TESTS = "tests/agent/host/sidecars/test_external_hosts.py"
 ELSEWHERE = {
     "RequestAuthentication": {
         "jwtRules.jwksUri": "tests/e2e/test_tokens.py::test_resources_specify_trusted_jwt_issuers_and_required_jwts",
-        "jwtRules.timeout": "tests/agent/jwks/test_key_sets.py::test_a_slow_or_dead_url_times_out",
+        "jwtRules.timeout": "tests/agent/cluster/jwks/test_key_sets.py::test_a_slow_or_dead_url_times_out",
     },
     "ServiceEntry": {
         "addresses": "tests/agent/dataplane/test_workload_policy_fields.py::test_sidecar_fields_take_effect",
         "ports.protocol": f"{EXTERNAL_TESTS}::test_a_ports_protocol_decides_how_it_is_served",
         "endpoints.labels.*": f"{EXTERNAL_TESTS}::test_subsets_select_endpoints_and_have_their_own_policies",
         "subjectAltNames": f"{EXTERNAL_TESTS}::test_the_rules_names_replace_those_of_the_entry",
-        "resolution": "tests/agent/sidecars/test_outside.py::test_a_virtual_address_leads_to_the_name",
+        "resolution": "tests/agent/host/sidecars/test_outside.py::test_a_virtual_address_leads_to_the_name",
     },
 }
 # These have no effect, and cause a note.

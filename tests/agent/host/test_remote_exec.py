@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from agent.gossip.user_events import UserEvent
+from agent.cluster.gossip.user_events import UserEvent
 from agent.host.remote_exec import RemoteExecutor
 from mesh.model.acl import AclMode
 from mesh.model.catalog import Node

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from agent.raft.leadership import Hold, Leadership
+from agent.server.raft.leadership import Hold, Leadership
 from mesh.errors import NoLeader
 from mesh.raft.ready import LeadershipChanged
 

@@ -18,9 +18,9 @@ from pathlib import Path
 
 import trio
 
-from agent.kubernetes.cni.client import CniClient
-from agent.netns import protocol
-from agent.netns.namespace import enter_namespace
+from agent.integrations.kubernetes.cni.client import CniClient
+from agent.system.netns import protocol
+from agent.system.netns.namespace import enter_namespace
 from mesh.errors import Unreachable
 from mesh.kubernetes.cni.rules import listening_ports
 from mesh.kubernetes.workload import Workload, WorkloadPort, WorkloadService
@@ -42,7 +42,9 @@ def until(condition):
 
 def build_plugin(folder):
     flags = ("-Os", "-static", "-Wall", "-Wextra", "-Werror")
-    subprocess.run(["gcc", *flags, "-o", folder / "mesh-cni", ROOT / "agent/kubernetes/cni/plugin.c"], check=True)
+    subprocess.run(
+        ["gcc", *flags, "-o", folder / "mesh-cni", ROOT / "agent/integrations/kubernetes/cni/plugin.c"], check=True
+    )
     return folder / "mesh-cni"
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from agent.netns import protocol
-from agent.netns.broker import Broker
-from agent.netns.client import BrokerClient
-from agent.netns.protocol import SOCKETS_MAX, Added, Complete, Dial, Listen, Removed, Slot
+from agent.system.netns import protocol
+from agent.system.netns.broker import Broker
+from agent.system.netns.client import BrokerClient
+from agent.system.netns.protocol import SOCKETS_MAX, Added, Complete, Dial, Listen, Removed, Slot
 from mesh.errors import ConfigError, NotFound
 from mesh.redirection import SOCKET_MARK
 from tests.support.host.namespaces import Host, hosts, needs_namespaces

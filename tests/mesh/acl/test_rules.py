@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from agent.definitions.acl_rules import policy_rules
+from agent.common.definitions.acl_rules import policy_rules
 from mesh.acl.authorizer import RESOURCES, WITHOUT_NAMES, AclAuthorizer
 from mesh.acl.builtin import BUILTIN_POLICIES, TEMPLATES
 from mesh.acl.rules import rule_warnings

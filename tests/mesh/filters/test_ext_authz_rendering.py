@@ -11,7 +11,7 @@ from mesh.model.intention import MODE_KEY
 from mesh.names import ServiceRef
 from mesh.proxyconfig.plain_targets import PlainTargets
 from mesh.proxyconfig.render import render
-from tests.agent.sidecars.sidecar_inputs import facts
+from tests.agent.host.sidecars.sidecar_inputs import facts
 from tests.support.gateways import gateway_api, terminating
 from tests.support.resources.ext_authz import custom, extension, providers
 

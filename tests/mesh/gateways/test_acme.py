@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from mesh.gateways.acme import schedule
 from mesh.gateways.acme.challenges import Confirmations, confirmation, confirmations
 from mesh.gateways.acme.history import history_after, history_document, history_for, limited_order

@@ -7,9 +7,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from agent.definitions.config_entry import checked_config_entry
-from agent.definitions.resources import read_resources
-from agent.parsing.strict_json import MalformedJson
+from agent.common.definitions.config_entry import checked_config_entry
+from agent.common.definitions.resources import read_resources
+from agent.common.parsing.strict_json import MalformedJson
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import Refused
 from mesh.gateways.consul.compiler import ConsulCompiler

@@ -7,7 +7,7 @@ from mesh.model.check import ServiceHealth
 from mesh.model.remotes import Origin, RemoteCluster
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.traffic.credentials import Credential
-from tests.agent.sidecars.sidecar_inputs import ROOT, facts
+from tests.agent.host.sidecars.sidecar_inputs import ROOT, facts
 from tests.support.gateways import gateway_api
 from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
 

@@ -3,7 +3,7 @@
 import msgspec
 from msgspec.structs import replace
 
-from agent.definitions import service_definition
+from agent.common.definitions import service_definition
 from mesh.kubernetes.pod_settings.values import upstream
 from mesh.kubernetes.registration import instances_of
 from mesh.kubernetes.roster import EARLY_S, Roster, SavedRoster

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 import yaml
 
-from agent.definitions.config_entry import checked_config_entry
+from agent.common.definitions.config_entry import checked_config_entry
 from mesh.errors import ConfigError
 from mesh.resources.consul_crds import ENTRY_KINDS, config_entry_of
 

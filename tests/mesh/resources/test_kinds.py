@@ -29,7 +29,7 @@ FIELDS = [
 ]
 # A name for people, the host of a DestinationRule that says nothing else, how a method compares that is not given.
 IDLE = {("http", "match", "name"), ("host",), ("rules", "matches", "method", "type")}
-# These need a certain value, or another field. tests/agent/sidecars/test_external_hosts.py has them.
+# These need a certain value, or another field. tests/agent/host/sidecars/test_external_hosts.py has them.
 CONDITIONAL = {
     ("tls", "clientCertificate"),
     ("tls", "privateKey"),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from mesh.model.config_entry import ConfigEntry
 from mesh.resources.names import SEVERAL_NAMESPACES, meta_namespace
 from mesh.traffic.chain import Instances, compile_chain

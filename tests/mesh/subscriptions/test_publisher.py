@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.acl.resolver import KNOWN_MAX
+from agent.cluster.acl.resolver import KNOWN_MAX
 from mesh.model import command as c
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, TransparentProxy, Upstream, Weights

@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from mesh.model.catalog import Proxy, Service
 from mesh.model.config_entry import RESOURCE
 from mesh.proxyconfig.external import egress_of

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import trio
 
-from agent.netns.broker import Broker
+from agent.system.netns.broker import Broker
 from tests.support.agents.processes import AgentProcess
 
 

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import trio
 
-from agent.cluster import ClientCluster, ServerCluster, open_server
-from agent.config import PORT_OFF, AgentConfig
-from agent.config.values import Performance, Ports
+from agent.cluster.client import ClientCluster
+from agent.common.config import PORT_OFF, AgentConfig
+from agent.common.config.values import Performance, Ports
+from agent.common.telemetry import Metrics
+from agent.server.opening import open_server
+from agent.server.server import ServerCluster
 from agent.system.runtime import Runtime
-from agent.telemetry import Metrics
 from mesh.errors import NoLeader, OutcomeUnknown, Unreachable
 from mesh.gossip.config import TEST, GossipConfig
 from mesh.model.autopilot import AutopilotConfig

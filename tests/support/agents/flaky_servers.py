@@ -2,9 +2,9 @@
 
 import trio
 
-from agent.rpc import RpcServer
-from agent.rpc.caller import UNKNOWN, Caller
-from agent.rpc.calls import CALLS, ApplyCall, ElsewhereCall, encode_read_response
+from agent.common.rpc import RpcServer
+from agent.common.rpc.caller import UNKNOWN, Caller
+from agent.common.rpc.calls import CALLS, ApplyCall, ElsewhereCall, encode_read_response
 from mesh.errors import LimitExceeded, NoLeader, OutcomeUnknown, Throttled
 from mesh.gossip.members import Member
 from mesh.model.command import RESULT_CODEC, Applied

@@ -3,9 +3,9 @@
 import random
 from contextlib import asynccontextmanager
 
-from agent.gossip.driver import GossipDriver
-from agent.http.server import HttpServer, TcpListen
-from agent.http.settings import HttpSettings
+from agent.cluster.gossip.driver import GossipDriver
+from agent.common.http.server import HttpServer, TcpListen
+from agent.common.http.settings import HttpSettings
 from agent.system.runtime import Runtime
 from mesh.gossip.config import TEST
 from mesh.gossip.internal_queries import skip_saving

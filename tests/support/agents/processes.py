@@ -18,7 +18,7 @@ from pathlib import Path
 
 import trio
 
-from agent.workers.process import WorkerDirectory, stored_groups
+from agent.host.workers.process import WorkerDirectory, stored_groups
 from tests.support.agents.workers import cpu_seconds
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address

@@ -4,7 +4,7 @@ import json
 
 from cryptography import x509
 
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from tests.support.credentials.certificates import KEY, LEAF, OTHER_KEY, key_pem, pem
 
 SHOP = LEAF.change(names=(x509.DNSName("shop.example"),), subject="shop.example")

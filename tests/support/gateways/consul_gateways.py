@@ -1,6 +1,6 @@
 """Config entries for the tests of Consul's gateways, and a compiler that keeps its state between changes."""
 
-from agent.definitions.config_entry import config_entry
+from agent.common.definitions.config_entry import config_entry
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.gateways.compiler import GatewayCompiler

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from agent.definitions.resources import Reading, read_resources
+from agent.common.definitions.resources import Reading, read_resources
 from mesh.effective.compiler import ConfigCompiler
 from mesh.gateways.gateway_api.compiler import GatewayApiCompiler
 from mesh.gateways.model import GatewaySet, Listener

@@ -5,7 +5,7 @@ import ssl
 
 from msgspec.structs import replace
 
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from agent.system.memory_files import as_path
 from mesh.effective.compiler import ConfigCompiler
 from mesh.gateways.compiler import GatewayCompiler, served_by

@@ -2,7 +2,7 @@
 
 import json
 
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from mesh.model.config_entry import ConfigEntry
 from mesh.resources.document import Document, entry_of
 from mesh.resources.kinds import KINDS

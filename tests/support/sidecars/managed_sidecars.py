@@ -6,8 +6,8 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from agent.ca.leaves import LeafManager
-from agent.sidecars import HostInputs, SidecarManager, Tracing
+from agent.cluster.ca.leaves import LeafManager
+from agent.host.sidecars import HostInputs, SidecarManager, Tracing
 from mesh.errors import ConfigError, Refused, Unreachable
 from mesh.model.catalog import Node, Proxy, Service, Upstream, Weights
 from mesh.model.check import Check

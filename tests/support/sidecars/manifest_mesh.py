@@ -15,11 +15,11 @@ from unittest import mock
 
 import trio
 
-from agent.ca.leaves import LeafManager
+from agent.cluster.ca.leaves import LeafManager
+from agent.common.definitions.resources import read_resources
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tables import Tables
-from agent.definitions.resources import read_resources
-from agent.sidecars import HostInputs, SidecarManager, Tracing
+from agent.host.sidecars import HostInputs, SidecarManager, Tracing
 from mesh.errors import ConfigError
 from mesh.model.catalog import Node, Proxy, Service, ServicePort, Upstream
 from mesh.model.command import Deregister, EntriesApply, Register

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Mapping
 
 import trio
 
-from agent.definitions import service_definition
-from agent.definitions.sidecar import with_sidecar_port
+from agent.common.definitions import service_definition
+from agent.common.definitions.sidecar import with_sidecar_port
 from mesh.client_hello import parse_client_hello
 from mesh.model.catalog import Node, Service
 from mesh.model.command import Register

@@ -9,8 +9,8 @@ import random
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from agent.definitions.resources import read_resources
-from agent.sidecars.chain_check import check_apply
+from agent.cluster.state.chain_check import check_apply
+from agent.common.definitions.resources import read_resources
 from mesh.errors import Refused
 from tests.support.resources.field_table import manifest
 from tests.support.sidecars.manifest_mesh import ManifestMesh

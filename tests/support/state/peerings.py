@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import trio
 
-from agent.rpc.calls import EstablishCall, GenerateTokenCall
+from agent.common.rpc.calls import EstablishCall, GenerateTokenCall
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import ConfigEntrySet, Register
 from mesh.model.config_entry import ConfigEntry

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import trio
 
-from agent.ca.duties import CertificateAuthority
+from agent.server.ca.duties import CertificateAuthority
 from agent.system.runtime import Runtime
 from mesh.errors import MeshError, NoLeader, Refused, UnknownDatacenter, Unreachable
 from mesh.model.ca import CaConfig, IssuedLeaf

@@ -5,7 +5,7 @@ import json
 import msgspec
 import yaml
 
-from agent.definitions.resources import read_resources
+from agent.common.definitions.resources import read_resources
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Metadata, Object, Service, ServicePort, ServiceSpec
 from mesh.kubernetes.resources.cluster import Cluster

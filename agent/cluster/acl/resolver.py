@@ -1,0 +1,201 @@
+"""The interface for looking up the permissions of an ACL token, and its implementation for servers."""
+
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from agent.common.rpc.calls import ResolvedToken, ResolveTokenCall
+from agent.system.cluster_time import APART_S_MIN, ClusterTime
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
+from mesh.acl.builtin import ANONYMOUS
+from mesh.acl.gateway_tokens import limited_rules
+from mesh.acl.granted import rules_of
+from mesh.errors import Code, NoLeader, UnknownToken
+from mesh.model.acl import ANONYMOUS_ACCESSOR, ANONYMOUS_SECRET, AclMode, AclToken, Default, Mode
+from mesh.state.store import Store
+
+KNOWN_MAX = 4096  # tokens in the cache, at about 4 KiB each
+
+
+_OFF: Final = AclMode()
+_NOT_LOADED: Final = AclMode("deny", "deny")  # ACLs are enforced, but the state does not have them yet
+_NO_TOKENS_YET: Final = (
+    "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
+)
+
+
+class Resolver(Protocol):
+    """The interface for looking up an ACL token's permissions by the token's secret.
+
+    Repeated lookups of a token return the same `AclAuthorizer` object until the token's permissions change.
+    """
+
+    @property
+    def mode(self) -> Mode:
+        """The cluster's ACL mode: `off`, `warn` or `deny`."""
+        ...
+
+    @property
+    def default(self) -> Default:
+        """The cluster's default ACL policy, which applies where no rule matches."""
+        ...
+
+    def known(self, secret: str) -> AclAuthorizer | None:
+        """Return the token's permissions if they are known locally, or None if the caller must await `rights` instead.
+
+        An empty secret means the anonymous token. If the cluster's ACL mode is `off`, every token has all permissions.
+        In the modes `warn` and `deny`, the token's real permissions are returned.
+        """
+        ...
+
+    async def rights(self, secret: str) -> AclAuthorizer:
+        """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
+        ...
+
+
+class CachedToken(NamedTuple):
+    """A cache entry for one ACL token: the server's response to the lookup, and the permissions built from it.
+
+    `row` is the token's record in the state store. It is None on client agents, and for an anonymous token that has no
+    record.
+    """
+
+    answer: ResolvedToken
+    rights: AclAuthorizer
+    row: AclToken | None = None
+
+    @classmethod
+    def made(cls, answer: ResolvedToken, former: "CachedToken | None", row: AclToken | None = None) -> "CachedToken":
+        """Create a cache entry from `answer`, a server's response to an ACL token lookup.
+
+        `former` is the token's previous cache entry, if any. If the permissions have not changed, its `AclAuthorizer`
+        object is reused, because other caches use that object as a key.
+        """
+        if former is not None and replace(former.answer, index=answer.index) == answer:
+            return cls(answer, former.rights, row)
+        return cls(answer, AclAuthorizer(answer.rules, accessor=answer.accessor, default=answer.default), row)
+
+
+class ServerResolver:
+    """A `Resolver` that reads this server's state, and checks with the leader before reporting an unknown token."""
+
+    def __init__(
+        self,
+        store: Store,
+        datacenter: str,
+        time: ClusterTime,
+        ask: Callable[[ResolveTokenCall], Awaitable[ResolvedToken]],
+        *,
+        first: AclMode = _OFF,
+        find: Callable[[str], Awaitable[AclToken]] | None = None,
+        is_caught_up: Callable[[], bool] = lambda: True,
+        was_enforced: bool = False,
+    ) -> None:
+        """Create the resolver.
+
+        `ask` is a function that sends a token lookup to the leader. `first` is the ACL mode (off, warn or deny) to use
+        until the leader of a new cluster has stored a mode. `find` is a function that looks up a secret in the primary
+        datacenter, and raises UnknownToken if there is no such token.
+
+        `is_caught_up` is false from the server's start until it has applied its log. If ACLs were enforced when it
+        stopped (`was_enforced`), they stay enforced meanwhile.
+        """
+        self._is_caught_up = is_caught_up
+        self._was_enforced = was_enforced
+        self._find = find
+        self._store = store
+        self._first = first
+        self._datacenter = datacenter
+        self._unix_time_s = time.unix_time_s
+        self._call = ask
+        self._kept: dict[str, CachedToken] = {}
+        self._table = store.acl
+
+    @property
+    def mode(self) -> Mode:
+        """The cluster's ACL mode: `off`, `warn` or `deny`."""
+        return self._row.mode
+
+    @property
+    def default(self) -> Default:
+        """The cluster's default ACL policy, which applies where no rule matches."""
+        return self._row.default
+
+    @property
+    def _row(self) -> AclMode:
+        store = self._store
+        if self._was_enforced and store.acl.mode.mode != "deny" and not self._is_caught_up():
+            return _NOT_LOADED
+        return store.acl.mode if store.acl.mode.create_index or store.cluster_id else self._first
+
+    def known(self, secret: str) -> AclAuthorizer | None:
+        """Return the token's permissions if this server's own state is enough to resolve it, or else None."""
+        table, mode = self._store.acl, self._row
+        if mode.mode == "off":
+            return ALLOW_ALL
+        if mode is _NOT_LOADED:
+            return None
+        if table is not self._table:  # a snapshot was restored, so indexes may have gone backwards
+            self._table, self._kept = table, {}
+        row, kept = table.token_of(secret or ANONYMOUS_SECRET), self._kept.get(secret)
+        if kept is None or kept.row is not row or kept.answer.index < table.links_index:
+            token = self._token(secret)
+            if token is None:
+                self._kept.pop(secret, None)
+                return None
+            if kept is None and len(self._kept) >= KNOWN_MAX:
+                self._kept.clear()
+            kept = self._kept[secret] = CachedToken.made(self._resolve_token(token), kept, row)
+        if row is not None and row.expires_at_s and self._unix_time_s() >= _end(row):
+            return None
+        return kept.rights
+
+    async def rights(self, secret: str) -> AclAuthorizer:
+        """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
+        found = self.known(secret)
+        return CachedToken.made(await self._call(ResolveTokenCall(secret)), None).rights if found is None else found
+
+    def can_answer(self, call: ResolveTokenCall) -> bool:
+        """Return True if this server can resolve the requested ACL token without asking the leader.
+
+        That requires the token to be in the local state, and the local ACL data to have reached `call.at_index`.
+        """
+        return self._is_caught_up() and self._store.acl.index >= call.at_index and self._token(call.secret) is not None
+
+    async def answer(self, call: ResolveTokenCall) -> ResolvedToken:
+        """Serve an agent's ACL token lookup: return the token's accessor ID and rules.
+
+        Raises UnknownToken if the token does not exist or has expired.
+        """
+        token = self._token(call.secret)
+        if token is None and not self._store.cluster_id:
+            raise NoLeader("the cluster is starting and has not created its first ACL tokens yet; try again")
+        if token is None and self._find is not None:
+            token = await self._find(call.secret)
+        if token is None:
+            raise (
+                UnknownToken
+                if self._store.acl.bootstrapped_at
+                else UnknownToken(_NO_TOKENS_YET, code=Code.ACL_NOT_BOOTSTRAPPED)
+            )
+        return self._resolve_token(token)
+
+    def _resolve_token(self, token: AclToken) -> ResolvedToken:
+        table = self._store.acl
+        accessor = "" if token.accessor == ANONYMOUS_ACCESSOR else token.accessor
+        rules, default = rules_of(token, table, self._datacenter), self._row.default
+        if token.gateway is not None:
+            rules = limited_rules(rules, token.gateway, default)
+        return ResolvedToken(accessor, tuple(rules), default, table.index)
+
+    def _token(self, secret: str) -> AclToken | None:
+        token = self._store.acl.token_of(secret or ANONYMOUS_SECRET)
+        if token is None:
+            return ANONYMOUS if secret in ("", ANONYMOUS_SECRET) else None
+        return None if token.expires_at_s and self._unix_time_s() >= _end(token) else token
+
+
+def _end(token: AclToken) -> float:
+    """Return the Unix time from which a server rejects the token: its expiry time plus a margin for clock skew."""
+    return token.expires_at_s + APART_S_MIN

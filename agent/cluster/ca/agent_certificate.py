@@ -1,0 +1,261 @@
+"""The certificate that this agent uses for RPC with servers, and the CA roots that it trusts.
+
+This module requests, stores and renews the certificate. A server that has the agent CA's key signs its own certificate.
+Other agents request one from a server and must present credentials.
+"""
+
+import hmac
+import logging
+import random
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Protocol
+
+import msgspec
+import trio
+
+from agent.common.rpc.calls import JoinCall, JoinResponse
+from agent.common.rpc.port_tls import PortTls, Shown
+from agent.system.backoff import Backoff
+from agent.system.files import replace_file
+from mesh.ca import agents
+from mesh.ca.agents import proof
+from mesh.errors import MeshError, Refused
+from mesh.model.agent_tls import AgentRole, AgentRoot, AgentTrust
+from mesh.wire import encode
+
+_LOG = logging.getLogger("mesh.ca")
+
+RETRY_S_MIN, RETRY_S_MAX = 0.2, 5.0  # a rebuilt host retries until gossip marks its old instance as gone
+LOOK_S = 3600.0  # interval between checks of the certificate's age
+FILE = "agent-identity.json"
+
+
+class SavedIdentity(msgspec.Struct, frozen=True):
+    """The contents of `agent-identity.json` (mode 0600): the agent's private key, certificate and trusted roots.
+
+    On servers, the field `authority` holds the agent CA's root and key, so that a cluster can start even if all
+    certificates have expired. The field `seeds` holds the servers' gossip addresses if this agent joined with a join
+    token.
+    """
+
+    key_pem: str
+    chain_pem: str = ""
+    trust: AgentTrust = AgentTrust()
+    vouched: tuple[str, ...] = ()
+    authority: AgentRoot | None = None
+    seeds: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:  # omits the key
+        return f"SavedIdentity(is_certified={bool(self.chain_pem)})"
+
+
+def load_identity(folder: Path | None) -> SavedIdentity:
+    """Load the agent's private key and certificate from the identity file in `folder`.
+
+    If the file is missing or unusable, return an identity with a new key and no certificate.
+    """
+    path = None if folder is None else folder / FILE
+    try:
+        if path is not None:
+            saved = msgspec.json.decode(path.read_bytes(), type=SavedIdentity)
+            agents.load_key(saved.key_pem)
+            return saved
+    except FileNotFoundError:
+        pass
+    except (OSError, msgspec.MsgspecError, Refused) as error:
+        _LOG.error("cannot read the identity file %s (%s); requesting a certificate with a new key", path, error)
+    return SavedIdentity(agents.key_pem(agents.new_key()))
+
+
+def save_identity(folder: Path, identity: SavedIdentity) -> None:
+    """Replace the identity file atomically and fsync it. Raises OSError."""
+    replace_file(folder / FILE, msgspec.json.encode(identity))
+
+
+def first_shown(saved: SavedIdentity, node: str, now_s: float) -> Shown:
+    """Return the certificate to present at startup: the saved one, or else a self-signed one."""
+    if saved.chain_pem:
+        return Shown(saved.chain_pem, saved.key_pem, is_certified=True)
+    key = agents.load_key(saved.key_pem)
+    return Shown(agents.self_signed(key, node, serial_number=1, now_s=now_s), saved.key_pem, is_certified=False)
+
+
+class TrustSource(Protocol):
+    """The interface through which an agent gets its certificate and trust settings (CA roots and revocations)."""
+
+    def authority(self) -> AgentRoot | None:
+        """Return the agent CA's active root certificate with its private key, or None if this agent lacks the key."""
+        ...
+
+    async def next(self, known: AgentTrust, until: float) -> AgentTrust | None:
+        """Wait for trust settings (CA roots and revocations) that are newer than `known`, and return them.
+
+        Return None if the deadline `until` passes first.
+        """
+        ...
+
+    async def ready(self) -> None:
+        """Wait until a CA is available to sign a certificate."""
+        ...
+
+    async def join(self, call: JoinCall) -> JoinResponse:
+        """Request a certificate from a server."""
+        ...
+
+
+class AgentCertificate:
+    """A task that renews this agent's RPC certificate and keeps its trusted CA roots and revocations up to date."""
+
+    def __init__(
+        self,
+        port: PortTls,
+        source: TrustSource,
+        saved: SavedIdentity,
+        *,
+        node: str,
+        role: AgentRole,
+        datacenter: str,
+        folder: Path | None,
+        unix_time_s: Callable[[], float],
+        rng: random.Random,
+        gossip_keys: Callable[[], Sequence[bytes]],
+        tell: Callable[[], None],
+        on_failure: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Create the task. `tell` is called whenever the agent obtains a certificate, and `on_failure` if it cannot."""
+        self._on_failure = on_failure
+        self._port = port
+        self._source = source
+        self._saved = saved
+        self._node = node
+        self._role: AgentRole = role
+        self._datacenter = datacenter
+        self._folder = folder
+        self._unix_time_s = unix_time_s
+        self._rng = rng
+        self._gossip_keys = gossip_keys
+        self._notify = tell
+        self._has_update = trio.Event()
+
+    async def run(self) -> None:
+        """Obtain and renew this agent's certificate, and save each change to disk, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_saved)
+            await self._keep_valid()
+
+    async def _keep_valid(self) -> None:
+        backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, self._rng)
+        if self._port.shown.is_certified:
+            self._notify()
+        while True:
+            try:
+                if self._needs_certificate():
+                    await self._certify()
+                    self._notify()
+                self._has_update.set()
+                trust = await self._source.next(self._port.trust, trio.current_time() + LOOK_S)
+                if trust is not None:
+                    self._port.change(trust=trust)
+                backoff.reset()
+            except MeshError as error:
+                pause_s = backoff.fail()
+                if self._needs_certificate():
+                    self._on_failure()
+                level = logging.ERROR if isinstance(error, Refused) and backoff.failures in (1, 10) else logging.DEBUG
+                _LOG.log(level, "this agent has no valid certificate for the cluster: %s", error)
+                await trio.sleep(pause_s)
+
+    def _needs_certificate(self) -> bool:
+        """Return whether the certificate is missing, due for renewal, or not signed by the active root."""
+        shown, trust = self._port.shown, self._port.trust
+        if self._port.given.shown is not None:
+            return False  # the operator manages the certificate
+        if not shown.is_certified:
+            return True
+        certificate = agents.load_pem(shown.chain_pem)
+        begin_s, end_s = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+        is_old = self._unix_time_s() > begin_s + agents.RENEWAL_SHARE * (end_s - begin_s)
+        return is_old or not agents.is_signed_by(certificate, trust.roots[:1])
+
+    async def _certify(self) -> None:
+        key = agents.load_key(self._saved.key_pem)
+        csr_der = agents.request(key, self._node)
+        self._port.renew_contexts()
+        await self._source.ready()
+        authority = self._source.authority()
+        if authority is not None:
+            trust = await self._source.next(self._port.trust, trio.current_time()) or self._port.trust
+            chain_pem = agents.sign(
+                authority,
+                agents.load_request(csr_der),
+                self._role,
+                node=self._node,
+                datacenter=self._datacenter,
+                cluster_id=trust.cluster_id,
+                serial_number=self._rng.getrandbits(120) | 1,
+                now_s=self._unix_time_s(),
+            )
+        else:
+            chain_pem, trust = await self._request_certificate(csr_der)
+        self._port.change(shown=Shown(chain_pem, self._saved.key_pem, is_certified=True), trust=trust)
+        _LOG.info("this agent has obtained a new certificate from the cluster's CA")
+
+    async def _request_certificate(self, csr_der: bytes) -> tuple[str, AgentTrust]:
+        """Request a certificate from a server, and return it with the cluster's CA roots and revocations.
+
+        Raises Refused if the request is denied or the server cannot be authenticated, and an RPC error if the call
+        fails.
+        """
+        keys = self._gossip_keys()
+        response = await self._source.join(
+            JoinCall(
+                csr_der,
+                self._node,
+                self._role,
+                certificate_pem=self._port.shown.chain_pem if self._port.shown.is_certified else "",
+                key_proof=proof(keys[0], "join", csr_der) if keys else b"",
+            )
+        )
+        known = self._port.trust.roots
+        proven = any(
+            hmac.compare_digest(proof(key, "trust", csr_der + encode(response.trust.roots)), response.proof)
+            for key in keys
+        )
+        if keys and not known and not proven:
+            raise Refused("the server that answered does not have this cluster's gossip key")
+        return response.certificate_pem, response.trust
+
+    async def _keep_saved(self) -> None:
+        """Write the agent's certificate, CA roots and revocations to disk whenever they change, until cancelled.
+
+        This is a separate task, so that a slow disk cannot delay a revocation.
+        """
+        while True:
+            await self._has_update.wait()
+            self._has_update = trio.Event()
+            await self._save()
+
+    async def _save(self) -> None:
+        port = self._port
+        if self._folder is None or not port.shown.is_certified or port.given.shown is not None:
+            return
+        wanted = SavedIdentity(
+            port.shown.key_pem,
+            port.shown.chain_pem,
+            port.trust,
+            tuple(sorted(port.vouched)),
+            self._source.authority(),
+            self._saved.seeds,
+        )
+        if wanted == self._saved:
+            return
+        try:
+            await trio.to_thread.run_sync(save_identity, self._folder, wanted)
+            self._saved = wanted
+        except OSError as error:
+            _LOG.warning(
+                "cannot save this agent's certificate to %s, so the agent must request a new one after a restart: %s",
+                self._folder / FILE,
+                error,
+            )

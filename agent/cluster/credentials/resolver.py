@@ -1,0 +1,167 @@
+"""The task that keeps one `CredentialRef` of one proxy resolved."""
+
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+import trio
+
+from agent.cluster.credentials.files import CertificateFiles
+from agent.cluster.state.backends.server_calls import Datacenter
+from agent.cluster.state.follow import follow
+from agent.common.rpc.calls import PrivateKeyCall
+from agent.system.backoff import Backoff
+from mesh.ca.key_pairs import matching_key_pem
+from mesh.errors import ConfigError, MeshError, NotFound, PermissionDenied, Refused, UnknownToken
+from mesh.gateways.certificates import entry_key, material_in, missing_problem, unusable_ca, unusable_certificate
+from mesh.gateways.key_access import FileKeyRule
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.query import GetConfigEntry, IndexedResult
+from mesh.traffic.credentials import Credential, CredentialRef
+from mesh.traffic.entries.gateways import FileCertificate
+
+FILE_POLL_S: Final = 1.0
+FILE_READ_S_MAX: Final = 10.0  # a network file system may hang
+KEY_RETRY_S_MIN: Final = 0.05
+KEY_RETRY_S_MAX: Final = 5.0
+CATALOG_DELAY_S: Final = 3.0  # a new proxy is not in the catalog yet, so its first rejections are not reported
+
+_FILE_THREADS: Final = trio.CapacityLimiter(4)
+
+
+@dataclass(frozen=True)
+class ResolverContext:
+    """The parts of the agent that resolvers use. `token_of` returns the token that registered a proxy.
+
+    `authorize_file` raises a MeshError unless a proxy may have the key in a file. None allows every key.
+    """
+
+    backend: Datacenter
+    node: str
+    token_of: Callable[[str], str]
+    folders: Callable[[], Sequence[str]]
+    rng: random.Random
+    authorize_file: Callable[["Use"], Awaitable[None]] | None = None
+
+
+class Use(NamedTuple):
+    """A proxy's use of a reference: as a certificate with its key, or as a CA bundle."""
+
+    proxy_id: str
+    ref: CredentialRef
+    with_key: bool
+    rule: FileKeyRule = FileKeyRule()
+
+
+class Resolver:
+    """The contents of one reference. `credential` is None while they are loading.
+
+    If new contents cannot be obtained, the last good ones stay in use, and `warning` has the cause.
+    """
+
+    def __init__(self, use: Use, surroundings: ResolverContext, on_change: Callable[[], None]) -> None:
+        self._use = use
+        self._context = surroundings
+        self._on_change = on_change
+        self._entry: ConfigEntry | None = None
+        self._entry_changed = trio.Event()
+        self.credential: Credential | None = None
+        self.warning = ""
+
+    async def run(self) -> None:
+        """Follow the reference until cancelled."""
+        ref, backend = self._use.ref, self._context.backend
+        if ref.kind == "files":
+            await self._follow_files(ref)
+        async with trio.open_nursery() as nursery:
+            query = GetConfigEntry(*entry_key(ref))
+            nursery.start_soon(lambda: follow(backend, query, self._receive, rng=self._context.rng))
+            await self._entry_changed.wait()
+            while True:
+                self._entry_changed = trio.Event()
+                async with trio.open_nursery() as of_version:
+                    of_version.start_soon(self._resolve, self._entry)
+                    await self._entry_changed.wait()
+                    of_version.cancel_scope.cancel()
+
+    def _receive(self, result: IndexedResult[ConfigEntry | None]) -> None:
+        if result.value is None or result.value != self._entry:
+            self._entry = result.value
+            self._entry_changed.set()
+
+    async def _resolve(self, entry: ConfigEntry | None) -> None:
+        ref = self._use.ref
+        if entry is None:
+            self._set(Credential(problem=missing_problem(ref).message))
+        elif entry.kind == "file-system-certificate":
+            paths = FileCertificate.of(entry)
+            await self._follow_files(
+                CredentialRef("files", certificate_file=paths.certificate, key_file=paths.private_key)
+            )
+        elif problem := (unusable_certificate if self._use.with_key else unusable_ca)(ref, material_in(entry)):
+            self._set(Credential(problem=problem.message))
+        elif self._use.with_key:
+            await self._fetch_key()
+        else:
+            material = material_in(entry)
+            self._set(Credential(ca_pem=material.ca, crl_pem=material.crl))
+
+    async def _fetch_key(self) -> None:
+        """Request the certificate with its key until the servers grant it."""
+        (proxy_id, ref, *_), context = self._use, self._context
+        started, backoff = trio.current_time(), Backoff(KEY_RETRY_S_MIN, KEY_RETRY_S_MAX, context.rng)
+        while True:
+            backend = context.backend.on_behalf(context.token_of(proxy_id))
+            try:
+                material = material_in(await backend.ask(PrivateKeyCall(ref, context.node, proxy_id)))
+                key = matching_key_pem(material.certificate, material.key)
+            except (ConfigError, NotFound, PermissionDenied, Refused, UnknownToken) as error:
+                if not isinstance(error, NotFound) or trio.current_time() - started >= CATALOG_DELAY_S:
+                    self._fail(f"{ref}: this agent cannot obtain the private key: {error}")
+            except MeshError:
+                pass  # the servers are unreachable, and workers keep the certificate that they have
+            else:
+                self._set(Credential(material.certificate, key, material.ca, material.crl))
+                return
+            await backoff.sleep()
+
+    async def _follow_files(self, ref: CredentialRef) -> None:
+        files = CertificateFiles(ref, with_key=self._use.with_key)
+        while True:
+            await self._wait_for_permission()
+            found = Credential(problem=f"{ref} cannot be read: the file system does not respond")
+            with trio.move_on_after(FILE_READ_S_MAX):
+                found = await trio.to_thread.run_sync(
+                    files.load, self._context.folders(), abandon_on_cancel=True, limiter=_FILE_THREADS
+                )
+            if found.problem:
+                self._fail(found.problem)  # certificate and key are often replaced one after the other
+            else:
+                self._set(found)
+            await trio.sleep(FILE_POLL_S)
+
+    async def _wait_for_permission(self) -> None:
+        """Return once the proxy may have the key in its file. A denial withdraws the key."""
+        authorize = self._context.authorize_file
+        while authorize is not None:
+            try:
+                return await authorize(self._use)
+            except (PermissionDenied, UnknownToken) as error:
+                self._set(Credential(problem=f"{self._use.ref}: this proxy may not have the private key: {error}"))
+            except MeshError:  # the servers are unreachable, so the last decision stays
+                if self.credential is not None and not self.credential.problem:
+                    return None
+            await trio.sleep(FILE_POLL_S)
+        return None
+
+    def _fail(self, problem: str) -> None:
+        if self.credential is None or self.credential.problem:
+            self._set(Credential(problem=problem))
+        else:
+            self._set(self.credential, f"{problem}; the previous contents stay in use")
+
+    def _set(self, credential: Credential, warning: str = "") -> None:
+        if (credential, warning) != (self.credential, self.warning):
+            self.credential, self.warning = credential, warning
+            self._on_change()

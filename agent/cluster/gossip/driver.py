@@ -1,0 +1,572 @@
+"""The gossip driver: UDP for probes and broadcasts, TCP for push-pull state exchange, both on one port."""
+
+import ipaddress
+import logging
+import os
+import random
+import socket
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+
+import trio
+
+from agent.cluster.gossip.streams import GossipStreams, TruncatedStream
+from agent.common.parsing.error_texts import code_of_text
+from agent.system.gate import Gate
+from agent.system.logs.repeats import RepeatedLog
+from agent.system.net.addresses import join_address
+from agent.system.net.endpoints import bind_sockets, resolve
+from mesh.coordinate import Coordinate
+from mesh.errors import ConfigError, ProtocolError, Unreachable
+from mesh.gossip.admission import AdmissionRule, admit_all
+from mesh.gossip.config import GossipConfig
+from mesh.gossip.events import GossipEvent, MemberEvent, NameConflicted, QueryReceived
+from mesh.gossip.internal_queries import KeepKeys, skip_saving
+from mesh.gossip.keyring import NONCE_BYTES, Keyring
+from mesh.gossip.lamport import Clocks
+from mesh.gossip.members import Member
+from mesh.gossip.messages import Ack
+from mesh.gossip.node import GossipNode
+from mesh.gossip.outputs import (
+    BroadcastFinished,
+    ConnectAndPing,
+    ConnectAndPushPull,
+    LeaveCompleted,
+    Notice,
+    QueryAnswered,
+    QueryEnded,
+    SendDatagram,
+)
+from mesh.gossip.packet import DATAGRAM_BYTES_MAX
+from mesh.gossip.serf import RetentionRule, keep_as_configured
+from mesh.gossip.stream import PushPull, StreamError
+from mesh.gossip.wire_error import WireError
+
+_LOG = logging.getLogger("mesh.gossip")
+
+_STATE_EXCHANGES = Gate()
+
+# Limits on concurrent streams. The inbound limit is memberlist's cap on concurrent push-pulls.
+INBOUND_STREAMS_MAX = 128
+INBOUND_STREAMS_PER_HOST_MAX = 32  # keeps one host from occupying all inbound streams
+OUTBOUND_STREAMS_MAX = 32
+# Packets read before other tasks get a turn.
+_DATAGRAM_BATCH = 64
+_ACCEPT_RETRY_S = 0.1
+_JOIN_CONCURRENCY = 8
+_QUIET_REASONS = frozenset({"refuted", "probe-failed", "stall"})
+
+
+class QueryResult:
+    """The outcome of a Serf query: the members that acknowledged it, and the responses by member name."""
+
+    def __init__(self) -> None:
+        self.acks: set[str] = set()
+        self.answers: dict[str, bytes] = {}
+        self.ended = trio.Event()
+
+
+class GossipDriver:
+    """One agent's member of one gossip pool: it runs the gossip protocol on a UDP and a TCP socket.
+
+    - `bind` and `advertise` are (IP address, port) pairs. If the bind port is 0, a free port is chosen. If the
+      advertise port is 0, the bound port is advertised.
+    - `on_event` is called with each gossip event, in order, from the driver's tasks. It must not block or raise.
+    - `keys` are AES keys of 16, 24 or 32 bytes. The first one encrypts outgoing messages. Without keys, gossip is
+      plaintext. The keys are held in the `keyring` attribute, which may be changed at any time.
+    - `keep_keys` is a function that saves the keys. It is called when a keyring operation in the pool changes them.
+    - `admit` is a function that can reject a member by its name and tags.
+    - `retention` is a function that determines how long a member stays listed after it fails or leaves.
+
+    Raises ConfigError for invalid keys or addresses, and LimitExceeded if the encoded tags exceed 512 bytes.
+    """
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        bind: tuple[str, int],
+        advertise: tuple[str, int],
+        tags: Mapping[str, str],
+        config: GossipConfig,
+        keys: Sequence[bytes] = (),
+        rng: random.Random,
+        on_event: Callable[[GossipEvent], None],
+        admit: AdmissionRule = admit_all,
+        retention: RetentionRule = keep_as_configured,
+        keep_keys: KeepKeys = skip_saving,
+    ) -> None:
+        for label, host in (("bind", bind[0]), ("advertise", advertise[0])):
+            try:
+                ipaddress.ip_address(host)
+            except ValueError as error:
+                raise ConfigError(f"gossip {label} address {host!r} is not an IP address") from error
+        self._name = name
+        self._bind = bind
+        self._advertise = advertise
+        self._tags = dict(tags)
+        self._config = config
+        self.keyring = Keyring(keys, partial(os.urandom, NONCE_BYTES)) if keys else None
+        self._rng = rng
+        self._on_event = on_event
+        self._admit = admit
+        self._retention = retention
+        self._keep_keys = keep_keys
+        self.join_error = ""
+        """The error for each address of the latest join, or "" if that join succeeded."""
+        self._clocks = Clocks()
+        self._node = self._make_node(advertise[1] or bind[1] or 1)
+        self._udp: socket.socket | None = None
+        self._nursery: trio.Nursery | None = None
+        self._pump_scope = trio.CancelScope()
+        self._left = trio.Event()
+        self._broadcast_done: dict[int, trio.Event] = {}
+        self._queries: dict[int, QueryResult] = {}
+        self._inbound = 0
+        self._inbound_from: Counter[str] = Counter()
+        self._outbound = 0
+        self._streams = GossipStreams(lambda: self._node.stream_decoder())
+        self._repeats = RepeatedLog(_LOG)
+
+    @property
+    def counters(self) -> Mapping[str, int]:
+        """Counts of dropped packets, dropped streams and other notable events since startup, by reason."""
+        return self._node.counters
+
+    @property
+    def address(self) -> tuple[str, int]:
+        """The IP address and port that gossip listens on. Port 0 is replaced by the chosen port when `run` starts."""
+        return self._bind
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Bind the sockets and serve until cancelled. Raises ConfigError if the address cannot be bound."""
+        udp, tcp = self._open_sockets()
+        with udp, tcp:
+            self._udp = udp
+            try:
+                async with trio.open_nursery() as nursery:
+                    self._nursery = nursery
+                    self._node.start(trio.current_time())
+                    self._flush()
+                    nursery.start_soon(self._feed_datagrams, udp)
+                    nursery.start_soon(self._accept_streams, trio.socket.from_stdlib_socket(tcp))
+                    nursery.start_soon(self._pump)
+                    task_status.started()
+            finally:
+                self._nursery = None
+                self._udp = None
+
+    def resume(self, clocks: Clocks) -> None:
+        """Restore the Lamport clocks of the previous run. Call this before `run`."""
+        self._clocks = clocks
+        self._node = self._make_node(self._node.local_member().port)
+
+    def clocks(self) -> Clocks:
+        """Return Serf's Lamport clocks, to be saved for the next run."""
+        return self._node.clocks()
+
+    async def join(self, addresses: Sequence[str], *, ignore_history: bool = True) -> int:
+        """Join the pool through each address (`host`, `host:port` or `[v6]:port`) and return how many were reached.
+
+        `run` must have started. If `ignore_history` is true, user events from before the join are not delivered.
+        Returns 0 if all addresses point to this agent itself. Otherwise, if no member is reached, raises Unreachable
+        with the error for each address.
+        """
+        failures: dict[str, str] = {}
+        reached, found_itself = 0, False
+        limiter = trio.CapacityLimiter(_JOIN_CONCURRENCY)
+
+        async def join_one(endpoint: tuple[str, int]) -> None:
+            nonlocal reached
+            async with limiter:
+                failure = await self._push_pull(endpoint, join=True, ignore_history=ignore_history)
+            if failure is None:
+                reached += 1
+            else:
+                failures[join_address(endpoint)] = failure
+
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                try:
+                    endpoints = await resolve(
+                        address, default_port=self._bind[1], timeout_s=self._config.stream_timeout_s
+                    )
+                except Unreachable as error:
+                    failures[address] = str(error)
+                    continue
+                others = [endpoint for endpoint in endpoints if not self._is_own(endpoint)]
+                found_itself |= len(others) < len(endpoints)
+                for endpoint in others:
+                    nursery.start_soon(join_one, endpoint)
+        reasons = "; ".join(f"{address}: {reason}" for address, reason in sorted(failures.items()))
+        self.join_error = "" if reached else reasons
+        if not reached:
+            if found_itself and not failures:
+                return 0
+            text = f"no gossip member could be joined: {reasons or 'no address was given'}"
+            raise Unreachable(text, code=code_of_text(text))  # memberlist reports a rejection only as text
+        self._node.announce_join(trio.current_time())
+        self._flush()
+        return reached
+
+    def _is_own(self, endpoint: tuple[str, int]) -> bool:
+        """Return whether the (IP address, port) pair `endpoint` is one of this agent's own gossip addresses."""
+        local, (host, port) = self._node.local_member(), self._bind
+        is_everywhere = ipaddress.ip_address(host).is_unspecified
+        return endpoint in (self._bind, (local.address, local.port)) or (
+            is_everywhere and endpoint[1] == port and ipaddress.ip_address(endpoint[0]).is_loopback
+        )
+
+    async def leave(self) -> None:
+        """Announce that this agent is leaving the pool, and wait until the announcement has spread or timed out.
+
+        The caller should then cancel `run`.
+        """
+        self._node.leave(trio.current_time())
+        self._flush()
+        limit_s = 2 * self._config.broadcast_timeout_s + self._config.leave_propagate_s + 1
+        with trio.move_on_after(limit_s):
+            await self._left.wait()
+
+    async def force_leave(self, name: str, *, prune: bool = False) -> bool:
+        """Mark the failed member `name` as left. Return False if there is no such member, and True otherwise.
+
+        If `prune` is true, the member is also removed from the member list.
+        """
+        token = self._node.force_leave(name, prune=prune, now=trio.current_time())
+        if token:
+            self._broadcast_done[token] = trio.Event()
+        self._flush()
+        if token:
+            with trio.move_on_after(self._config.broadcast_timeout_s):
+                await self._broadcast_done[token].wait()
+            self._broadcast_done.pop(token, None)
+        return token is not None
+
+    def fire_event(self, name: str, payload: bytes) -> None:
+        """Broadcast a user event to all members, including this one. Raises LimitExceeded if it exceeds 512 bytes."""
+        self._node.fire_event(name, payload, now=trio.current_time())
+        self._flush()
+
+    async def query(
+        self,
+        name: str,
+        payload: bytes = b"",
+        *,
+        nodes: Sequence[str] = (),
+        tags: Mapping[str, str] | None = None,
+        wants_ack: bool = False,
+        relay_factor: int = 0,
+        timeout_s: float | None = None,
+    ) -> QueryResult:
+        """Send a Serf query and return the responses, once all targeted members have responded or the query times out.
+
+        `nodes` restricts the query to the members with those names. `tags` restricts it to members whose tags match the
+        given regular expressions.
+        """
+        identity = self._node.queries.ask(
+            name,
+            payload,
+            trio.current_time(),
+            nodes=nodes,
+            tags=tags,
+            wants_ack=wants_ack,
+            relay_factor=relay_factor,
+            timeout_s=timeout_s,
+        )
+        result = self._queries[identity] = QueryResult()
+        self._flush()
+        try:
+            await result.ended.wait()  # the core's timer ends every query
+        finally:
+            del self._queries[identity]
+        return result
+
+    def answer(self, received: QueryReceived, payload: bytes) -> None:
+        """Send `payload` as this member's response to the Serf query `received`, which was delivered to `on_event`.
+
+        Raises LimitExceeded if the response is too large or the query has already timed out.
+        """
+        self._node.queries.answer(received, payload, trio.current_time())
+        self._flush()
+
+    def coordinate(self) -> Coordinate:
+        """Return this member's network coordinate."""
+        return self._node.coordinates.local
+
+    def coordinates(self) -> dict[str, Coordinate]:
+        """Return the known network coordinates by member name, including this member's."""
+        return {**self._node.coordinates.peers, self._name: self._node.coordinates.local}
+
+    def members(self) -> tuple[Member, ...]:
+        """Return all members, including the local one, sorted by name."""
+        return self._node.members()
+
+    def local_member(self) -> Member:
+        return self._node.local_member()
+
+    def set_tags(self, tags: Mapping[str, str]) -> None:
+        """Replace the local member's tags. Raises LimitExceeded if they exceed 512 bytes when encoded."""
+        self._node.set_tags(tags, trio.current_time())
+        self._tags = dict(tags)
+        self._flush()
+
+    def statistics(self) -> dict[str, str]:
+        """Return statistics with the same keys as `serf info`."""
+        return self._node.statistics()
+
+    def _make_node(self, port: int) -> GossipNode:
+        return GossipNode(
+            name=self._name,
+            address=self._advertise[0],
+            port=port,
+            tags=self._tags,
+            config=self._config,
+            keyring=self.keyring,
+            rng=self._rng,
+            # Wall-clock time increases across restarts, so the pool accepts the new incarnation immediately. If the
+            # clock went back, the node refutes the pool's suspicion with a higher incarnation.
+            incarnation=max(1, min(int(time.time()), 2**32 - 2**16)),
+            admit=self._admit,
+            retention=self._retention,
+            keep_keys=self._keep_keys,
+            clocks=self._clocks,
+        )
+
+    def _open_sockets(self) -> tuple[socket.socket, socket.socket]:
+        """Bind and return the UDP and TCP sockets, which share one port. Raises ConfigError if binding fails."""
+        host = self._bind[0]
+        remedy = "free the port or set -bind, -serf-lan-port or -serf-wan-port"
+        udp, tcp = bind_sockets(*self._bind, backlog=INBOUND_STREAMS_MAX, purpose="gossip", remedy=remedy)
+        port = int(tcp.getsockname()[1])
+        self._bind = (host, port)
+        if not self._advertise[1]:
+            self._advertise = (self._advertise[0], port)
+        if self._advertise[1] != self._node.local_member().port:
+            self._node = self._make_node(self._advertise[1])
+        return udp, tcp
+
+    # UDP.
+
+    async def _feed_datagrams(self, udp: socket.socket) -> None:
+        while True:
+            await trio.lowlevel.wait_readable(udp)
+            now = trio.current_time()
+            for _ in range(_DATAGRAM_BATCH):
+                try:
+                    data, source = udp.recvfrom(DATAGRAM_BYTES_MAX + 1)
+                except (BlockingIOError, InterruptedError):
+                    break
+                except OSError as error:
+                    # Linux reports here that an earlier packet hit a closed port. Probes detect the failure.
+                    self._node.note("receive-failed", f"reading gossip packets: {error}")
+                    break
+                self._node.receive_datagram(data, (source[0], source[1]), now)
+            self._flush()
+
+    def _send_datagram(self, output: SendDatagram) -> None:
+        if self._udp is None:
+            return
+        try:
+            self._udp.sendto(output.data, output.endpoint)
+        except OSError as error:
+            # UDP is unreliable anyway: treat a full buffer or an unreachable network as packet loss.
+            self._node.counters["send-failed"] += 1
+            self._log("send-failed", f"cannot send to {join_address(output.endpoint)}: {error}")
+
+    # The core's timer and its outputs.
+
+    async def _pump(self) -> None:
+        while True:
+            deadline = self._node.next_deadline()
+            if deadline > trio.current_time():
+                # `_flush` moves this deadline when a packet brings an earlier one.
+                with trio.CancelScope(deadline=deadline) as self._pump_scope:
+                    await trio.sleep_forever()
+            else:
+                await trio.lowlevel.checkpoint()
+            now = trio.current_time()
+            if self._node.next_deadline() <= now:
+                self._node.handle_timer(now)
+            self._flush()
+
+    def _flush(self) -> None:
+        for output in self._node.take_outputs():
+            match output:
+                case SendDatagram():
+                    self._send_datagram(output)
+                case ConnectAndPushPull():
+                    self._start_outbound(partial(self._push_pull_quietly, output))
+                case ConnectAndPing():
+                    self._start_outbound(partial(self._ping, output))
+                case BroadcastFinished():
+                    event = self._broadcast_done.get(output.token)
+                    if event is not None:
+                        event.set()
+                case QueryAnswered():
+                    self._record_response(output)
+                case QueryEnded():
+                    if output.identity in self._queries:
+                        self._queries[output.identity].ended.set()
+                case LeaveCompleted():
+                    self._left.set()
+                case Notice():
+                    self._log(output.reason, output.text)
+                case _:
+                    self._report(output)
+        deadline = self._node.next_deadline()
+        if deadline < self._pump_scope.deadline:
+            self._pump_scope.deadline = deadline
+
+    def _record_response(self, output: QueryAnswered) -> None:
+        result = self._queries.get(output.identity)
+        if result is None:
+            return  # the caller was cancelled
+        if output.payload is None:
+            result.acks.add(output.node)
+        else:
+            result.answers[output.node] = output.payload
+
+    def _report(self, event: GossipEvent) -> None:
+        if isinstance(event, NameConflicted):
+            self._node.counters["name-conflict"] += 1
+            self._log(
+                "name-conflict",
+                f"another node at {event.address}:{event.port} claims the name of {event.member.name} "
+                f"({event.member.address}:{event.member.port}); it is rejected while that member may be alive. "
+                "Give each node a unique name. A node that changed its address regains its name within seconds",
+            )
+        elif isinstance(event, MemberEvent):
+            member = event.member
+            _LOG.info("%s: %s %s:%d", type(event).__name__, member.name, member.address, member.port)
+        self._on_event(event)
+
+    def _log(self, reason: str, text: str) -> None:
+        """Log `text`, at most once every 10 seconds for each `reason`, with a count of the suppressed messages."""
+        self._repeats.log(reason, logging.INFO if reason in _QUIET_REASONS else logging.WARNING, "%s", text)
+
+    # TCP, outbound.
+
+    def _start_outbound(self, action: Callable[[], Awaitable[None]]) -> None:
+        if self._nursery is None:
+            return
+        if self._outbound >= OUTBOUND_STREAMS_MAX:
+            self._node.counters["outbound-limit"] += 1
+            return
+        self._outbound += 1
+        self._nursery.start_soon(self._run_outbound, action)
+
+    async def _run_outbound(self, action: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await action()
+        finally:
+            self._outbound -= 1
+
+    async def _push_pull_quietly(self, output: ConnectAndPushPull) -> None:
+        failure = await self._push_pull(output.endpoint, join=output.join)
+        if failure is not None:
+            self._node.counters["push-pull-failed"] += 1
+            where = join_address(output.endpoint)
+            self._log("push-pull-failed", f"exchanging state with {where} failed: {failure}")
+
+    async def _push_pull(self, endpoint: tuple[str, int], *, join: bool, ignore_history: bool = False) -> str | None:
+        """Exchange gossip state with the member at `endpoint` over TCP. Return an error message, or None on success."""
+        try:
+            reply = await self._streams.exchange(
+                endpoint, self._node.push_pull_request(join=join), self._config.stream_timeout_s
+            )
+        except (Unreachable, ProtocolError) as error:
+            is_another_port = isinstance(error, TruncatedStream) or (
+                isinstance(error, WireError) and error.reason == "type"
+            )
+            return f"{error}; is {endpoint[1]} its gossip port?" if join and is_another_port else str(error)
+        if isinstance(reply, StreamError):
+            return f"the peer refused: {reply.text}"
+        if not isinstance(reply, PushPull):
+            return "the peer sent an unexpected message instead of its state"
+        now = trio.current_time()
+        problem = self._node.receive_push_pull_reply(reply, endpoint[0], now, ignore_history=ignore_history)
+        self._flush()
+        return problem or None
+
+    async def _ping(self, output: ConnectAndPing) -> None:
+        timeout_s = output.deadline - trio.current_time()
+        if timeout_s <= 0:
+            return
+        try:
+            reply = await self._streams.exchange(output.endpoint, output.data, timeout_s)
+        except (Unreachable, ProtocolError):
+            # A dead member is expected not to respond. The probe's timeout handles that.
+            return
+        if isinstance(reply, Ack) and reply.sequence == output.sequence:
+            self._node.receive_stream_ack(output.sequence, trio.current_time())
+            self._flush()
+
+    # TCP, inbound.
+
+    async def _accept_streams(self, listener: trio.socket.SocketType) -> None:
+        listener_nursery = self._nursery
+        assert listener_nursery is not None
+        while True:
+            try:
+                connection, source = await listener.accept()
+            except OSError as error:
+                # Out of descriptors (EMFILE, ENFILE), or the connection was reset in the backlog. Keep listening.
+                self._node.counters["accept-failed"] += 1
+                self._log("accept-failed", f"accepting a gossip stream: {error}; retrying")
+                await trio.sleep(_ACCEPT_RETRY_S)
+                continue
+            host = source[0]
+            if not self._node.hears(host):
+                self._flush()
+                connection.close()
+                continue
+            if self._inbound >= INBOUND_STREAMS_MAX or self._inbound_from[host] >= INBOUND_STREAMS_PER_HOST_MAX:
+                self._node.counters["stream-limit"] += 1
+                self._log(
+                    "stream-limit",
+                    f"rejected a gossip stream from {host}: too many are open "
+                    f"({self._inbound_from[host]} from that host, {self._inbound} in total)",
+                )
+                connection.close()
+                continue
+            self._inbound += 1
+            self._inbound_from[host] += 1
+            listener_nursery.start_soon(self._serve_stream, connection, host)
+
+    async def _serve_stream(self, connection: trio.socket.SocketType, host: str) -> None:
+        try:
+            with connection, trio.move_on_after(self._config.stream_timeout_s) as scope:
+                await self._handle_stream(trio.SocketStream(connection), host)
+            if scope.cancelled_caught:
+                self._node.counters["stream-timeout"] += 1
+                self._log("stream-timeout", f"a gossip stream from {host} stalled and was closed")
+        except (trio.BrokenResourceError, OSError) as error:
+            self._node.counters["stream-broken"] += 1
+            _LOG.debug("gossip stream from %s broke: %s", host, error)
+        finally:
+            self._inbound -= 1
+            self._inbound_from[host] -= 1
+            if not self._inbound_from[host]:
+                del self._inbound_from[host]
+
+    async def _handle_stream(self, stream: trio.SocketStream, host: str) -> None:
+        try:
+            message = await self._streams.read_message(stream)
+        except Unreachable:
+            # The peer closed before sending a complete message: probably a port scan or a health check.
+            self._node.counters["stream-cut"] += 1
+            return
+        except WireError as error:
+            self._node.refuse(error, host)
+            self._flush()
+            await stream.send_all(self._node.refusal(str(error)))
+            return
+        if isinstance(message, PushPull):  # its cost grows with the pool, and many members may rejoin together
+            await _STATE_EXCHANGES.enter()
+        reply = self._node.receive_stream(message, host, trio.current_time())
+        self._flush()
+        if reply is not None:
+            await stream.send_all(reply)

@@ -1,0 +1,106 @@
+"""The WAN gossip pool, which connects the servers of all datacenters.
+
+It has its own port and slower timing than the LAN pool. Its members are named `<node>.<datacenter>`.
+"""
+
+import logging
+import random
+from collections.abc import Callable, Mapping
+
+import trio
+
+from agent.cluster.gossip.driver import GossipDriver
+from agent.cluster.gossip.keyring_file import KeyringFile
+from agent.cluster.gossip.servers import SERVER_ROLE, WAN_PORT_TAG, ServerList
+from agent.common.config import AgentConfig
+from agent.system.net.addresses import Address, join_address
+from mesh.errors import Unreachable
+from mesh.gossip.config import GossipConfig
+from mesh.gossip.events import GossipEvent
+from mesh.gossip.members import Member
+
+_LOG = logging.getLogger("mesh.agent")
+
+FLOOD_INTERVAL_S = 60.0  # as in Consul; a new LAN server is also joined immediately
+
+
+def not_of_a_wan(name: str, tags: Mapping[str, str]) -> str:
+    """Return the reason why the WAN pool rejects a member, or "" to admit it."""
+    if tags.get("role") != SERVER_ROLE:
+        return f"Member '{name}' is not a server"
+    if WAN_PORT_TAG in tags:
+        return f"this port is for WAN pools, and '{name}' is in a LAN pool; specify the LAN port, or add -wan"
+    return ""
+
+
+class WanPool:
+    """This server's membership in the WAN gossip pool. The `gossip` attribute is the pool's GossipDriver.
+
+    Each server adds the other servers of its datacenter to the WAN pool (Consul's join flooding). One join between two
+    datacenters therefore connects all their servers.
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        gossip: GossipConfig,
+        *,
+        tags: dict[str, str],
+        servers: ServerList,
+        lan_members: Callable[[], tuple[Member, ...]],
+        rng: random.Random,
+        on_event: Callable[[GossipEvent], None],
+    ) -> None:
+        port = config.ports.serf_wan
+        self._datacenter = config.datacenter
+        self._lan_members = lan_members
+        self._lan_changed = trio.Event()
+        servers.subscribe(lambda: self._lan_changed.set())
+        keys = KeyringFile(config.keyring_folder, "remote", config.gossip_key)
+        self.gossip = GossipDriver(
+            name=wan_name(config.node_name, config.datacenter),
+            bind=(config.gossip_bind("wan"), port),
+            advertise=(config.advertise_address_wan or config.advertise_address, port),
+            tags=tags,
+            config=gossip,
+            keys=keys.keys,
+            rng=rng,
+            on_event=on_event,
+            admit=not_of_a_wan,
+            keep_keys=keys.save,
+        )
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run WAN gossip until cancelled. Raises ConfigError if the port cannot be bound."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.gossip.run)
+            nursery.start_soon(self._join_local_servers)
+            task_status.started()
+
+    async def _join_local_servers(self) -> None:
+        while True:
+            self._lan_changed = trio.Event()
+            for address in self._missing_servers():
+                try:
+                    await self.gossip.join([join_address(address)])
+                except Unreachable as error:
+                    _LOG.debug("a server of this datacenter is not in the WAN pool yet: %s", error)
+            with trio.move_on_after(FLOOD_INTERVAL_S):
+                await self._lan_changed.wait()
+
+    def _missing_servers(self) -> list[Address]:
+        """Return the WAN addresses of servers that are alive in the LAN pool but not in the WAN pool."""
+        present = {member.name for member in self.gossip.members() if member.status == "alive"}
+        missing = []
+        for member in self._lan_members():
+            port = member.tags.get(WAN_PORT_TAG, "")
+            if member.status != "alive" or wan_name(member.name, self._datacenter) in present:
+                continue
+            if port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65536:
+                missing.append((member.address, int(port)))
+        return missing
+
+
+def wan_name(node_name: str, datacenter: str) -> str:
+    """Return a server's member name in the WAN pool."""
+    return f"{node_name}.{datacenter}"

@@ -1,0 +1,1 @@
+"""Implementations of the `Backend` interface that reach the replicated state over RPC."""

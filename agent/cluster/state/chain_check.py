@@ -1,0 +1,328 @@
+"""Validation of a change to config entries, resources or intentions against the rest of the configuration.
+
+Two concurrent writes can still produce an invalid state together. Sidecars then keep their previous configuration.
+"""
+
+from collections.abc import Callable, Iterable, Sequence, Set
+from itertools import chain
+from typing import TypeVar
+
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.common.rpc.failures import is_unknown_to_server
+from agent.system.net.addresses import LOOPBACK
+from mesh.authz import rule_problems, source_rules
+from mesh.effective.compiler import ConfigCompiler
+from mesh.effective.config import EffectiveConfig, changes, require_permissive_allowed
+from mesh.effective.conflicts import conflicts, scope_notes
+from mesh.errors import ConfigError, MeshError, Refused, concerning
+from mesh.model.ca import CaRoots
+from mesh.model.catalog import Proxy, Service, Upstream
+from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.intention import Intention
+from mesh.model.query import ListConfigEntries, ListIntentions, ListOverriddenEntries, ListVirtualIps, ReadOptions
+from mesh.names import fold
+from mesh.proxyconfig.access_logs import log_format_problem
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
+from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.proxyconfig.render import render
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
+from mesh.proxyconfig.validation import check_inbound, check_outbound
+from mesh.proxyconfig.virtual import namespaces_in
+from mesh.resources.names import Namespaces
+from mesh.resources.token_providers import JWT_PROVIDER, providers_in
+from mesh.resources.translate import Translation
+from mesh.state.validation import intentions_of
+from mesh.traffic.chain import Chain, ChainTarget, Instances, compile_chain
+from mesh.traffic.consul import CHAIN_KINDS
+from mesh.traffic.effective import Entries, is_http_like
+from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
+from mesh.traffic.expansion import check_chain_sizes
+from mesh.traffic.external_hosts import wildcards_over
+from mesh.traffic.gateways import INGRESS, TERMINATING
+from mesh.traffic.graph import by_name
+from mesh.traffic.graph_change import EXPORTED, Key, check_change, check_effects
+from mesh.traffic.neutral import SERVICE_TRAFFIC
+from mesh.traffic.ports import PortLevelPolicy
+from mesh.traffic.rule_checks import reject_if
+from mesh.traffic.service_resources import service_label
+
+DESCRIPTION_MAX = 512  # maximum length of an intention's description
+# More entries are processed in a thread: 10,000 take a second, during which a leader would appear to be down.
+ENTRIES_AT_ONCE = 200
+
+ResultT = TypeVar("ResultT")
+
+_LATEST = 2**63  # higher than the index of any stored entry
+_compiler = ConfigCompiler()  # shared, so that each resource is translated once
+# One thread at a time: several would leave the event loop too little CPU time.
+_turn = trio.CapacityLimiter(1)
+# The kinds that sidecars are rendered from. They are always validated in a thread: one entry can have thousands of
+# rules.
+_ROUTING = ("service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC)
+_SERVED = (*_ROUTING, "service-defaults", "proxy-defaults")
+_KINDS = (*CHAIN_KINDS, INGRESS, TERMINATING, EXPORTED)
+
+
+async def offload(entries: Entries, compute: Callable[[], ResultT], *, rows: int = 0) -> ResultT:
+    """Run a computation over these entries and `rows` catalog rows, in a thread if there are many."""
+    if len(entries) + rows <= ENTRIES_AT_ONCE:
+        return compute()
+    return await trio.to_thread.run_sync(compute, abandon_on_cancel=True, limiter=_turn)
+
+
+def _check_entry_served(key: Key, config: EffectiveConfig, datacenter: str) -> None:
+    """Raise ConfigError if workers would reject a config entry, and with it every later change of endpoints."""
+    kind, service = key
+    overrides = ServiceDefaults.of(config.entries[key]).upstream_config.overrides if kind == "service-defaults" else ()
+    called = (service, *(one.name for one in overrides))
+    alone = EffectiveConfig({key: config.entries[key]})
+    _check_served(service, called, alone, config if kind in _ROUTING else alone, datacenter)
+    logs = ProxyDefaults.of(config.entries[key] if kind == "proxy-defaults" else None).access_logs
+    problem = log_format_problem(logs.text_format, logs.json_format)
+    reject_if(problem, f"{logs.where}: {problem}")
+
+
+def _check_resources_served(name: str, config: EffectiveConfig, datacenter: str) -> None:
+    """Raise ConfigError if workers would reject what resources specify for a service, for any caller."""
+    for one in config.resources.get(name, ()):
+        if one.route_sets or one.destinations or one.shifts:
+            label = service_label(one.service)
+            for view in config.distinct_views((name,)):
+                _check_served(label, (label,), EffectiveConfig(), view, datacenter)
+
+
+def _check_policies_served(rule: Translation, datacenter: str) -> None:
+    """Raise ConfigError if workers would reject a DestinationRule's policy for any subset or port, used or not."""
+    here = CallerContext(datacenter, "example", None)
+    for service, by_subset in rule.policies.items():
+        for subset, general in by_subset.items():
+            target = ChainTarget(f"{subset}.{service.name}".lstrip("."), (Instances(service.name),))
+            by_port = general.by_port if isinstance(general, PortLevelPolicy) else {}
+            for port, policy in ((0, general), *by_port.items()):
+                alone = Chain(service.name, "http", target, policies={fold(target.name): policy})
+                upstream = UpstreamRender(Upstream(service.name), UpstreamInputs(alone), alone, here, [])
+                try:
+                    check_outbound(upstream.listener(LOOPBACK, 1))
+                except ConfigError as error:
+                    where = f"portLevelSettings of port {port}: " if port else ""
+                    raise ConfigError(f"{rule.source}: {where}{error}") from None
+
+
+def _check_served(
+    service: str, called: Sequence[str], own: EffectiveConfig, known: EffectiveConfig, datacenter: str
+) -> None:
+    """Render and validate a sidecar of `service` that has the settings in `own` and the chains in `known`."""
+    proxy = Proxy(
+        service,
+        # Validate the routes regardless of the service's current protocol.
+        upstreams=tuple(Upstream(name, local_bind_port=1, config={"protocol": "http"}) for name in called),
+    )
+    sidecar = Service("sidecar", "sidecar", port=1, proxy=with_defaults(proxy, own))
+    config = render(
+        SidecarInputs(
+            host=HostInputs(datacenter, LOOPBACK, default_allow=False),
+            service=sidecar,
+            application_port=1,
+            roots=CaRoots(),
+            certificate_chain_pem="",
+            private_key_pem="",
+            intentions=(),
+            config=own,
+            upstreams={name: UpstreamInputs(compile_chain(name, known, datacenter=datacenter)) for name in called},
+        )
+    ).config
+    if config.inbound is not None:
+        check_inbound(config.inbound)
+    for listener in config.outbound:
+        check_outbound(listener)
+
+
+async def check_chains(backend: Backend, key: Key, entry: ConfigEntry | None, *, datacenter: str) -> None:
+    """Raise Refused if writing `entry`, or deleting `key` if it is None, breaks a chain, a gateway or an intention."""
+    if entry is None:
+        entry = (await _uncovered_entries(backend, {(key[0], fold(key[1]))})).get((key[0], fold(key[1])))
+    if key[0] == JWT_PROVIDER and entry is None:
+        _check_unused((await backend.read(ListIntentions(), ReadOptions())).value, key[1])
+    if key[0] not in _KINDS:
+        return
+    key = key[0], fold(key[1])
+    stored = await stored_entries(backend)
+    wanted = {other: one for other, one in stored.items() if other != key}
+    if entry is not None:
+        wanted[key] = entry
+        _require_small_chains((key,), stored, wanted)
+    rules = (await backend.read(ListIntentions(), ReadOptions())).value
+    await _check(key, stored, wanted, rules, await read_qualified_namespaces(backend), datacenter)
+
+
+async def _uncovered_entries(backend: Backend, deleted: Set[Key]) -> dict[Key, ConfigEntry]:
+    """Return the primary datacenter's entries that take effect again when these local ones are deleted."""
+    try:
+        overridden = (await backend.read(ListOverriddenEntries(), ReadOptions())).value if deleted else ()
+    except MeshError as error:
+        if not is_unknown_to_server(error):
+            raise
+        return {}
+    return {entry.key: entry for entry in overridden if entry.key in deleted}
+
+
+def _needing_http(rules: Iterable[Intention], config: EffectiveConfig) -> list[str]:
+    """Return the destinations of L7 intentions, except for the hosts of ServiceEntries that have an HTTP port."""
+    hosts = {fold(name) for one in config.policies.outside if is_http_like(one.protocol) for name in one.names}
+    named = {rule.destination for rule in rules if rule.permissions}
+    return sorted(name for name in named if hosts.isdisjoint((fold(name), *wildcards_over(fold(name)))))
+
+
+def _check_unused(rules: Iterable[Intention], provider: str) -> None:
+    """Raise Refused if an intention requires JWTs from this provider."""
+    for rule in rules:
+        if fold(provider) in map(fold, providers_in(source_rules((rule,)))):
+            raise Refused(
+                f"{JWT_PROVIDER} {provider} cannot be deleted: the intentions of {rule.destination} require its JWTs"
+            )
+
+
+async def check_apply(
+    backend: Backend, written: Iterable[ConfigEntry], deleted: Iterable[Key], *, datacenter: str
+) -> dict[str, tuple[str, ...]]:
+    """Validate changes that are applied together, as `check_chains` does. Return the notes by resource key."""
+    stored = await stored_entries(backend)
+    gone = {(kind, fold(name)) for kind, name in deleted}
+    new = await _uncovered_entries(backend, gone) | proposed_entries(written, stored)
+    gone -= new.keys()
+    wanted = {key: entry for key, entry in stored.items() if key not in gone} | new
+    stored_rules = (await backend.read(ListIntentions(), ReadOptions())).value
+    entries = [key for key in (*gone, *new) if key[0] in _KINDS]
+    namespaces = await read_qualified_namespaces(backend)
+
+    replaced = {name for kind, name in (*gone, *new) if kind == SERVICE_INTENTIONS}
+
+    def check() -> dict[str, tuple[str, ...]]:
+        written_rules = [intentions_of(entry) for entry in new.values() if entry.kind == SERVICE_INTENTIONS]
+        rules = [*(rule for rule in stored_rules if fold(rule.destination) not in replaced), *chain(*written_rules)]
+        before, after = _compiler.compile(stored, namespaces), _compiler.compile(wanted, namespaces)
+        require_permissive_allowed(before, after)
+        applied = {entry.name: after.translations[entry.name] for entry in new.values() if entry.kind == RESOURCE}
+        notes = {name: (*conflicts(one, after), *scope_notes(one, after)) for name, one in applied.items()}
+        http_rules = _needing_http(rules, after)
+        for key in entries:
+            with concerning(key[1]):
+                check_change(key, before, after, http_rules=http_rules, datacenter=datacenter)
+        for of_service in filter(None, written_rules):
+            with concerning(fold(of_service[0].destination)):
+                for service in _needing_http(of_service, after):
+                    key = SERVICE_INTENTIONS, fold(service)
+                    check_change(key, before, after, http_rules=(service,), datacenter=datacenter)
+                _check_descriptions(of_service)
+                _check_permissions(of_service, wanted)
+        for kind, name in gone:
+            if kind == JWT_PROVIDER:
+                _check_unused(rules, name)
+        check_effects(before, after, http_rules=http_rules, datacenter=datacenter)
+        for key in entries:
+            if key[0] in _SERVED and key in after.entries:
+                with concerning(key[1]):
+                    _check_entry_served(key, after, datacenter)
+        for name, one in applied.items():
+            with concerning(fold(name)):
+                _check_policies_served(one, datacenter)
+        for name in sorted(changes(before, after).services):
+            with concerning(name):
+                _check_resources_served(name, after, datacenter)
+        return notes
+
+    try:
+        return await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
+    except ConfigError as error:
+        with concerning(*error.subjects):
+            raise Refused(str(error)) from error
+
+
+async def check_rules(backend: Backend, rules: Iterable[Intention], *, datacenter: str) -> None:
+    """Raise Refused if the intentions of one service are invalid, or need a protocol that it lacks."""
+    rules = tuple(rules)
+    _check_descriptions(rules)
+    about_requests = [rule for rule in rules if rule.permissions]
+    if not about_requests:
+        return
+    stored = await stored_entries(backend)
+    key = SERVICE_INTENTIONS, fold(about_requests[0].destination)
+    await _check(key, stored, stored, about_requests, await read_qualified_namespaces(backend), datacenter)
+    _check_permissions(about_requests, stored)
+
+
+def _check_descriptions(rules: Iterable[Intention]) -> None:
+    for position, rule in enumerate(rules):
+        if len(rule.description) > DESCRIPTION_MAX:
+            raise Refused(f"Sources[{position}].Description exceeds maximum length {DESCRIPTION_MAX}")
+
+
+def _check_permissions(rules: Iterable[Intention], stored: Entries) -> None:
+    for rule in rules:
+        for problem in rule_problems(source_rules((rule,)), http=True, service=rule.destination):
+            raise Refused(problem)
+        for name in providers_in(source_rules((rule,))):
+            if (JWT_PROVIDER, fold(name)) not in stored:
+                raise Refused(
+                    f"provider specified in intention does not exist. Provider name: {name}; write its {JWT_PROVIDER} "
+                    "entry first"
+                )
+
+
+def proposed_entries(written: Iterable[ConfigEntry], stored: Entries) -> dict[Key, ConfigEntry]:
+    """Return the entries as they would be stored. A new one is newer than all others, which matters for precedence.
+
+    Raise Refused if they would make a discovery chain too large to compile.
+    """
+    new = by_name(written)
+    _require_small_chains(new, stored, {**stored, **new})
+    for key, entry in new.items():
+        known = stored.get(key)
+        new[key] = replace(entry, create_index=_LATEST if known is None or known.is_replicated else known.create_index)
+    return new
+
+
+def _require_small_chains(written: Iterable[Key], stored: Entries, wanted: Entries) -> None:
+    try:
+        check_chain_sizes(written, stored, wanted)
+    except ConfigError as error:
+        raise Refused(str(error)) from error
+
+
+async def stored_entries(backend: Backend, options: ReadOptions | None = None) -> dict[Key, ConfigEntry]:
+    """Read all config entries and resources that affect traffic."""
+    kinds = (*_KINDS, "mesh", JWT_PROVIDER, RESOURCE)
+    results = [await backend.read(ListConfigEntries(kind), options or ReadOptions()) for kind in kinds]
+    return by_name(entry for result in results for entry in result.value)
+
+
+async def read_qualified_namespaces(backend: Backend) -> Namespaces:
+    """Read the namespaces of the mesh services that have qualified names."""
+    return namespaces_in((await backend.read(ListVirtualIps(with_addresses=True), ReadOptions())).value)
+
+
+async def _check(
+    key: Key,
+    stored: Entries,
+    wanted: Entries,
+    rules: Iterable[Intention],
+    homes: Namespaces,
+    datacenter: str,
+) -> None:
+    def check() -> None:
+        before, after = _compiler.compile(stored, homes), _compiler.compile(wanted, homes)
+        check_change(key, before, after, http_rules=_needing_http(rules, after), datacenter=datacenter)
+        if key[0] in _SERVED and key in after.entries:
+            _check_entry_served(key, after, datacenter)
+
+    try:
+        if len(wanted) <= ENTRIES_AT_ONCE and key[0] not in _SERVED:
+            async with _turn:
+                check()
+        else:
+            await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
+    except ConfigError as error:
+        raise Refused(str(error)) from error

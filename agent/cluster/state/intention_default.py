@@ -1,0 +1,151 @@
+"""The default intention policy that an agent applies: the one in its own configuration, or else the cluster's."""
+
+import logging
+import random
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import TypeAlias
+
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.follow import follow_reads
+from agent.common.rpc.failures import is_unknown_to_server
+from agent.system.files import replace_file
+from agent.system.subscribers import Subscribers
+from mesh.errors import MeshError, NoLeader
+from mesh.model.intention import IntentionAction
+from mesh.model.query import GetCaRoots, GetIntentionDefault, IndexedResult, ReadOptions
+
+_LOG = logging.getLogger("mesh.agent")
+
+FIRST_POLICY_S = 5.0  # a request waits this long for a new cluster's first leader to store the policy
+OLDER_SERVERS_POLL_S = 3.0  # how soon an agent notices that its servers were upgraded
+
+_Result: TypeAlias = IndexedResult[IntentionAction | None]
+DefaultAllow: TypeAlias = bool | Callable[[], Awaitable[bool]]
+"""The default for calls that match no intention (True allows them), or a function that looks it up."""
+
+
+async def is_allowed_by_default(default_allow: DefaultAllow) -> bool:
+    """Return True if calls that match no intention are allowed.
+
+    `default_allow` is either that boolean or an async function that looks it up. The lookup's errors are passed on.
+    """
+    return default_allow if isinstance(default_allow, bool) else await default_allow()
+
+
+class IntentionDefault:
+    """A task that tracks the default intention policy in effect on this agent."""
+
+    def __init__(self, backend: Backend, rng: random.Random, *, own: IntentionAction | None, data_dir: str) -> None:
+        """Create the task. `own` is the default intention policy in this agent's configuration, or None if unset.
+
+        The cluster's last known policy is saved in `data_dir`.
+        """
+        self._backend = backend
+        self._rng = rng
+        self._own = own
+        self._path = Path(data_dir) / "default-intention-policy" if data_dir else None
+        self._stored = self._load()
+        self._subscribers = Subscribers[[]]()
+        self.of_cluster: IntentionAction | None = None  # None until a server has responded
+
+    @property
+    def policy(self) -> IntentionAction | None:
+        """The default intention policy (allow or deny) in effect on this agent, or None while it is not known."""
+        return self._own or self.of_cluster
+
+    @property
+    def displayed(self) -> IntentionAction | None:
+        """The default intention policy to display: the one in effect, or else the one last saved to disk, or None."""
+        return self.policy or self._stored
+
+    def subscribe(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the default intention policy may have changed. Return a function that unsubscribes."""
+        return self._subscribers.add(callback)
+
+    async def allows(self) -> bool:
+        """Return True if this agent allows calls that match no intention.
+
+        If the policy is not known yet, it is read from a server, which may raise NoLeader or Unreachable.
+        """
+        if self.policy is None:
+            self._receive(await _read_once(self._read_locally))
+        return self.policy == "allow"
+
+    async def allows_in(self, datacenter: Backend) -> bool:
+        """Return True if a remote datacenter allows calls that match no intention.
+
+        If its servers are too old to store a default policy, this agent's policy applies.
+        """
+        return (await _read_once(partial(_read, datacenter, older=self.displayed or "deny"))).value == "allow"
+
+    async def run(self) -> None:
+        """Watch the cluster's default intention policy with blocking queries, and save each change, until cancelled."""
+        await follow_reads(self._read_locally, self._receive, name=GetIntentionDefault.__name__, rng=self._rng)
+
+    async def _read_locally(self, options: ReadOptions) -> _Result:
+        result = await _read(self._backend, options, older="allow")
+        if result.value == "allow" and self._stored == "deny" and not result.meta.known_leader:
+            return IndexedResult(
+                "deny", result.meta
+            )  # only a leader can lift it: another server's state may predate the deny
+        return result
+
+    def _receive(self, result: _Result) -> None:
+        policy = result.value
+        if policy is None or policy == self.of_cluster:
+            return
+        self.of_cluster = policy
+        if self._own not in (None, policy):
+            text = "this agent's configuration sets the default intention policy to %s, but the cluster's is %s"
+            _LOG.warning(text, self._own, policy)
+        if policy != self._stored:
+            _LOG.info("the cluster's default intention policy is %s", policy)
+            self._store(policy)
+        self._subscribers.tell()
+
+    def _store(self, policy: IntentionAction) -> None:
+        self._stored = policy
+        if self._path is None:
+            return
+        try:
+            replace_file(self._path, policy.encode())
+        except OSError as error:
+            _LOG.error("cannot store the default intention policy in %s: %s", self._path, error.strerror)
+
+    def _load(self) -> IntentionAction | None:
+        """Return the default intention policy saved on disk: None if there is none, `deny` if the file is damaged."""
+        try:
+            return None if self._path is None else "allow" if self._path.read_bytes() == b"allow" else "deny"
+        except FileNotFoundError:
+            return None
+        except OSError:
+            return "deny"
+
+
+async def _read(backend: Backend, options: ReadOptions, *, older: IntentionAction) -> _Result:
+    """Read the cluster's default intention policy from a server.
+
+    If the server's version is too old to store a policy, return the fallback policy `older` with `known_leader` set to
+    False.
+    """
+    try:
+        return await backend.read(GetIntentionDefault(), options)
+    except MeshError as error:
+        if not is_unknown_to_server(error):
+            raise
+        # Every release serves the roots. A response shows that this server belongs to a working cluster.
+        roots = await backend.read(GetCaRoots(), replace(options, wait_s=min(options.wait_s, OLDER_SERVERS_POLL_S)))
+        return IndexedResult(older if roots.value.roots else None, replace(roots.meta, known_leader=False))
+
+
+async def _read_once(read: Callable[[ReadOptions], Awaitable[_Result]]) -> _Result:
+    result = await read(ReadOptions())
+    if result.value is None:
+        result = await read(ReadOptions(result.meta.index, wait_s=FIRST_POLICY_S))
+    if result.value is None:
+        raise NoLeader("the cluster is starting and has no default intention policy yet; try again")
+    return result

@@ -1,0 +1,177 @@
+"""Revocation for requests that stay open: blocking queries and streams are authorized again when ACLs change.
+
+Requests are grouped by token, so an ACL change costs one lookup per distinct token. A request is woken only if the
+permissions of its token have changed.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import NamedTuple, TypeAlias, TypeVar
+
+import trio
+
+from agent.cluster.state.guard import AuthorizerLookup
+from agent.common.rpc.calls import Principal
+from agent.system.turn import Turn
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.errors import MeshError, UnknownToken
+
+LOOKUPS_MAX = 32  # tokens that are resolved by RPC concurrently after a change
+NO_WAIT_S = 0.001  # the shortest wait: in the HTTP API, 0 selects the default
+
+ResultT = TypeVar("ResultT")
+
+Token: TypeAlias = str | None
+"""A secret, or None for the agent's default token, which can be replaced while a request is open."""
+
+
+class Grant(NamedTuple):
+    """The result of looking up an ACL token's permissions at one moment.
+
+    The field `rights` holds the permissions, or None if the token does not exist or the lookup failed. The field
+    `failure` holds the error of a failed lookup.
+    """
+
+    secret: str
+    rights: AclAuthorizer | None
+    failure: MeshError | None = None
+
+    def __repr__(self) -> str:
+        return f"Grant(rights={self.rights!r})"
+
+    def require(self) -> AclAuthorizer:
+        """Return the token's permissions. If the token could not be resolved, raise that error (e.g. UnknownToken)."""
+        if self.rights is None:
+            raise self.failure or UnknownToken()
+        return self.rights
+
+
+class _Group:
+    """The open blocking queries and streams that use the same ACL token.
+
+    The attribute `grant` holds the permissions with which they were last authorized. It is None if they were not all
+    authorized with the same permissions.
+    """
+
+    __slots__ = ("callbacks", "grant", "is_resolving")
+
+    def __init__(self, grant: Grant) -> None:
+        self.grant: Grant | None = grant
+        self.callbacks: set[Callable[[Grant], None]] = set()
+        self.is_resolving = False
+
+    def update(self, grant: Grant) -> None:
+        """Notify the requests if the token's permissions have changed."""
+        if grant != self.grant:
+            self.grant = grant
+            for callback in tuple(self.callbacks):
+                callback(grant)
+
+
+class OpenRequests:
+    """A registry of the blocking queries and streams that an agent is serving, grouped by ACL token.
+
+    After each ACL change, it notifies the requests whose permissions have changed.
+    """
+
+    def __init__(self, judge: AuthorizerLookup) -> None:
+        self._lookup = judge
+        self._groups: dict[Token, _Group] = {}
+        self._changes = 0
+        self._check_due = trio.Event()
+        self._lookups = trio.CapacityLimiter(LOOKUPS_MAX)
+
+    def __len__(self) -> int:
+        return sum(len(group.callbacks) for group in self._groups.values())
+
+    def acls_changed(self) -> None:
+        """Schedule a new authorization of all open requests, because the permissions of some token may have changed."""
+        self._changes += 1
+        self._check_due.set()
+
+    async def run(self) -> None:
+        """After each ACL change, notify the open requests whose permissions have changed. Runs until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._check_due.wait()
+                self._check_due, turn = trio.Event(), Turn()
+                for token, group in tuple(self._groups.items()):
+                    if (grant := self._cached_grant(token)) is not None:
+                        group.update(grant)
+                    elif not group.is_resolving:
+                        group.is_resolving = True
+                        nursery.start_soon(self._resolve, token, group)
+                    await turn.share()
+
+    async def _resolve(self, token: Token, group: _Group) -> None:
+        async with self._lookups:
+            grant = await self.grant(token)
+            group.is_resolving = False
+            group.update(grant)
+
+    def _secret(self, token: Token) -> str:
+        return self._lookup.default_token() if token is None else token
+
+    def _cached_grant(self, token: Token) -> Grant | None:
+        secret = self._secret(token)
+        authorizer = self._lookup.known(Principal(secret))
+        return None if authorizer is None else Grant(secret, authorizer)
+
+    async def grant(self, token: Token) -> Grant:
+        """Look up the ACL token's current permissions, querying a server if this agent has not cached them."""
+        if (known := self._cached_grant(token)) is not None:
+            return known
+        secret, changes = self._secret(token), self._changes
+        try:
+            return Grant(secret, await self._lookup.rights(Principal(secret)))
+        except UnknownToken:
+            return Grant(secret, None)
+        except MeshError as error:
+            return Grant(secret, None, error)
+        finally:
+            if changes != self._changes:  # the result may be out of date already
+                self._check_due.set()
+
+    @contextmanager
+    def watch(self, token: Token, grant: Grant, callback: Callable[[Grant], None]) -> Iterator[None]:
+        """While the `with` block runs, call `callback` with the token's permissions whenever they may have changed.
+
+        `grant` holds the permissions with which the request was authorized. The callback must not raise or block. Do
+        not await between looking up those permissions and this call, or a change in between would be missed.
+        """
+        group = self._groups.get(token)
+        if group is None:
+            group = self._groups[token] = _Group(grant)
+        elif group.grant != grant:
+            group.grant = None
+        group.callbacks.add(callback)
+        try:
+            yield
+        finally:
+            group.callbacks.remove(callback)
+            if not group.callbacks:
+                del self._groups[token]
+
+    async def block(self, token: Token, wait_s: float, read: Callable[[float], Awaitable[ResultT]]) -> ResultT:
+        """Run a blocking query, and return only a result that was authorized with the token's current permissions.
+
+        `read` is a function that authorizes and runs the query; its argument is the maximum wait in seconds. When the
+        token's permissions change, `read` is cancelled and called again with the remaining wait time. If the token no
+        longer exists, `read` is called again without a wait.
+        """
+        until = trio.current_time() + wait_s
+        grant = await self.grant(token)
+        while True:
+            results: list[ResultT] = []
+            with trio.CancelScope() as scope, self.watch(token, grant, _cancel_unless(grant, scope)):
+                results.append(await read(wait_s))
+            former, grant = grant, await self.grant(token)
+            if results and grant == former:
+                return results[0]
+            wait_s = until - trio.current_time()
+            if results or grant.rights is None or wait_s <= NO_WAIT_S:
+                return await read(NO_WAIT_S)
+
+
+def _cancel_unless(grant: Grant, scope: trio.CancelScope) -> Callable[[Grant], None]:
+    return lambda current: None if current == grant else scope.cancel()

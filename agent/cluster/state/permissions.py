@@ -1,0 +1,228 @@
+"""The ACL permissions that each type of RPC call to a server requires."""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from agent.common.rpc.calls import (
+    AclCopyCall,
+    AclNewsCall,
+    AgentTlsAction,
+    AgentTlsCall,
+    ArchiveCall,
+    BootstrapCall,
+    Call,
+    ConfigureCaCall,
+    CreateJoinToken,
+    DeleteGatewayTokenCall,
+    DeletePeeringCall,
+    DiagnosticsCall,
+    EdgesGatherCall,
+    EdgesPollCall,
+    ElsewhereCall,
+    EntryBatchCall,
+    EstablishCall,
+    EventCall,
+    FirstTokenCall,
+    GatewayTokenCall,
+    GenerateTokenCall,
+    ImportIntermediateCall,
+    JoinCall,
+    JournalCall,
+    KeyringCall,
+    ListServers,
+    LoginCall,
+    LogoutCall,
+    MeetCall,
+    OperatorCall,
+    PlacesCall,
+    PrivateKeyCall,
+    ProxyStatusCall,
+    ReadIndexCall,
+    RemoveDatacenterCall,
+    RenewSessionCall,
+    ReplicationCall,
+    RequireTls,
+    ResolveTokenCall,
+    RetireRootsCall,
+    ServerSettingsCall,
+    ShowAgentTls,
+    SigningRequestCall,
+    SignLeafCall,
+    StatusCall,
+    StreamTimesCall,
+    TrustCall,
+    UsageGatherCall,
+    UsageReportCall,
+    WantImportsCall,
+)
+from mesh.acl.agents import AgentAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.commands import require_identity, require_session
+from mesh.acl.identities import require_namespace
+from mesh.ca.authority import requested_identity
+from mesh.errors import PermissionDenied
+from mesh.model.agent_tls import AgentTls
+from mesh.model.ca import OWN_KEY
+from mesh.names import ServiceRef
+from mesh.state.store import Store
+
+
+def require_call(store: Store, rights: AclAuthorizer, call: Call[Any]) -> None:
+    """Raise PermissionDenied unless the caller may make this RPC call.
+
+    Queries and write commands for the replicated state are not checked here, but in `agent.cluster.state.guard`.
+    """
+    _RULES[type(call)](store, rights, call)
+
+
+def _allow_all(_: Store, __: AclAuthorizer, ___: object) -> None:
+    pass
+
+
+def _require_agent(_: Store, authorizer: AclAuthorizer, call: Call[object]) -> None:
+    if not isinstance(authorizer, AgentAuthorizer):
+        raise PermissionDenied(
+            f"Permission denied: only agents may send the internal RPC request {type(call).__name__}"
+        )
+
+
+def _authorize_leaf(store: Store, authorizer: AclAuthorizer, call: SignLeafCall) -> None:
+    identity, _ = requested_identity(call.csr_der)
+    require_identity(store, authorizer, identity)
+    require_namespace(
+        authorizer, ServiceRef(identity.service or "", call.namespace, service_account=call.service_account)
+    )
+
+
+def _authorize_ca(_: Store, authorizer: AclAuthorizer, call: ConfigureCaCall) -> None:
+    authorizer.require("operator", "write")
+    if call.config.settings.get("PrivateKey", "") not in ("", OWN_KEY):
+        authorizer.require("acl", "write")  # the holder of the CA's key can sign a certificate for any service
+
+
+def _gateway_token(_: Store, authorizer: AclAuthorizer, call: GatewayTokenCall) -> None:
+    authorizer.require("service", "write", call.scope.service)
+
+
+def _authorize_session(store: Store, authorizer: AclAuthorizer, call: RenewSessionCall) -> None:
+    require_session(store, authorizer, call.session_id)
+
+
+def _authorize_edges(_: Store, authorizer: AclAuthorizer, call: EdgesGatherCall) -> None:
+    if not authorizer.allows_all("service", "read"):
+        raise authorizer.denial("service", "read", "")
+    if call.tap is not None and not authorizer.allows_all("agent", "write"):  # as for a tap on a single agent
+        raise authorizer.denial("agent", "write", "")
+
+
+def _authorize_operator(_: Store, authorizer: AclAuthorizer, call: OperatorCall) -> None:
+    authorizer.require("operator", "read" if isinstance(call.action, ListServers) else "write")
+
+
+def _operator_write(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("operator", "write")
+
+
+def _authorize_peering(_: Store, authorizer: AclAuthorizer, call: object) -> None:
+    authorizer.require("peering", "read" if isinstance(call, StreamTimesCall) else "write")
+
+
+def _authorize_diagnostics(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("operator", "read")
+
+
+def _authorize_replication(_: Store, authorizer: AclAuthorizer, call: ReplicationCall) -> None:
+    if call.action == "brief":
+        return  # less than the status of ACL replication, which is public too
+    is_resume = call.action in ("preview-resume", "resume")
+    is_change = is_resume or call.action in ("enable", "disable")
+    authorizer.require("operator", "write" if is_change or call.action == "preview" else "read")
+    if is_change:  # it decides who writes every config entry and intention
+        authorizer.require("mesh", "write")
+        if not authorizer.allows_all("intention", "write"):
+            raise authorizer.denial("intention", "write", "")
+    if is_resume:
+        authorizer.require("acl", "write")
+
+
+def _agent_tls(store: Store, authorizer: AclAuthorizer, call: AgentTlsCall) -> None:
+    authorizer.require("operator", "read" if isinstance(call.action, ShowAgentTls) else "write")
+    if _exposes_secrets(store.agent_tls, call.action):
+        authorizer.require("acl", "write")
+
+
+def _exposes_secrets(state: AgentTls, action: AgentTlsAction) -> bool:
+    """Return True if an agent TLS action would let the caller add a server or take over a node, and so obtain secrets.
+
+    Examples are making mTLS optional and creating a join token for a server. Such actions also require `acl:write`.
+    """
+    match action:
+        case RequireTls():
+            return not action.required or action.servers_by_token is False
+        case CreateJoinToken():
+            # A client receives the gossip key, which is enough to add a server unless servers need a join token.
+            return action.role == "server" or action.replaces or not state.guards_servers
+    return False
+
+
+def _authorize_usage(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("acl", "read")
+
+
+def _authorize_archive(_: Store, authorizer: AclAuthorizer, __: object) -> None:
+    authorizer.require("acl", "write")
+
+
+def _authorize_event(_: Store, authorizer: AclAuthorizer, call: EventCall) -> None:
+    authorizer.require("event", "write", call.name)
+
+
+def _authorize_keyring(_: Store, authorizer: AclAuthorizer, call: KeyringCall) -> None:
+    authorizer.require("keyring", "read" if call.action == "list-keys" else "write")
+
+
+_RULES: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any], None]]] = {
+    AclCopyCall: _allow_all,
+    AclNewsCall: _require_agent,  # agents may read all ACL data except secrets
+    AgentTlsCall: _agent_tls,
+    ArchiveCall: _authorize_archive,
+    BootstrapCall: _allow_all,
+    ConfigureCaCall: _authorize_ca,
+    DeleteGatewayTokenCall: _require_agent,
+    DiagnosticsCall: _authorize_diagnostics,
+    EdgesGatherCall: _authorize_edges,
+    EdgesPollCall: _require_agent,
+    ResolveTokenCall: _allow_all,  # the secret is the credential
+    ElsewhereCall: _allow_all,  # authorized by the remote datacenter
+    EntryBatchCall: _require_agent,  # agents may read all entries except private keys
+    EventCall: _authorize_event,
+    FirstTokenCall: _allow_all,  # only once; a reset needs a file on the leader's disk
+    GatewayTokenCall: _gateway_token,
+    # They reveal no key, and proxies never trust the external CA.
+    **dict.fromkeys((ImportIntermediateCall, RetireRootsCall, SigningRequestCall), _operator_write),
+    JoinCall: _allow_all,  # the handler checks the join token or key
+    JournalCall: _require_agent,  # the agent filters it for each caller
+    KeyringCall: _authorize_keyring,
+    MeetCall: _allow_all,  # see agent.common.rpc.roles
+    LoginCall: _allow_all,  # the auth method authenticates the caller
+    LogoutCall: _allow_all,  # the secret is the credential
+    OperatorCall: _authorize_operator,
+    **dict.fromkeys((DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall), _authorize_peering),
+    PlacesCall: _allow_all,
+    PrivateKeyCall: _allow_all,  # the handler authorizes both the agent and the token
+    ProxyStatusCall: _authorize_diagnostics,  # the handler filters the nodes and services
+    ReadIndexCall: _require_agent,
+    RemoveDatacenterCall: _operator_write,
+    RenewSessionCall: _authorize_session,
+    ReplicationCall: _authorize_replication,
+    ServerSettingsCall: _allow_all,  # gossip publishes the same
+    SignLeafCall: _authorize_leaf,
+    StatusCall: _allow_all,
+    TrustCall: _allow_all,
+    UsageGatherCall: _authorize_usage,
+    UsageReportCall: _require_agent,
+    WantImportsCall: _require_agent,
+}
+
+RULED: Final = frozenset(_RULES)
+"""The call types that have a rule. A call without one always fails."""

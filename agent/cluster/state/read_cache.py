@@ -1,0 +1,180 @@
+"""The agent cache behind `?cached`. One background blocking query per entry keeps it up to date for all callers."""
+
+import math
+from collections.abc import Awaitable
+from typing import cast
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.follow import follow
+from agent.cluster.state.guard import Guard
+from agent.common.rpc.calls import Principal
+from agent.system.backoff import with_jitter
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.selectors import selects_by_hidden_nodes
+from mesh.errors import MeshError
+from mesh.model.query import GetAclMode, IndexedResult, QueryResultT, ReadOptions, ReadQuery
+
+ENTRIES_MAX = 256  # each holds a blocking query open; the least recently used is evicted
+
+Key = tuple[str, type[object], bytes]  # (datacenter, query type, encoded query)
+
+
+class CacheUse(msgspec.Struct, frozen=True):
+    """The cache status of a response: hit or miss, and the age of a hit.
+
+    `age_s` is the number of seconds since the cache entry lost contact with the servers, or 0 while it is in contact.
+    """
+
+    is_hit: bool
+    age_s: float = 0.0
+
+    @property
+    def headers(self) -> tuple[tuple[str, str], ...]:
+        """The HTTP response headers for this cache status: `X-Cache`, and also `Age` for a cache hit."""
+        return (("X-Cache", "HIT"), ("Age", f"{self.age_s:.0f}")) if self.is_hit else (("X-Cache", "MISS"),)
+
+
+class _Entry:
+    """The latest result of one query, with an event that signals the next change."""
+
+    def __init__(self, result: IndexedResult[object]) -> None:
+        self.answer = result
+        self.changed = trio.Event()
+        self.scope = trio.CancelScope()
+        self.lost_at = math.inf  # when contact with the servers was lost
+
+    def take(self, answer: IndexedResult[object]) -> None:
+        """Store a newer result and wake the waiters."""
+        self.answer = answer
+        self.changed.set()
+        self.changed = trio.Event()
+
+    def note_contact(self, *, reached: bool) -> None:
+        """Record whether the entry's latest background query reached a server, which determines the `Age` header."""
+        self.lost_at = math.inf if reached else min(self.lost_at, trio.current_time())
+
+    @property
+    def use(self) -> CacheUse:
+        """The cache status to report when this entry serves a request: a hit, with the entry's current age."""
+        return CacheUse(is_hit=True, age_s=max(0.0, trio.current_time() - self.lost_at))
+
+
+class ReadCache:
+    """An agent's cache of query results. Start its `run` task before calling `read`."""
+
+    def __init__(self, backend: Backend, runtime: Runtime, guard: Guard | None = None) -> None:
+        """Create the cache.
+
+        Results are fetched with the agent's own permissions. `guard` is the ACL filter that is then applied for each
+        caller.
+        """
+        self._guard = guard
+        self._backend = backend
+        self._rng = runtime.random_source("read-cache")
+        self._entries: dict[Key, _Entry] = {}  # in least recently used order
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep the entries up to date until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            task_status.started()
+            await trio.sleep_forever()
+
+    async def read(
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, *, datacenter: str, token: str = ""
+    ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
+        """Return a query's result from the cache, blocking for a newer one if `options.min_index` is set.
+
+        A cache miss reads from the servers and may raise the backend's errors. Raises ACL errors if `token` does not
+        permit the query.
+        """
+        if self._guard is None:
+            return await self._read(query, options, datacenter)
+        authorizer = (
+            None
+            if await self._is_authorized_remotely(datacenter)
+            else await self._authorizer(self._guard, token, query)
+        )
+        if authorizer is None or selects_by_hidden_nodes(authorizer, query):  # only servers can filter the answer
+            servers = self._backend.on_behalf(token).in_datacenter(datacenter)
+            return await servers.read(query, options), CacheUse(is_hit=False)
+        self._guard.require_read(authorizer, query)  # before an entry is made
+        result, use = await self._read(query, options, datacenter)
+        if options.min_index and await self._is_authorized_remotely(datacenter):  # since the wait began
+            return await self.read(query, replace(options, min_index=0), datacenter=datacenter, token=token)
+        return await self._guard.seen_in_slices(await self._authorizer(self._guard, token, query), query, result), use
+
+    async def read_as_agent(self, query: ReadQuery[QueryResultT], *, datacenter: str) -> QueryResultT:
+        """Return a query's cached result without ACL filtering.
+
+        Use the result only for the agent's internal decisions, and never send it to a caller.
+        """
+        result, _ = await self._read(query, ReadOptions(), datacenter)
+        return result.value
+
+    @staticmethod
+    def _authorizer(guard: Guard, token: str, query: ReadQuery[QueryResultT]) -> Awaitable[AclAuthorizer]:
+        return guard.rights(Principal(token or guard.default_token()), query)
+
+    async def _is_authorized_remotely(self, datacenter: str) -> bool:
+        """Return True if `datacenter` is a remote datacenter with ACLs enabled.
+
+        Reads from such a datacenter bypass the cache, because only its servers know what a token may read there.
+        """
+        if self._backend.in_datacenter(datacenter) is self._backend:
+            return False
+        try:
+            result, _ = await self._read(GetAclMode(), ReadOptions(), datacenter)
+        except MeshError as error:
+            if type(error) is not MeshError:
+                raise
+            return True  # servers of the first release do not know this query
+        return result.value.mode != "off"
+
+    async def _read(
+        self, query: ReadQuery[QueryResultT], options: ReadOptions, datacenter: str
+    ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
+        """Return a query's result without ACL filtering, and its cache status. A cache miss creates a cache entry."""
+        backend = self._backend.in_datacenter(datacenter)
+        key = (datacenter, type(query), msgspec.msgpack.encode(query))
+        entry = self._entries.pop(key, None)
+        use = CacheUse(is_hit=False) if entry is None else entry.use
+        if entry is None:
+            plain = replace(options, min_index=0)
+            entry = _Entry(cast(IndexedResult[object], await backend.read(query, plain)))
+            self._follow(key, backend, query, entry)
+        self._entries[key] = entry
+        await self._wait(entry, options)
+        return cast(IndexedResult[QueryResultT], entry.answer), use
+
+    async def _wait(self, entry: _Entry, options: ReadOptions) -> None:
+        wait_s = with_jitter(options.wait_s, self._rng) if options.min_index else 0.0
+        with trio.move_on_after(wait_s):
+            while entry.answer.meta.index <= options.min_index:
+                await entry.changed.wait()
+
+    def _follow(self, key: Key, backend: Backend, query: ReadQuery[QueryResultT], entry: _Entry) -> None:
+        assert self._nursery is not None, "the cache runs before the API listens"
+        other = self._entries.pop(key, None)  # created by a concurrent cache miss
+        if other is not None:
+            other.scope.cancel()
+        while len(self._entries) >= ENTRIES_MAX:
+            self._entries.pop(next(iter(self._entries))).scope.cancel()
+
+        async def keep() -> None:
+            with entry.scope:
+                await follow(
+                    backend,
+                    cast(ReadQuery[object], query),
+                    entry.take,
+                    rng=self._rng,
+                    contact=entry.note_contact,
+                )
+
+        self._nursery.start_soon(keep)

@@ -1,0 +1,159 @@
+"""Generator of the configuration reference page.
+
+Run `python -m agent.common.config.reference > docs/reference/configuration.md`. A test fails when the page is out of
+date.
+"""
+
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+
+from agent.common.config.changes import is_reloaded
+from agent.common.config.documents import FORMATS
+from agent.common.config.flags import FLAGS
+from agent.common.config.keys import KEYS, Key
+from agent.common.config.unsupported import ENTERPRISE, NOT_SUPPORTED_YET
+from agent.common.config.values import AgentConfig
+from mesh.model.duration import format_duration
+
+HEAD = """# Configuration
+
+This page lists every configuration key and flag of the agent. It is generated from the code. Nearly all keys are the
+same as Consul's; a few, such as `proxy_workers` and `join_token`, exist only in Mesh.
+
+```hcl
+node_name  = "web-1"
+data_dir   = "/var/lib/mesh"
+bind_addr  = "{{ GetInterfaceIP \\"eth0\\" }}"
+retry_join = ["10.1.0.1", "10.1.0.2"]
+
+service {
+  name = "web"
+  port = 8080
+  connect { sidecar_service {} }
+  check {
+    http     = "http://127.0.0.1:8080/health"
+    interval = "10s"
+  }
+}
+```
+
+`mesh validate PATH...` checks configuration files without starting an agent.
+
+## Configuration files and precedence
+
+`-config-file` and `-config-dir` can be repeated, and are read in the order given. In a directory, the agent reads the
+files that end in FORMATS, in name order. It logs a warning for other files and
+ignores subdirectories. Use `-config-format` to read files with other names.
+
+Later values replace earlier ones, lists are concatenated, and maps and sections are merged. Flags override all files,
+and `-hcl 'key = "value"'` overrides the other flags. If any file is invalid, the agent does not start, or the reload
+changes nothing.
+
+Write durations as strings such as `"1m30s"`. An integer means nanoseconds, and one below a million is rejected because
+it was probably meant as seconds. An HCL file may contain HCL version 1, as in Consul, or JSON. Files may use UTF-8 or
+UTF-16, with any line endings.
+
+`mesh validate` is stricter than the agent. An agent still starts with settings that only an earlier release accepted,
+and logs a warning for each. The API and the CLI reject such settings.
+
+## Address templates (go-sockaddr)
+
+Any address can be a go-sockaddr template: `{{ GetPrivateIP }}`, `{{ GetInterfaceIP "eth0" }}`, or
+`{{ GetAllInterfaces | include "network" "10.0.0.0/8" | sort "size" | attr "address" }}`. Mesh supports all its
+interface sources, and `include`, `exclude`, `sort`, `unique`, `limit`, `offset`, `attr` and `join`. It does not support
+`math` or loops.
+
+`client_addr` and `addresses` accept several addresses separated by spaces, and `addresses.http` also accepts
+`unix:///path`. If one template matches nothing, for example because a VPN is down, the agent listens on the other
+addresses.
+
+## Watches
+
+```hcl
+watches = [
+  { type = "service", service = "web", passingonly = true, args = ["/usr/local/bin/write-backends"] },
+  { type = "key", key = "app/level", http_handler_config = { path = "http://127.0.0.1:8080/level", timeout = "3s" } }
+]
+```
+
+Watches have the same types and parameters as [`mesh watch`](cli.md), plus `datacenter` and `stale`. The type
+`agent_service` takes `service_id`. Handlers can be defined only in configuration files, not through the API.
+
+A handler receives the current data when the agent starts, and again after each change. A command gets the data on
+standard input and the index in `CONSUL_INDEX`. A URL gets a POST with the index in `X-Consul-Index`. If a handler
+fails, the agent logs the error and calls it again at the next change.
+
+At most 16 handlers run at a time. A command times out after 5 minutes, and a request after 10 s unless `timeout` is
+set. The agent stops a handler at shutdown, or when a reload removes its watch. A reload does not restart unchanged
+watches.
+"""
+
+_KINDS = {
+    "address": "address", "addresses": "addresses", "boolean": "boolean", "definition": "object",
+    "definitions": "list of objects", "duration": "duration", "duration_map": "map of durations", "integer": "integer",
+    "number": "number", "port": "integer", "text": "string", "text_map": "map of strings", "texts": "list of strings",
+}  # fmt: skip
+
+
+def reference() -> str:
+    """Return the reference page as Markdown."""
+    *others, last = (f"`.{each}`" for each in FORMATS)
+    return "\n".join(
+        [HEAD.replace("FORMATS", f"{', '.join(others)} or {last}"), *_keys(), *_flags(), *_unsupported_sections(), ""]
+    )
+
+
+def _keys() -> Iterator[str]:
+    yield "## Keys\n"
+    yield "Keys marked ↻ take effect on reload (SIGHUP or `/v1/agent/reload`). The others need a restart."
+    sections: dict[str, list[str]] = {}
+    for name in KEYS:
+        sections.setdefault(name.rpartition(".")[0], []).append(name)
+    for section, names in sorted(sections.items()):
+        if section:
+            yield f"\n### `{section}`"
+        yield from _table(("Key", "Type", "Default", "Description"), (_row(name) for name in sorted(names)))
+
+
+def _row(name: str) -> tuple[str, ...]:
+    key = KEYS[name]
+    mark = " ↻" if is_reloaded(name) else ""
+    return f"`{name.rpartition('.')[2]}`{mark}", _KINDS[key.kind], _default(key), key.help
+
+
+def _default(key: Key) -> str:
+    if key.only is not None:
+        return f"only `{str(key.only).lower()}`"
+    if not key.attribute:
+        return ""
+    value = attrgetter(key.attribute)(AgentConfig(node_name=""))
+    if isinstance(value, tuple):
+        value = " ".join(value)
+    if value in ("", {}) or (value == 0 and key.low > 0):
+        return ""
+    text = format_duration(value) if key.kind == "duration" else f"{value}"
+    return f"`{text.lower() if key.kind == 'boolean' else text}`"
+
+
+def _flags() -> Iterator[str]:
+    yield "\n## Flags of `mesh agent`"
+    yield from _table(("Flag", "Key", "Description"), ((f"`-{one.name}`", f"`{one.key}`", one.help) for one in FLAGS))
+
+
+def _unsupported_sections() -> Iterator[str]:
+    yield "\n## Unsupported Consul keys\n"
+    yield "An agent rejects these keys at start and names them in the error, so that none is silently ignored.\n"
+    for title, names in (("Not supported yet", NOT_SUPPORTED_YET), ("Consul Enterprise only", ENTERPRISE)):
+        # One key per line, to avoid merge conflicts.
+        yield f"{title}:\n" + ",\n".join(f"`{name}`" for name in sorted(names)) + ".\n"
+
+
+def _table(titles: Iterable[str], rows: Iterable[tuple[str, ...]]) -> Iterator[str]:
+    titles = tuple(titles)
+    yield ""
+    for row in (titles, ("---",) * len(titles), *rows):
+        yield f"| {' | '.join(cell.replace('|', '&#124;') for cell in row)} |"
+
+
+if __name__ == "__main__":
+    print(reference(), end="")

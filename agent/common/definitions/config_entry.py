@@ -1,0 +1,188 @@
+"""Conversion of config entries from their input form to the stored form, which the API also returns.
+
+Input may use CamelCase or snake_case, and durations may be strings such as "10s" or nanoseconds.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
+
+from agent.common.definitions.certificate_check import check_certificate
+from agent.common.definitions.entry_decoder import EntryDecoder, go_kind
+from agent.common.definitions.entry_normal import normalize
+from agent.common.definitions.entry_schemas import KIND_CLASSES, Always, EntrySchema, KeepZero, Named, Object, schema_of
+from agent.common.parsing.notices import collect_warnings, is_lenient, notice, reject_or_warn
+from agent.common.parsing.strict_json import MalformedJson
+from mesh.errors import Code, ConfigError, InvalidRequest, Refused
+from mesh.filters.ext_authz.consul import check_extensions
+from mesh.gateways.consul.validation import gateway_entry_problems
+from mesh.jwt.keys import read_keys
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.pattern_budget import charge_patterns_in, limited_patterns
+from mesh.resources.token_providers import JWT_PROVIDER, jwt_provider
+from mesh.state.filter import FAILED, FieldTree, Filter
+from mesh.state.validation import SINGLETON_NAMES, require_config_entry
+from mesh.traffic.entries.security import IntentionPermission
+from mesh.traffic.entry_rules import check_entry
+from mesh.traffic.expansion import long_lists
+from mesh.traffic.not_followed import is_set, not_followed, without_effect
+
+Schema = dict[str, object]
+
+# The instance fields that a service-resolver's subset filter can use. See `mesh.proxyconfig.endpoints`.
+SUBSET_FIELDS: FieldTree = {
+    "Node": {"ID": "", "Node": "", "Address": "", "Datacenter": "", "Meta": {}},
+    "Service": {"Kind": "", "ID": "", "Service": "", "Tags": [], "Address": "", "Port": 0, "Meta": {},
+                "Weights": {"Passing": 0, "Warning": 0}},
+    "Checks": [{"CheckID": "", "Name": "", "Status": "", "ServiceID": ""}],
+}  # fmt: skip
+_COMMON: Object = {"Name": "text", "Meta": "text_map"}
+_STORE_FIELDS = frozenset(("Kind", "kind", "Hash", "CreateIndex", "ModifyIndex"))  # echoed from reads
+# The JSON schema of each leaf type.
+_LEAVES: Mapping[str, Schema] = {
+    "text": {"type": "string"},
+    "flag": {"type": "boolean"},
+    "integer": {"type": "integer"},
+    "number": {"type": "number"},
+    "texts": {"type": "array", "items": {"type": "string"}},
+    "integers": {"type": "array", "items": {"type": "integer"}},
+    "map": {"type": "object"},
+    "text_map": {"type": "object", "additionalProperties": {"type": "string"}},
+    "duration": {"type": ["string", "integer"], "description": "A duration such as 10s, or nanoseconds"},
+    "timeout": {"type": ["string", "integer"], "description": "A duration such as 10s, or nanoseconds"},
+    "any": {},
+}
+
+
+def config_entry(body: object) -> ConfigEntry:
+    """Decode and normalize the config entry in a PUT body. Raises MalformedJson (Consul's message) or Refused."""
+    if body is None:
+        body = {}
+    if not isinstance(body, dict):
+        raise MalformedJson(f"'' expected a map, got '{go_kind(body)}'")
+    kind = body.get("Kind", body.get("kind"))
+    if "Kind" not in body and "kind" not in body:
+        raise MalformedJson("Payload does not contain a kind/Kind key at the top level")
+    if not isinstance(kind, str):
+        raise MalformedJson("Kind value in payload is not a string")
+    if kind == "sameness-group":
+        raise Refused("sameness-groups are an enterprise-only feature")
+    if kind not in KIND_CLASSES:
+        raise MalformedJson(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
+    given = {name: value for name, value in body.items() if name not in _STORE_FIELDS}
+    fields = EntryDecoder().decode({**_COMMON, **schema_of(KIND_CLASSES[kind])}, given)
+    name, meta = fields.pop("Name", ""), fields.pop("Meta", {})
+    assert isinstance(name, str)
+    assert isinstance(meta, dict)
+    normalize(kind, fields)
+    # Go's client omits the fixed name of singleton kinds.
+    return ConfigEntry(kind=kind, name=name or SINGLETON_NAMES.get(kind, ""), body=fields, meta=meta)
+
+
+def checked_config_entry(body: object) -> ConfigEntry:
+    """Decode a config entry and validate it without regard to other entries. Raises MalformedJson or Refused."""
+    entry = config_entry(body)
+    require_config_entry(entry)
+    try:
+        with nullcontext() if is_lenient() else limited_patterns():
+            charge_patterns_in(entry.body)
+            check_entry(entry, _check_filter)
+        check_certificate(entry)
+        check_extensions(entry)
+        for problem in (*long_lists(entry), *not_followed(entry), *gateway_entry_problems(entry)):
+            reject_or_warn(Refused(problem))
+        for text in (*without_effect(entry), *_jwt_provider_warnings(entry)):
+            notice(text)
+    except ConfigError as error:
+        raise Refused(str(error)) from error
+    return entry
+
+
+def entry_notices(entry: ConfigEntry) -> list[str]:
+    """Return the warnings about the parts of a stored config entry that have no effect."""
+    with collect_warnings(lenient=True) as invalid:
+        return [*without_effect(entry), *_jwt_provider_warnings(entry), *invalid]
+
+
+_REMOTE = "JSONWebKeySet.Remote"
+_IDLE_OF_PROVIDERS: Mapping[str, str] = {
+    "CacheConfig": "sidecars use a fixed cache of a few thousand JWTs",
+    f"{_REMOTE}.RetryPolicy.NumRetries": "agents retry until the fetch succeeds",
+    f"{_REMOTE}.JWKSCluster.ConnectTimeout": "RequestTimeoutMs covers the whole request",
+}
+
+
+def _jwt_provider_warnings(entry: ConfigEntry) -> Iterator[str]:
+    """Validate a jwt-provider config entry, and yield warnings about unusable keys and fields without effect.
+
+    Do nothing for config entries of other kinds.
+    """
+    if entry.kind != JWT_PROVIDER:
+        return
+    try:
+        provider = jwt_provider(entry)
+    except ConfigError as error:
+        reject_or_warn(Refused(str(error)))
+        return
+    for name, why in _IDLE_OF_PROVIDERS.items():
+        if is_set(entry.body, name):
+            yield f"{name} has no effect: {why}"
+    if provider.source is None:
+        try:
+            read_keys(provider.rule.keys)
+        except ConfigError as error:
+            yield f"no JWT of provider {entry.name} will be accepted: {error}"
+
+
+def _check_filter(text: str) -> None:
+    try:
+        Filter(text)
+    except InvalidRequest as error:
+        raise ConfigError(str(error).removeprefix(FAILED)) from None
+    try:
+        Filter(text, fields=SUBSET_FIELDS)
+    except InvalidRequest as error:  # an unknown field would match no instance
+        reject_or_warn(ConfigError(str(error).removeprefix(FAILED)))
+
+
+def canonical_permissions(value: object) -> list[object]:
+    """Decode and normalize an intention's `Permissions` list as it is stored in a service-intentions entry.
+
+    Raises MalformedJson if the list is malformed, or InvalidRequest if its regular expressions are too expensive.
+    """
+    decoded = EntryDecoder().decode({"Permissions": [schema_of(IntentionPermission)]}, {"Permissions": value})
+    normalize("service-intentions", {"Sources": [decoded]})
+    permissions = decoded.get("Permissions", [])
+    assert isinstance(permissions, list)
+    with limited_patterns():
+        charge_patterns_in(permissions)
+    return permissions
+
+
+def entry_schema() -> Schema:
+    """Return the JSON schema of a PUT body, with one alternative per kind."""
+    return {"oneOf": [_kind_schema(kind, schema_of(one)) for kind, one in KIND_CLASSES.items()]}
+
+
+def _kind_schema(kind: str, fields: Object) -> Schema:
+    common: dict[str, Schema] = {
+        "Kind": {"const": kind},
+        "Name": {"type": "string"},
+        "Meta": _LEAVES["text_map"],
+    }
+    schema = _schema(fields)
+    own = schema["properties"]
+    assert isinstance(own, dict)
+    return {"title": kind, **schema, "properties": {**common, **own}, "required": ["Kind"]}
+
+
+def _schema(schema: EntrySchema) -> Schema:
+    if isinstance(schema, Always | KeepZero):
+        return _schema(schema.shape)
+    if isinstance(schema, str):
+        return _LEAVES[schema]
+    if isinstance(schema, list):
+        return {"type": "array", "items": _schema(schema[0])}
+    if isinstance(schema, Named):
+        return {"type": "object", "additionalProperties": _schema(schema.value)}
+    properties = {name: _schema(inner) for name, inner in schema.items()}
+    return {"type": "object", "properties": properties, "additionalProperties": False}

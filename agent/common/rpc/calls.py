@@ -1,0 +1,1085 @@
+"""The RPC requests that agents send to servers, and their responses.
+
+Each request subclasses `Call` or `LeaderCall`, with its response type as the type argument. To add one, define it here
+and register its handler with `agent.server.state.backend.ServerBackend`.
+"""
+
+import functools
+import operator
+from contextvars import ContextVar
+from typing import ClassVar, Final, Generic, Literal, Self, cast, get_args
+
+import msgspec
+from msgspec.structs import replace
+
+from mesh.acl.usage import UsageRecord
+from mesh.authz.observed import ObservedListener
+from mesh.coordinate import Coordinate
+from mesh.errors import ProtocolError
+from mesh.gossip.internal_queries import KeyAction
+from mesh.model.acl import AclKey, AclSource, AclToken, AclUpdates, Default, GatewayScope, Rule
+from mesh.model.agent_tls import AgentRole, AgentTrust
+from mesh.model.ca import CaConfig, IssuedLeaf
+from mesh.model.change import Journal
+from mesh.model.command import Command, CommandResult
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.intention import IntentionAction
+from mesh.model.query import (
+    IndexedResult,
+    Query,
+    QueryResultT,
+    QueryResultT_co,
+    ReadMeta,
+    ReadOptions,
+    ReadQuery,
+    result_codec,
+)
+from mesh.model.replication import Batch, Cursor, HiddenRestriction, Override, PlannedChange, ReplicationMode
+from mesh.model.session import Session
+from mesh.proxy.sync_status import NodeProxies, ProxySync
+from mesh.proxy.tap import Tapped, TapRequest
+from mesh.proxy.target_report import TargetReport
+from mesh.traffic.credentials import CredentialRef
+from mesh.traffic_metrics.report import MetricsRequest, TrafficMetrics
+from mesh.wire import Codec, encode
+
+RPC_TIMEOUT_S = 60.0  # Consul's limits.rpc_client_timeout
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """The HTTP request behind a read: the agent that received it, the client's address, and the route.
+
+    Servers use it to tell an agent's callers apart for overload protection. It grants no permission.
+    """
+
+    node: str = ""
+    address: str = ""
+    request: str = ""
+
+
+ORIGIN: Final[ContextVar[Origin | msgspec.UnsetType]] = ContextVar("origin", default=msgspec.UNSET)
+"""The HTTP request that the current task serves, if any."""
+
+
+class Principal(msgspec.Struct, frozen=True):
+    """The principal on whose behalf an agent makes an RPC call.
+
+    - `token` is the caller's ACL token secret, or "" for an anonymous caller. It is None if the agent acts for itself,
+      as agents of version 0.1.0 always do.
+    - `agent` is filled in by the receiving server when `token` is None. It is the calling agent's node name, or "" if
+      the caller is a server.
+    - `prepared` is the ID of a prepared query whose stored token authorizes the results.
+    - `origin` is set on reads that an agent makes for an HTTP request. Older agents omit it.
+    """
+
+    token: str | None = None
+    agent: str = ""
+    prepared: str = ""
+    origin: Origin | msgspec.UnsetType = msgspec.UNSET
+
+    def __repr__(self) -> str:  # omits the secret
+        return f"Principal(has_token={bool(self.token)}, agent={self.agent!r}, prepared={self.prepared!r})"
+
+
+OWN: Final = Principal()
+"""The principal of a server that acts for itself."""
+
+
+class Call(msgspec.Struct, Generic[QueryResultT_co], frozen=True, kw_only=True):
+    """The base class of RPC requests. Any server can handle a plain Call. The type argument is the response's type."""
+
+    repeatable: ClassVar[bool] = True  # safe to retry if the response was lost
+    wait_s: ClassVar[float] = 0.0  # how long the server may hold the call open
+
+    speaker: Principal | msgspec.UnsetType = msgspec.UNSET  # UNSET means OWN; the first release omits the field
+
+    def said_by(self, speaker: Principal) -> Self:
+        """Return a copy of the call with `speaker` as its principal."""
+        return replace(self, speaker=msgspec.UNSET if speaker == OWN else speaker)
+
+    @property
+    def asker(self) -> Principal:
+        """The principal on whose behalf the call is made. If the call names none, the sending agent acts for itself."""
+        return OWN if isinstance(self.speaker, msgspec.UnsetType) else self.speaker
+
+
+class LeaderCall(Call[QueryResultT_co], frozen=True, kw_only=True):
+    """The base class of RPC requests that the Raft leader handles.
+
+    A server sets the `forwarded` field when it forwards the request to the leader, so that it is not forwarded again.
+    """
+
+    held: ClassVar[bool] = True  # wait while there is no leader; if False, the caller retries
+
+    forwarded: bool = False
+
+    @property
+    def suits_any_server(self) -> bool:
+        """True if any server may handle this request, although requests of its type normally go to the leader."""
+        return False
+
+
+# ---- writes and reads
+
+
+class ApplyCall(LeaderCall[CommandResult], frozen=True, tag="apply"):
+    """A request to commit a command to the Raft log."""
+
+    repeatable: ClassVar[bool] = False
+
+    command: Command
+
+
+class Part(msgspec.Struct, frozen=True, array_like=True):
+    """A position in a list that a server holds. Without `result_id`, it stands for the start of a new result.
+
+    The ID is a random secret, which a server reveals only to callers that were authorized for exactly these rows.
+    """
+
+    result_id: bytes = b""
+    start: int = 0
+
+
+class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The response to a ReadCall. `value` is the query's result, in bytes because its type depends on the query.
+
+    For a list that is sent in parts, `value` holds the rows from position `start`, and `rest` names the next part.
+    """
+
+    value: bytes
+    meta: ReadMeta
+    start: int = 0
+    rest: Part | None = None
+
+
+class ReadCall(LeaderCall[ReadResponse], frozen=True, tag="read"):
+    """A request to run a read query on the replicated state. `options` holds the consistency and blocking settings."""
+
+    query: Query
+    options: ReadOptions
+    part: Part | None = None  # None if the caller needs the whole result in one response
+
+
+class ReadIndexCall(LeaderCall[int], frozen=True, tag="read_index"):
+    """A request for a log index that includes every write committed so far."""
+
+    held: ClassVar[bool] = False
+
+
+class JournalCall(LeaderCall[Journal], frozen=True, tag="journal"):
+    """A request for a server's list of recent state changes. If `of_leader` is true, only the leader may respond."""
+
+    of_leader: bool = False
+
+    @property
+    def suits_any_server(self) -> bool:
+        return not self.of_leader
+
+
+class RenewSessionCall(LeaderCall[Session | None], frozen=True, tag="renew_session"):
+    """A request to reset a session's TTL."""
+
+    session_id: str
+
+
+# ---- the service CA, and the credentials of proxies
+
+
+class SignLeafCall(LeaderCall[IssuedLeaf], frozen=True, tag="sign_leaf", omit_defaults=True):
+    """A request to sign a CSR for a service's leaf certificate. An older server reads only the CSR."""
+
+    csr_der: bytes
+    namespace: str = ""
+    service_account: str = ""
+    with_dns_names: bool = False  # the names in the config entry of the gateway that the CSR is for
+
+
+class ConfigureCaCall(LeaderCall[None], frozen=True, tag="configure_ca"):
+    """A request to apply a CA configuration."""
+
+    config: CaConfig
+
+
+class SigningRequestCall(LeaderCall[str], frozen=True, tag="ca_request"):
+    """A request for a new CA key and its CSR. With `replaces`, it may discard the key of a pending request."""
+
+    repeatable: ClassVar[bool] = False
+
+    subject: str = ""
+    replaces: bool = False
+
+
+class ImportIntermediateCall(LeaderCall[dict[str, str]], frozen=True, tag="ca_import"):
+    """A request to sign under the certificate chain for the pending key, once all proxies trust that key.
+
+    The result has the reason for each node that is not ready, and is empty once the change is made.
+    """
+
+    chain_pem: str
+    force: bool = False
+
+
+class RetireRootsCall(LeaderCall[dict[str, str]], frozen=True, tag="ca_retire"):
+    """A request to stop trusting the old roots, once no proxy needs them.
+
+    The result has the reason for each node that needs or still trusts them.
+    """
+
+    force: bool = False
+
+
+class PrivateKeyCall(LeaderCall[ConfigEntry], frozen=True, tag="private_key"):
+    """A request for the entry that `ref` names, with its key. Its token is the one that registered the proxy."""
+
+    ref: CredentialRef
+    node: str
+    proxy_id: str
+
+
+class GatewayTokenCall(LeaderCall[str], frozen=True, tag="gateway_token"):
+    """A request for the secret of a gateway's own ACL token. Its token is the one that registers the gateway.
+
+    `current` is the secret that the gateway has, or "".
+    """
+
+    repeatable: ClassVar[bool] = False
+
+    scope: GatewayScope
+    current: str = ""
+
+    def __repr__(self) -> str:  # omits the secret
+        return f"GatewayTokenCall({self.scope!r})"
+
+
+class DeleteGatewayTokenCall(LeaderCall[None], frozen=True, tag="delete_gateway_token"):
+    """A request to delete a gateway's own ACL token."""
+
+    secret: str
+
+    def __repr__(self) -> str:
+        return "DeleteGatewayTokenCall()"
+
+
+# ---- ACLs
+
+
+class ResolvedToken(msgspec.Struct, frozen=True):
+    """The accessor ID, rules and default policy of an ACL token. `index` is the state index at which they were read."""
+
+    accessor: str
+    rules: tuple[Rule, ...]
+    default: Default
+    index: int
+
+
+class ResolveTokenCall(LeaderCall[ResolvedToken], frozen=True, tag="resolve_token"):
+    """A request for the permissions of the ACL token with this secret.
+
+    A follower whose ACL data is older than the index `at_index` leaves the request to the leader.
+    """
+
+    secret: str
+    at_index: int = 0
+
+    def __repr__(self) -> str:
+        return "ResolveTokenCall(...)"
+
+
+class AclNewsCall(LeaderCall[AclUpdates | None], frozen=True, tag="acl_news"):
+    """A long poll for ACL replication. It asks for changes to global ACL data since `known`, the last replicated index.
+
+    The server responds on a change, or with None after 10 seconds, or immediately if `at_once` is true. A full sync is
+    sent in pages, and `after` is then the last key of the previous page.
+    """
+
+    wait_s: ClassVar[float] = 10.0  # short, so that the response also serves as a heartbeat
+
+    known: AclSource
+    after: AclKey | None = None
+    at_once: bool = False
+
+
+class AclCopyReport(msgspec.Struct, frozen=True):
+    """The status of ACL replication.
+
+    `datacenter` is the source datacenter, or "" if replication is off. The times of the last success and the last
+    failure are Unix times, or 0 if there has been none.
+    """
+
+    datacenter: str = ""
+    index: int = 0
+    succeeded_at_s: float = 0.0
+    failed_at_s: float = 0.0
+    problem: str = ""
+
+
+class AclCopyCall(LeaderCall[AclCopyReport], frozen=True, tag="acl_copy"):
+    """A request for the ACL replication status."""
+
+
+class FirstTokenCall(LeaderCall[AclToken], frozen=True, tag="first_token"):
+    """A request to bootstrap ACLs with a first management token. If `secret` is empty, the server generates it."""
+
+    repeatable: ClassVar[bool] = False
+
+    secret: str = ""
+
+    def __repr__(self) -> str:
+        return "FirstTokenCall(...)"
+
+
+class LoginCall(LeaderCall[AclToken], frozen=True, tag="login"):
+    """A request to exchange an auth method's bearer token for a new ACL token, whose description includes `meta`."""
+
+    repeatable: ClassVar[bool] = False
+
+    method: str
+    bearer: str
+    meta: dict[str, str] = msgspec.field(default_factory=dict)
+
+    def __repr__(self) -> str:
+        return f"LoginCall(method={self.method!r})"
+
+
+class LogoutCall(LeaderCall[bool], frozen=True, tag="logout"):
+    """A request to log out by deleting the ACL token with this secret. The token must have been created by a login."""
+
+    repeatable: ClassVar[bool] = False
+
+    secret: str
+
+    def __repr__(self) -> str:
+        return "LogoutCall(...)"
+
+
+class UsageReportCall(LeaderCall[None], frozen=True, tag="usage_report"):
+    """An agent's report of the ACL permissions that tokens used while ACLs were in `warn` mode (not yet enforced)."""
+
+    held: ClassVar[bool] = False
+
+    node: str
+    notes: tuple[UsageRecord, ...]
+
+
+class UsageGatherCall(LeaderCall[tuple[UsageRecord, ...]], frozen=True, tag="usage_gather"):
+    """A request for the ACL permissions that tokens used in ACL mode `warn`, as reported by all agents."""
+
+
+# ---- servers
+
+
+class StatusResponse(msgspec.Struct, frozen=True):
+    """The `host:port` addresses of the Raft leader ("" if unknown) and of the voters, and the known datacenters."""
+
+    leader: str
+    peers: tuple[str, ...]
+    datacenters: tuple[str, ...] = ()
+
+
+class StatusCall(Call[StatusResponse], frozen=True, tag="status"):
+    """A request for the leader, the voters and the known datacenters."""
+
+
+class BootstrapResponse(msgspec.Struct, frozen=True):
+    """A server's bootstrap status.
+
+    `candidates` holds the sorted node IDs of the servers with which it would bootstrap a cluster. It is empty until all
+    expected servers have appeared.
+    """
+
+    has_state: bool
+    candidates: tuple[str, ...] = ()
+
+
+class BootstrapCall(Call[BootstrapResponse], frozen=True, tag="bootstrap"):
+    """A request that asks a server whether it has Raft state, and with which servers it would form a cluster."""
+
+
+class ServerSettings(msgspec.Struct, frozen=True):
+    """A server's node ID and the default intention policy in its configuration, which is None if it sets no policy."""
+
+    node_id: str
+    intention_policy: IntentionAction | None = None
+
+
+class ServerSettingsCall(Call[ServerSettings], frozen=True, tag="server_settings"):
+    """A request for a server's default intention policy. Gossip publishes it too, but is not protected by mTLS."""
+
+
+class ListServers(msgspec.Struct, frozen=True, tag="list_servers"):
+    """An operator action that lists the Raft servers. If `stale` is true, any server responds, without health data."""
+
+    stale: bool = False
+
+
+class RemoveServer(msgspec.Struct, frozen=True, tag="remove_server"):
+    """An operator action that removes the Raft server with ID `node_id`, or at `address` if no ID is given."""
+
+    node_id: str = ""
+    address: str = ""
+
+
+class TransferLeadership(msgspec.Struct, frozen=True, tag="transfer_leadership"):
+    """An operator action that transfers leadership to `node_id`, or to the most up-to-date server if it is empty."""
+
+    node_id: str = ""
+
+
+OperatorAction = ListServers | RemoveServer | TransferLeadership
+
+
+class ServerReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The status of one Raft server."""
+
+    node_id: str
+    name: str
+    address: str
+    gossip_status: str  # alive, failed, left or none
+    version: str
+    is_leader: bool
+    is_voter: bool
+    is_healthy: bool
+    stable_since_s: float  # the Unix time of the last health change
+    last_contact_s: float
+    last_term: int
+    last_index: int
+    is_replica: bool = False
+
+
+class ServersReport(msgspec.Struct, frozen=True):
+    """The status of each Raft server, the log `index` of that membership, and how many servers can fail safely."""
+
+    index: int
+    servers: tuple[ServerReport, ...]
+    failure_tolerance: int
+
+
+class OperatorCall(LeaderCall[ServersReport], frozen=True, tag="operator"):
+    """A request that the leader list or remove Raft servers or transfer leadership, and return the servers' status."""
+
+    repeatable: ClassVar[bool] = False
+
+    action: OperatorAction
+
+    @property
+    def suits_any_server(self) -> bool:
+        """True if the action only lists the servers and accepts stale data, so that it does not need the leader."""
+        return isinstance(self.action, ListServers) and self.action.stale
+
+
+class ArchivePart(msgspec.Struct, frozen=True):
+    """One part of a snapshot download. `size` is the whole archive's size in bytes, and `index` its Raft index."""
+
+    archive_id: str
+    index: int
+    size: int
+    data: bytes
+
+
+class ArchiveCall(LeaderCall[ArchivePart], frozen=True, tag="archive"):
+    """A request for the part of the snapshot archive `archive_id` that starts at byte `offset`.
+
+    If `archive_id` is empty, the leader (or any server, if `stale` is true) takes a new snapshot first.
+    """
+
+    repeatable: ClassVar[bool] = False
+    held: ClassVar[bool] = False
+
+    archive_id: str = ""
+    offset: int = 0
+    stale: bool = False
+
+    @property
+    def suits_any_server(self) -> bool:
+        """True if the caller accepts a stale snapshot, which any server can take."""
+        return self.stale
+
+
+class BackupStatus(msgspec.Struct, frozen=True):
+    """A server's backup schedule and its latest results.
+
+    `file` is the newest backup in the directory `path`. Times are Unix times, or 0 for never. `error` is the reason
+    for the latest failure, or "" if the server has recovered since.
+    """
+
+    path: str
+    interval_s: float
+    retain: int
+    file: str = ""
+    succeeded_at_s: float = 0.0
+    failed_at_s: float = 0.0
+    error: str = ""
+
+
+class ThrottledCaller(msgspec.Struct, frozen=True):
+    """A caller whose reads of the kind `query` exceeded its share `count` times, most recently `age_s` seconds ago."""
+
+    accessor: str
+    node: str
+    address: str
+    query: str
+    count: int
+    age_s: float
+
+
+class OverloadStatus(msgspec.Struct, frozen=True):
+    """An agent's setting of `limits.overload_protection`, and the callers that it throttled recently."""
+
+    mode: str = ""
+    is_contended: bool = False
+    callers: tuple[ThrottledCaller, ...] = ()
+
+
+class ServerDiagnostics(msgspec.Struct, frozen=True):
+    """The report of one server. `error` is set, and the rest is empty, if the server could not be queried.
+
+    `streams` has the result of `SubscriptionServer.stream_ages_s` if the call asks for it. Earlier releases omit it.
+    """
+
+    node: str
+    is_leader: bool = False
+    backups: BackupStatus | None = None
+    error: str = ""
+    overload: OverloadStatus = OverloadStatus()
+    streams: dict[str, float] | None = None
+
+
+class DiagnosticsCall(Call[tuple[ServerDiagnostics, ...]], frozen=True, tag="diagnostics"):
+    """A request for the reports of all live servers, or only of the called server if `here_only` is true."""
+
+    here_only: bool = False
+    with_streams: bool = False
+
+
+# ---- gossip
+
+
+class EventCall(Call[None], frozen=True, tag="event"):
+    """A request to broadcast a user event in this datacenter."""
+
+    repeatable: ClassVar[bool] = False
+
+    name: str
+    payload: bytes
+
+
+class KeyringReport(msgspec.Struct, frozen=True):
+    """The gossip encryption keys of one pool, in base64, each with the number of members that have it.
+
+    `texts` maps node names to the messages that those members returned.
+    """
+
+    is_wan: bool
+    datacenter: str
+    members: int = 0
+    keys: dict[str, int] = {}
+    primary_keys: dict[str, int] = {}
+    texts: dict[str, str] = {}
+    problem: str = ""
+
+    def __repr__(self) -> str:  # omits the keys
+        return f"KeyringReport({self.datacenter!r}, is_wan={self.is_wan}, problem={self.problem!r})"
+
+
+class KeyringCall(Call[tuple[KeyringReport, ...]], frozen=True, tag="keyring"):
+    """A request to list or change the gossip keys of all pools, or only the local LAN pool if `here_only` is true."""
+
+    action: KeyAction
+    key: bytes = b""
+    relay_factor: int = 0
+    here_only: bool = False
+    skips_failed: bool = False  # leave out the datacenters whose servers have all failed
+
+    def __repr__(self) -> str:  # omits the key
+        return f"KeyringCall({self.action!r})"
+
+
+# ---- TLS between agents
+
+
+class JoinResponse(msgspec.Struct, frozen=True):
+    """The response to a JoinCall, with the agent's certificate chain, leaf first.
+
+    `proof` shows that the server also has the gossip key. If the agent used a join token, `gossip_keys` holds the
+    gossip encryption keys, and `seeds` holds the gossip addresses through which it can join.
+    """
+
+    certificate_pem: str
+    trust: AgentTrust
+    proof: bytes = b""
+    gossip_keys: tuple[bytes, ...] = ()
+    seeds: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:  # omits the keys
+        return f"JoinResponse(seeds={self.seeds})"
+
+
+class JoinCall(LeaderCall[JoinResponse], frozen=True, tag="join"):
+    """An agent's request for its own certificate. It needs no client certificate, even when mTLS is required.
+
+    The agent authenticates with a join token (`token_id`, `secret`), with proof that it has the gossip key
+    (`key_proof`), or with an earlier and possibly expired certificate for the same key (`certificate_pem`).
+    """
+
+    csr_der: bytes
+    node: str
+    role: AgentRole
+    certificate_pem: str = ""
+    token_id: str = ""
+    secret: str = ""
+    key_proof: bytes = b""
+
+    def __repr__(self) -> str:
+        return f"JoinCall(node={self.node!r}, role={self.role!r})"
+
+
+class TrustCall(Call[AgentTrust], frozen=True, tag="trust"):
+    """A long poll for the agent CA roots, revocations and other settings that determine which agents are trusted.
+
+    The server responds when the settings are newer than the state index `known_index`, or after 60 seconds. A server
+    with very many agents waits longer, but at most `hold_s`.
+    """
+
+    wait_s: ClassVar[float] = 60.0
+
+    known_index: int = 0
+    cluster_id: str = ""
+    hold_s: float = 60.0
+
+
+class RootExchangeResponse(msgspec.Struct, frozen=True):
+    """The response to a MeetCall: the responder's agent CA roots, and whether it already had the caller's roots."""
+
+    roots: tuple[str, ...]
+    knows_caller: bool
+
+
+class MeetCall(LeaderCall[RootExchangeResponse], frozen=True, tag="meet"):
+    """A request from the leader of another datacenter to exchange the root certificates of the two agent CAs.
+
+    `knows_called` is True if the caller already has the receiving datacenter's roots. `proof` shows that the caller has
+    the WAN gossip key.
+    """
+
+    datacenter: str
+    roots: tuple[str, ...]
+    knows_called: bool
+    proof: bytes = b""
+
+
+class ShowAgentTls(msgspec.Struct, frozen=True, tag="show"):
+    """An action that only reads the status of TLS between agents and changes nothing."""
+
+
+class RequireTls(msgspec.Struct, frozen=True, tag="require"):
+    """An action that starts or stops requiring mTLS between agents.
+
+    If `servers_by_token` is true, the gossip key is not enough to get a server certificate; None keeps the current
+    setting. If `force` is true, the change is applied even if some agents still use plaintext.
+    """
+
+    required: bool
+    servers_by_token: bool | None = None
+    force: bool = False
+
+
+class RevokeAgent(msgspec.Struct, frozen=True, tag="revoke"):
+    """An action that revokes the certificates of the agent on `node`, and removes the node from the catalog.
+
+    With `compromised`, old roots cannot be retired until the service CA has another key.
+    """
+
+    node: str
+    compromised: bool = False
+
+
+class RotateAuthority(msgspec.Struct, frozen=True, tag="rotate"):
+    """An action that rotates the root of the CA that signs agent certificates.
+
+    If `forget` is true, the old root is distrusted immediately. Use that if its key was compromised.
+    """
+
+    forget: bool = False
+
+
+class RenewServicesRoot(msgspec.Struct, frozen=True, tag="renew_services"):
+    """An action that rotates the root of the CA that signs service certificates.
+
+    This is needed because the old root's key may have been sent in plaintext before the servers used TLS. With
+    `self_signed`, the new root may replace an external CA's intermediate certificate.
+    """
+
+    self_signed: bool = False
+
+
+class CreateJoinToken(msgspec.Struct, frozen=True, tag="create_token"):
+    """An action that creates a join token, with which nodes whose names match the pattern `node` can get a certificate.
+
+    If `replaces` is true, the token also lets a node take a name that is already in use.
+    """
+
+    role: AgentRole
+    ttl_s: float
+    uses: int
+    node: str = "*"
+    replaces: bool = False
+
+
+class RevokeJoinToken(msgspec.Struct, frozen=True, tag="revoke_token"):
+    """An action that revokes a join token, so that agents can no longer use it to get a certificate."""
+
+    token_id: str
+
+
+AgentTlsAction = (
+    ShowAgentTls | RequireTls | RevokeAgent | RotateAuthority | RenewServicesRoot | CreateJoinToken | RevokeJoinToken
+)
+
+
+class AgentTlsMember(msgspec.Struct, frozen=True):
+    """One agent's TLS status, as published in gossip.
+
+    The field `speaks` is "plain" (no TLS), "encrypted" (self-signed certificate) or "certified" (signed by the CA).
+    """
+
+    node: str
+    datacenter: str
+    role: str
+    status: str
+    speaks: str
+
+
+class JoinTokenInfo(msgspec.Struct, frozen=True):
+    """A join token without its secret."""
+
+    token_id: str
+    role: AgentRole
+    expires_at_s: float
+    uses_left: int
+    node: str
+    replaces: bool = False
+
+
+class AgentTlsReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The status of TLS between agents. The secret `token` is set only when a join token has just been created."""
+
+    has_authority: bool
+    required: bool
+    servers_by_token: bool
+    gossip_encrypted: bool
+    members: tuple[AgentTlsMember, ...]
+    tokens: tuple[JoinTokenInfo, ...]
+    revoked: dict[str, float]
+    datacenters: tuple[str, ...]
+    token: str = ""
+    roots: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:  # omits the token
+        return f"AgentTlsReport(required={self.required}, members={self.members})"
+
+
+class AgentTlsCall(LeaderCall[AgentTlsReport], frozen=True, tag="agent_tls"):
+    """A request that the leader show or change the settings for TLS between agents, and return an AgentTlsReport."""
+
+    repeatable: ClassVar[bool] = False
+
+    action: AgentTlsAction
+
+
+# ---- other datacenters
+
+
+class ElsewhereCall(Call[bytes], frozen=True, tag="elsewhere"):
+    """A request to run the encoded call `body` in a remote datacenter. One that is `forwarded` goes to no third."""
+
+    datacenter: str
+    body: bytes
+    forwarded: bool = False
+
+
+class ServerCoordinate(msgspec.Struct, frozen=True):
+    """A server in the WAN pool and its network coordinate."""
+
+    datacenter: str
+    node: str
+    coordinate: Coordinate
+
+
+class PlacesCall(Call[tuple[ServerCoordinate, ...]], frozen=True, tag="places"):
+    """A request for the network coordinates of each datacenter's servers."""
+
+
+class WantImportsCall(LeaderCall[None], frozen=True, tag="want_imports"):
+    """A report of the remote services that a server's agents watch, each as a datacenter and a case-folded name."""
+
+    services: tuple[tuple[str, str], ...]
+
+
+class RemoveDatacenterCall(LeaderCall[bool], frozen=True, tag="remove_datacenter"):
+    """An operator's request to remove another datacenter. The result is false if it was unknown."""
+
+    datacenter: str
+
+
+class EntryBatchCall(LeaderCall[Batch], frozen=True, tag="entry_batch"):
+    """A secondary's long poll for the changes after `cursor`. Without one, `digests` has those of its replicas."""
+
+    wait_s: ClassVar[float] = 2.0  # short, so that the response also serves as a heartbeat
+
+    cursor: Cursor | None = None
+    digests: tuple[bytes, ...] = ()
+
+
+class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The status of replication. `primary` is "" unless this is a secondary, and `problem` is "" while it works.
+
+    `pause` is the reason why the replication of entries or of ACLs waits for an operator.
+    """
+
+    datacenter: str
+    primary: str
+    mode: ReplicationMode
+    index: int = 0
+    lag_s: float = 0.0
+    succeeded_at_s: float = 0.0
+    problem: str = ""
+    entries: int = 0
+    intention_default: IntentionAction | None = None
+    primary_intention_default: IntentionAction | None = None
+    overrides: tuple[Override, ...] = ()
+    hidden: tuple[HiddenRestriction, ...] = ()
+    changes: tuple[PlannedChange, ...] = ()
+    pause: str = ""
+    acl_changes: tuple[PlannedChange, ...] = ()
+
+
+ReplicationAction = Literal["brief", "status", "preview", "enable", "disable", "preview-resume", "resume"]
+
+
+class ReplicationCall(LeaderCall[ReplicationReport], frozen=True, tag="replication"):
+    """An operator's request. `brief` reports only the primary and the mode, and `preview` what `enable` would do."""
+
+    action: ReplicationAction
+    drops_identical: bool = False  # `enable` also deletes the overrides that equal the primary's entries
+
+
+# ---- cluster peering, which the leader handles because it holds the streams
+
+
+class GenerateTokenCall(LeaderCall[str], frozen=True, tag="peering_token"):
+    """A request for a peering token."""
+
+    repeatable: ClassVar[bool] = False
+
+    name: str
+    meta: dict[str, str] = msgspec.field(default_factory=dict)
+    external_addresses: tuple[str, ...] = ()
+
+
+class EstablishCall(LeaderCall[None], frozen=True, tag="peering_establish"):
+    """A request to establish a peering with another cluster's token."""
+
+    repeatable: ClassVar[bool] = False
+
+    name: str
+    token: str
+    meta: dict[str, str] = msgspec.field(default_factory=dict)
+
+    def __repr__(self) -> str:  # omits the token
+        return f"EstablishCall({self.name!r})"
+
+
+class DeletePeeringCall(LeaderCall[None], frozen=True, tag="peering_delete"):
+    """A request to delete a peering, if it exists."""
+
+    name: str
+
+
+class StreamTimes(msgspec.Struct, frozen=True):
+    """The Unix times of a stream's last heartbeat and its last updates, or None if there was none."""
+
+    heartbeat_s: float | None = None
+    received_s: float | None = None
+    sent_s: float | None = None
+
+
+class StreamTimesCall(LeaderCall[dict[str, StreamTimes]], frozen=True, tag="peering_times"):
+    """A request for the times of each peering's latest stream."""
+
+    held: ClassVar[bool] = False
+
+
+# ---- traffic data and proxy status
+#
+# Each agent keeps a long poll open at the leader. When a client asks the leader for traffic data, the leader sends the
+# query as the response to those polls and merges the agents' results.
+
+
+class EdgesRequest(msgspec.Struct, frozen=True):
+    """The leader's request for an agent's traffic data, sent as the response to the agent's long poll.
+
+    `question` is the request's number. If it is 0, the leader needs nothing and the agent polls again.
+
+    By default, the leader asks for the traffic of the last `since_s` seconds. If `towards` is set to a service name, it
+    asks for the health and response statistics of that service's instances. If `signals` is set, it asks for traffic
+    metrics. If `tap` is set, it asks for individual requests that have recently finished. If `proxies` is true, it
+    asks for the sync state of the agent's proxies.
+    """
+
+    question: int
+    since_s: float
+    towards: str = ""
+    signals: MetricsRequest | None = None
+    tap: TapRequest | None = None
+    proxies: bool = False
+
+
+class EdgesPollCall(LeaderCall[EdgesRequest], frozen=True, tag="edges_poll"):
+    """An agent's long poll for the leader's next traffic query. It also carries the results of the previous query.
+
+    The field `answers` is the number of the previous query, or 0 if there was none. Depending on that query, the
+    results are in `listeners` (observed traffic), `reports` (instance health), `signals` (traffic metrics), `tapped`
+    (individual requests) or `proxies`. The module `agent.host.workers.edges` makes these calls.
+
+    The leader holds the poll for `hold_s` seconds, but at most `wait_s`. Earlier releases always hold it for 60 s.
+    """
+
+    repeatable: ClassVar[bool] = False
+    wait_s: ClassVar[float] = 600.0
+    held: ClassVar[bool] = False
+
+    node: str
+    answers: int = 0
+    listeners: tuple[ObservedListener, ...] = ()
+    reports: tuple[TargetReport, ...] = ()
+    signals: TrafficMetrics | None = None
+    tapped: Tapped | None = None
+    hold_s: float = 60.0
+    proxies: tuple[ProxySync, ...] | None = None
+
+
+class EdgesGathered(msgspec.Struct, frozen=True):
+    """The merged traffic data of the agents that responded, and the names of those that timed out."""
+
+    listeners: tuple[ObservedListener, ...]
+    answered: tuple[str, ...]
+    missing: tuple[str, ...]
+    reports: tuple[TargetReport, ...] = ()
+    signals: TrafficMetrics | None = None
+    tapped: tuple[Tapped, ...] = ()
+    proxies: tuple[NodeProxies, ...] = ()
+
+
+class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"):
+    """A request that the leader collect traffic data from all agents.
+
+    By default, it asks for the traffic of the last `since_s` seconds. If `towards` is set to a service name, it asks
+    for the health of that service's instances. If `tap` is set, it asks for recently finished requests. If `signals` is
+    set, it asks for traffic metrics, which may be a few seconds old. If `proxies` is true, it asks for the sync state
+    of all proxies.
+    """
+
+    since_s: float
+    towards: str = ""
+    signals: MetricsRequest | None = None
+    tap: TapRequest | None = None
+    proxies: bool = False
+
+
+class ClusterProxies(msgspec.Struct, frozen=True):
+    """The proxies by node, and the age in seconds of each live agent that gets no updates.
+
+    `untracked_agents` are the live agents for which that is unknown, because they or a server run an earlier release.
+    """
+
+    nodes: tuple[NodeProxies, ...]
+    stale_agents: dict[str, float]
+    is_filtered: bool = False
+    untracked_agents: tuple[str, ...] = ()
+
+
+class ProxyStatusCall(LeaderCall[ClusterProxies], frozen=True, tag="proxy_status"):
+    """A request for all proxies, or only for those that are not known to be synced."""
+
+    only_unsynced: bool = False
+
+
+# ---- encoding
+
+
+def _kinds(base: type[Call[object]]) -> dict[type[Call[object]], object]:
+    """Map every concrete subclass of `base` to its response type."""
+    found: dict[type[Call[object]], object] = {}
+    for kind in base.__subclasses__():
+        if kind.__struct_config__.tag is None:
+            found |= _kinds(kind)
+        else:
+            found[kind] = get_args(kind.__orig_bases__[0])[0]  # type: ignore[attr-defined]  # Python 3.12 has a function for it
+    return found
+
+
+_KINDS = _kinds(Call)
+_RESULT_CODECS: dict[type[Call[object]], Codec[object]] = {kind: Codec(response) for kind, response in _KINDS.items()}
+
+_NOTHING = encode(None)
+
+CALLS: Codec[Call[object]] = Codec(functools.reduce(operator.or_, _KINDS))
+
+
+def is_unsafe_to_retry(body: bytes) -> bool:
+    """Return whether the encoded call `body` is unsafe to retry. A stopping server lets such calls finish.
+
+    Always returns False for long polls.
+    """
+    try:
+        call = CALLS.decode(body)
+    except ProtocolError:
+        return False  # the call will be rejected anyway
+    if isinstance(call, ElsewhereCall):
+        return is_unsafe_to_retry(call.body)
+    return not call.repeatable and not call.wait_s
+
+
+def encode_result(call: Call[QueryResultT], answer: QueryResultT) -> bytes:
+    """Encode `answer` as the response to `call`. Raises LimitExceeded if the encoded response exceeds 64 MiB."""
+    return _RESULT_CODECS[type(call)].encode(answer)
+
+
+def decode_result(call: Call[QueryResultT], data: bytes) -> QueryResultT:
+    """Decode `data` as the response to `call`. Raises ProtocolError if it is invalid or has the wrong type."""
+    if _KINDS[type(call)] is type(None):
+        data = _NOTHING  # some servers send an empty body for None
+    return cast(QueryResultT, _RESULT_CODECS[type(call)].decode(data))
+
+
+_READ_RESPONSES: Final[Codec[ReadResponse]] = Codec(ReadResponse)
+
+
+def encode_read(
+    query: ReadQuery[QueryResultT],
+    options: ReadOptions,
+    *,
+    forwarded: bool,
+    speaker: Principal = OWN,
+    part: Part | None = None,
+) -> bytes:
+    """Return the encoded RPC request (a ReadCall) that runs `query` on behalf of the principal `speaker`.
+
+    With `part`, the server may send a long list in parts. A request for a later part never blocks.
+    """
+    if part is not None and part.result_id:
+        options = ReadOptions(0, 0.0, options.consistency, options.max_stale_s)
+    if speaker.token is not None and not speaker.origin:  # a forwarding server keeps the origin that it received
+        speaker = replace(speaker, origin=ORIGIN.get())
+    return CALLS.encode(ReadCall(cast(Query, query), options, part, forwarded=forwarded).said_by(speaker))
+
+
+def encode_read_response(query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
+    """Encode the result of `query` as an RPC response. Raises LimitExceeded if it exceeds 64 MiB."""
+    return encode(ReadResponse(result_codec(query).encode(answer.value), answer.meta))
+
+
+def decode_read_response(query: ReadQuery[QueryResultT], data: bytes) -> IndexedResult[QueryResultT]:
+    """Decode the RPC response `data` as the result of `query`. Raises ProtocolError if the response is invalid."""
+    outer = _READ_RESPONSES.decode(data)
+    return IndexedResult(result_codec(query).decode(outer.value), outer.meta)

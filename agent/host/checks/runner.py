@@ -1,0 +1,386 @@
+"""The scheduler that runs each health check in its own task and writes the results to `LocalState`."""
+
+import itertools
+import logging
+import math
+import random
+import socket
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NoReturn
+
+import trio
+
+from agent.cluster.state.backend import Backend
+from agent.host.checks.aliases import RemoteAlias, local_aliases
+from agent.host.checks.exposed import ExposedChecks
+from agent.host.checks.types.connections import Guard, IpNetwork, NewSocket
+from agent.host.checks.types.result import CheckResult
+from agent.host.checks.types.runs import CheckRuns
+from agent.host.services.entries import truncate_output
+from agent.host.services.local_state import LocalState, unknown_check
+from agent.system.net.addresses import LOOPBACK, Address
+from agent.system.netns.client import BrokerClient
+from agent.system.runtime import Runtime
+from mesh.acl.ports import in_network_namespace, port_use
+from mesh.errors import MeshError, NotFound, Refused, StorageFailed, Unreachable
+from mesh.health import Thresholds
+from mesh.model.check import CheckDefinition, CheckStatus
+from mesh.names import fold
+from mesh.proxyconfig.inputs import ExposedCheck
+
+RUNS_MAX = 128  # concurrent runs; limits the file descriptors that hanging targets can hold
+STARTS_MAX = 8  # runs started per event loop iteration, so that API requests are not delayed
+# Consul starts a check at a random point in its interval. Here the first run comes within this time, so that a new
+# service is not critical for a whole interval. Until it passes, the check repeats at this pace for one interval,
+# because many services register before they listen. The next run is randomized to spread the load.
+FIRST_RUN_S_MAX = 1.0
+NEW_RUNS_PER_S = 200  # total rate for new checks; with thousands, each waits longer, up to its interval
+SERVICES_AT_ONCE = 128  # services processed per batch: about 10 ms of work
+_COMMANDS = frozenset(("script", "docker", "os_service"))  # too costly for rapid initial retries
+
+_LOG = logging.getLogger("mesh.checks")
+
+
+class _Job:
+    """The state of one scheduled check."""
+
+    def __init__(self, definition: CheckDefinition) -> None:
+        self.definition = definition
+        self.scope = trio.CancelScope()
+        self.expires_at = math.inf  # for TTL checks: when the last heartbeat expires, on Trio's clock
+        self.renewed = trio.Event()
+
+
+class CheckRunner:
+    """A scheduler that runs the health checks registered on this agent and records their results in `LocalState`."""
+
+    def __init__(
+        self,
+        state: LocalState,
+        backend: Backend,
+        runtime: Runtime,
+        *,
+        node_name: str,
+        expose_host: str = LOOPBACK,
+        expose_ports: tuple[int, int] = (21500, 21755),
+        forbidden_networks: Sequence[IpNetwork] = (),
+        acls_enforced: Callable[[], bool] = bool,
+        broker: BrokerClient | None = None,
+    ) -> None:
+        """Create the runner. `backend` is used to read the health of other nodes, for alias checks.
+
+        Checks that use their service's sidecar connect to `expose_host`, on a port in the inclusive range
+        `expose_ports`. Checks registered through the API may not connect to `forbidden_networks`. While
+        `acls_enforced()` returns True, checks cannot connect to the ports of other services' sidecars. `broker`
+        provides the sockets for the checks of a service whose sidecar is in another network namespace.
+        """
+        self._broker = broker
+        self._state = state
+        self._backend = backend
+        self._runtime = runtime
+        self._node_name = node_name
+        self._rng = runtime.random_source("checks")
+        self._jobs: dict[str, _Job] = {}
+        self._jobs_of: dict[str, set[str]] = {}  # job keys by case-folded service ID
+        self._aliases_of: dict[str, set[str]] = {}  # local alias jobs by target service ("" for the node)
+        self._critical_since: dict[str, dict[str, float]] = {}  # by service, for DeregisterCriticalServiceAfter
+        self._new: set[_Job] = set()  # interval checks that have not passed yet
+        self._updates = state.track()
+        self._changed = trio.Event()
+        self._limiter = trio.CapacityLimiter(RUNS_MAX)
+        self._starts = trio.CapacityLimiter(STARTS_MAX)
+        self._runs = CheckRuns()
+        self._confined = CheckRuns(forbidden_networks)  # for checks registered through the API
+        self._exposed = ExposedChecks(expose_host, expose_ports, state.tenants.is_used)
+        self._expose_host = expose_host
+        self._acls_enforced = acls_enforced
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
+        """Run the checks until cancelled."""
+        unsubscribe = self._state.subscribe(self._wake)
+        for table in (self._jobs, self._jobs_of, self._aliases_of):
+            table.clear()  # in case an earlier `run` crashed
+        self._updates.update(dict.fromkeys(self._state.keys()))
+        try:
+            async with trio.open_nursery() as nursery:
+                task_status.started()
+                while True:
+                    self._changed = trio.Event()
+                    while self._updates:
+                        services = tuple(itertools.islice(self._updates, SERVICES_AT_ONCE))
+                        for service in services:
+                            del self._updates[service]
+                            self._follow_definitions(service, nursery)
+                        self._update_aliases(services)
+                        self._note_critical(services)
+                        await trio.lowlevel.checkpoint()
+                    reap_at = await self._reap()
+                    with trio.move_on_at(reap_at):
+                        await self._changed.wait()
+        finally:
+            unsubscribe()
+        raise AssertionError("the loop above ends only by cancellation")
+
+    async def heartbeat(self, check_id: str, *, status: CheckStatus, output: str) -> None:
+        """Record an application's update of its TTL check, and restart the TTL.
+
+        Raises NotFound if the check does not exist, and Refused if it is not a TTL check.
+        """
+        definition = self._state.definition(check_id)
+        if definition is None:
+            raise unknown_check(check_id)
+        if definition.type != "ttl":
+            raise Refused(f'CheckID "{check_id}" does not have associated TTL')
+        output = truncate_output(output, self._state.output_bytes_max(definition))
+        self._state.update_check(check_id, status=status, output=output)
+        job = self._jobs.get(fold(check_id))
+        if job is not None:
+            job.expires_at = self._runtime.now() + definition.ttl_s
+            job.renewed.set()
+        try:
+            expires_at_s = self._runtime.unix_time_s() + definition.ttl_s
+            await self._state.keep_result(check_id, expires_at_s=expires_at_s)
+        except StorageFailed as error:
+            # The result is in effect. It would only be lost in a restart within its TTL.
+            _LOG.warning("cannot save the result of check %s to disk, so a restart would lose it: %s", check_id, error)
+
+    def expose(self, services: Collection[str]) -> Mapping[str, tuple[ExposedCheck, ...]]:
+        """Make the checks of `services` connect through their sidecars instead of directly to the application.
+
+        Returns the listeners that the sidecars must open for these checks, by case-folded service ID.
+        """
+        checks = (check for service in services for check in self._state.checks_of(service))
+        definitions = (self._state.definition(check.check_id) for check in checks)
+        return self._exposed.expose(services, (definition for definition in definitions if definition is not None))
+
+    def exposed_port(self, check_id: str) -> int:
+        """Return the sidecar port that the check connects to, or 0 if the check does not use the sidecar."""
+        return self._exposed.port(check_id)
+
+    def _wake(self) -> None:
+        self._changed.set()
+
+    # -- starting and stopping checks
+
+    def _follow_definitions(self, service: str, nursery: trio.Nursery) -> None:
+        """Start a service's new checks, restart the changed ones and stop the removed ones."""
+        wanted: dict[str, CheckDefinition] = {}
+        for check in self._state.checks_of(service):
+            definition = self._state.definition(check.check_id)
+            if definition is not None and definition.type:
+                wanted[fold(check.check_id)] = definition
+        for key in self._jobs_of.get(service, set()) | wanted.keys():
+            job = self._jobs.get(key)
+            if job is not None and wanted.get(key) != job.definition:
+                self._end(key, job)
+        for key, definition in wanted.items():
+            if key not in self._jobs:
+                self._begin(key, definition, nursery)
+
+    def _end(self, key: str, job: _Job) -> None:
+        job.scope.cancel()
+        self._new.discard(job)
+        del self._jobs[key]
+        for table, service in self._tables_of(job.definition):
+            table[service].remove(key)
+            if not table[service]:
+                del table[service]
+
+    def _begin(self, key: str, definition: CheckDefinition, nursery: trio.Nursery) -> None:
+        job = self._jobs[key] = _Job(definition)
+        for table, service in self._tables_of(definition):
+            table.setdefault(service, set()).add(key)
+        match definition.type:
+            case "ttl":
+                nursery.start_soon(self._run_ttl, job)
+            case "alias":
+                if not self._is_local(definition):
+                    nursery.start_soon(self._run_remote_alias, job)
+            case "maintenance":
+                pass
+            case _ if reason := self._state.why_not_run(definition.check_id):
+                self._report(definition, CheckResult("critical", reason))
+            case _:
+                self._new.add(job)
+                nursery.start_soon(self._run_timed, job)
+
+    def _tables_of(self, definition: CheckDefinition) -> Iterator[tuple[dict[str, set[str]], str]]:
+        yield self._jobs_of, fold(definition.service_id)
+        if definition.type == "alias" and self._is_local(definition):
+            yield self._aliases_of, fold(definition.alias_service)
+
+    def _is_local(self, definition: CheckDefinition) -> bool:
+        return fold(definition.alias_node) in ("", fold(self._node_name))
+
+    def _note_critical(self, services: Iterable[str]) -> None:
+        """Record when these services' checks became critical, for DeregisterCriticalServiceAfter."""
+        now = self._runtime.now()
+        for service in filter(None, services):
+            before = self._critical_since.pop(service, {})
+            critical = [check.check_id for check in self._state.checks_of(service) if check.status == "critical"]
+            since = {check_id: before.get(check_id, now) for check_id in critical if self._deregister_after_s(check_id)}
+            if since:
+                self._critical_since[service] = since
+
+    async def _reap(self) -> float:
+        """Deregister each service with a check that has been critical for its DeregisterCriticalServiceAfter period.
+
+        Returns the monotonic time at which the next service is due for deregistration, or infinity if none is.
+        """
+        now = self._runtime.now()
+        next_at = math.inf
+        for service, since in tuple(self._critical_since.items()):
+            for check_id, began in since.items():
+                due = began + self._deregister_after_s(check_id)
+                if now < due:
+                    next_at = min(next_at, due)
+                    continue
+                _LOG.warning(
+                    "deregistering service %s: its check %s was critical for %g s", service, check_id, due - began
+                )
+                try:
+                    await self._state.remove_service(service)
+                except NotFound:
+                    pass  # already deregistered
+                except MeshError as error:
+                    _LOG.error("cannot deregister the critical service %s: %s", service, error)
+                    since[check_id] = now
+                    next_at = min(next_at, now + due - began)
+                    continue
+                break
+        return next_at
+
+    def _deregister_after_s(self, check_id: str) -> float:
+        """Return the seconds that the check may be critical before its service is deregistered, or 0 for no limit."""
+        definition = self._state.definition(check_id)
+        return definition.deregister_critical_service_after_s if definition is not None else 0.0
+
+    # -- interval checks
+
+    async def _run_timed(self, job: _Job) -> None:
+        definition = job.definition
+        thresholds = Thresholds(
+            success_before_passing=definition.success_before_passing,
+            failures_before_warning=definition.failures_before_warning,
+            failures_before_critical=definition.failures_before_critical,
+        )
+        with job.scope:
+            new_until = self._runtime.now() + definition.interval_s if definition.type not in _COMMANDS else -math.inf
+            await trio.sleep(self._rng.uniform(0.0, self._first_run_s(definition)))
+            pause_s = self._rng.uniform(0.0, definition.interval_s)
+            while True:
+                async with self._limiter:
+                    async with self._starts:  # acquiring the limiter yields to other tasks
+                        pass
+                    namespace = self._state.tenants.network_namespace(fold(definition.service_id))
+                    try:
+                        result = await (self._runs if self._state.is_operators(definition) else self._confined).run(
+                            self._exposed.rerouted(definition),
+                            output_bytes_max=self._state.output_bytes_max(definition),
+                            guard=self._guard(definition, namespace),
+                            new_socket=self._sockets_in(namespace) if namespace else None,
+                        )
+                    except Exception as error:
+                        # A malformed response that crashes a client library must not stop the other checks.
+                        _LOG.exception("check %s failed to run", definition.check_id)
+                        result = CheckResult("critical", f"the check failed to run: {error!r}")
+                status = thresholds.record(result.status)
+                if status is not None:
+                    self._report(definition, CheckResult(status, result.output))
+                row = self._state.check(definition.check_id)
+                if row is not None and row.status != "critical":
+                    new_until = -math.inf
+                first_run_s = self._first_run_s(definition)
+                if self._runtime.now() + first_run_s < new_until:
+                    await trio.sleep(first_run_s)
+                    continue
+                self._new.discard(job)
+                await trio.sleep(pause_s)
+                pause_s = definition.interval_s
+
+    def _sockets_in(self, namespace: str) -> NewSocket:
+        async def new_socket(family: socket.AddressFamily) -> socket.socket:
+            try:
+                if self._broker is None:
+                    raise Unreachable("the agent has no netns_broker")
+                return await self._broker.dial(namespace, is_ipv6=family == socket.AF_INET6)
+            except Unreachable as error:
+                raise OSError(f"no socket in the network namespace {namespace}: {error}") from error
+
+        return new_socket
+
+    def _guard(self, definition: CheckDefinition, namespace: str) -> Guard | None:
+        """Return a `Guard` that stops a service's HTTP or gRPC check from connecting to other services' ports.
+
+        Returns None for node checks and other check types. The guard is consulted before each connection, so it also
+        covers host names and redirects.
+        """
+        tenants, tenant = self._state.tenants, self._state.tenant_of(definition.check_id)
+        if tenant is None or definition.type not in ("http", "grpc"):
+            return None
+        is_limited = not tenant.grant.writes_all and self._acls_enforced()
+
+        def objection(address: Address) -> str:
+            use = in_network_namespace(namespace, port_use("check", *address, tenants.is_local))
+            if is_limited and tenants.check_objection(tenant.key, use):
+                return f"port {address[1]} belongs to another service, which the check's token may not write"
+            return ""
+
+        exposed = self._exposed.port(definition.check_id)
+        exempt = (self._expose_host, exposed) if exposed else None
+        return Guard(lambda port: is_limited and tenants.is_used(port), objection, exempt)
+
+    def _first_run_s(self, definition: CheckDefinition) -> float:
+        return min(definition.interval_s, max(FIRST_RUN_S_MAX, len(self._new) / NEW_RUNS_PER_S))
+
+    def _report(self, definition: CheckDefinition, result: CheckResult) -> None:
+        before = self._state.check(definition.check_id)
+        if before is not None and before.status != result.status:
+            _LOG.info("check %s is now %s", definition.check_id, result.status)
+        self._state.update_check(definition.check_id, status=result.status, output=result.output)
+
+    # -- ttl
+
+    async def _run_ttl(self, job: _Job) -> None:
+        definition = job.definition
+        now = self._runtime.now()
+        lifetime_s = definition.ttl_s
+        restored_s = self._state.restored_expiry_s(definition.check_id)
+        if restored_s is not None:
+            lifetime_s = min(lifetime_s, max(0.0, restored_s - self._runtime.unix_time_s()))
+        job.expires_at = now + lifetime_s
+        with job.scope:
+            while True:
+                with trio.move_on_at(job.expires_at) as waiting:
+                    await job.renewed.wait()
+                if waiting.cancelled_caught and self._runtime.now() >= job.expires_at:
+                    last = self._state.check(definition.check_id)
+                    self._report(definition, CheckResult("critical", expired_output(last.output if last else "")))
+                    job.expires_at = math.inf
+                if job.renewed.is_set():
+                    job.renewed = trio.Event()
+
+    # -- alias
+
+    def _update_aliases(self, services: Iterable[str]) -> None:
+        """Recompute the alias checks that mirror the given local services, directly or through other alias checks."""
+        changed, found = set(services), set[str]()
+        waiting = list(self._aliases_of) if "" in changed else list(changed)
+        while waiting:
+            for key in self._aliases_of.get(waiting.pop(), set()) - found:
+                found.add(key)
+                waiting.append(fold(self._jobs[key].definition.service_id))
+        for definition, result in local_aliases([self._jobs[key].definition for key in found], self._state):
+            self._report(definition, result)
+
+    async def _run_remote_alias(self, job: _Job) -> None:
+        report, shows_output = partial(self._report, job.definition), self._state.reads_all(job.definition.check_id)
+        alias = RemoteAlias(job.definition, self._node_name, report, shows_output=shows_output)
+        with job.scope:
+            await alias.run(self._backend, random.Random(self._rng.random()))
+
+
+def expired_output(last_output: str) -> str:
+    """Return Consul's output for an expired TTL check."""
+    return f"TTL expired (last output before timeout follows): {last_output}" if last_output else "TTL expired"

@@ -1,0 +1,131 @@
+"""The health check in which a gateway instance publishes its listeners and its problems."""
+
+import errno
+import logging
+import os
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from agent.host.gateways.source import Wanted
+from agent.host.services.local_state import LocalState
+from agent.system.net.addresses import join_address
+from mesh.errors import MeshError
+from mesh.gateways import reports
+from mesh.gateways.reports import CHECK_NAME, LISTENING, NO_LISTENERS, Reason
+from mesh.model.catalog import Service
+from mesh.model.check import CheckDefinition, CheckStatus
+from mesh.names import fold
+from mesh.proxy.sidecar_config import ListenerKey
+
+_LOG = logging.getLogger("mesh.gateways")
+
+
+class Report(NamedTuple):
+    """The state of a gateway instance. Each of `problems` and `notes` is one line of the check's output."""
+
+    status: CheckStatus
+    problems: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    confirmations: tuple[str, ...] = ()  # of ACME challenges
+
+    @property
+    def output(self) -> str:
+        """The check's output. The confirmations come first, because a long output is truncated."""
+        return "\n".join((*self.confirmations, *self.problems, *self.notes))
+
+
+STARTING = Report("critical", notes=(reports.STARTING,))
+ADOPTING = Report(
+    "passing", notes=("The agent has restarted, and the gateway's workers have their last configuration",)
+)
+
+
+def serving_report(wanted: Wanted, open_sockets: Collection[ListenerKey], closed: Mapping[ListenerKey, str]) -> Report:
+    """Return the report of a gateway that runs. `closed` has the cause for each socket that it cannot open.
+
+    A problem makes the check a warning, which keeps the instance in DNS results. Without any socket it is critical.
+    """
+    problems = [str(one) for one in wanted.problems]
+    for key, cause in sorted(closed.items()):
+        members = wanted.members.get((key.address, key.port), ())
+        reason: Reason = "AddressNotUsable" if os.strerror(errno.EADDRNOTAVAIL) in cause else "PortUnavailable"
+        problems += [str(member.problem(reason, cause)) for member in members] or [cause]
+    problems += wanted.warnings
+    notes = []
+    for key in sorted(open_sockets):
+        address, members = join_address((key.address, key.port)), wanted.members.get((key.address, key.port), ())
+        lines = [
+            f"{LISTENING} {address} ({one.listener.protocol}): {one.label}" for one in members if not one.is_closed
+        ]
+        notes += lines or [f"{LISTENING} {address}"]
+    if not open_sockets and not problems:
+        notes.append(f"{NO_LISTENERS}: no Gateway resource or gateway config entry selects this instance yet")
+    status: CheckStatus = "critical" if closed and not open_sockets else "warning" if problems else "passing"
+    return Report(status, _lines(problems), _lines(notes))
+
+
+def without_token(report: Report, *, is_own: bool) -> Report:
+    """Add to a report that the gateway's ACL token no longer exists.
+
+    Without a token of its own (`is_own`), the gateway may predate them, and an upgrade must not take it out of service.
+    """
+    token = "the gateway's ACL token" if is_own else "the ACL token that registered the gateway"
+    problem = (
+        f"{token} was deleted or has expired, so the gateway gets no more keys and may not survive a restart; register "
+        "it again, for example with `mesh gateway`"
+    )
+    status: CheckStatus = "critical" if is_own or report.status == "critical" else "warning"
+    return report._replace(status=status, problems=(problem, *report.problems))
+
+
+def _lines(texts: list[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(" ".join(text.splitlines()) for text in texts))
+
+
+class GatewayCheck:
+    """The check of one gateway instance. It is not stored, and comes back if a caller removes it."""
+
+    def __init__(self, state: LocalState, service_id: str) -> None:
+        self.report = STARTING
+        self._state = state
+        self._service_id = service_id
+        self._check_id = f"gateway:{service_id}"
+
+    @property
+    def exists(self) -> bool:
+        """True if the check is registered."""
+        row = self._state.check(self._check_id)
+        return row is not None and row.name == CHECK_NAME and fold(row.service_id) == fold(self._service_id)
+
+    async def publish(self, report: Report, of: Service | None = None) -> None:
+        """Update the check, and log the problems that are new.
+
+        `of` is the registration that the report describes. The report is dropped if that has been replaced, so that
+        `mesh gateway` never shows the result of the previous settings.
+        """
+        if not self._is_registered(of):
+            return
+        known, self.report = set(self.report.problems), report
+        for problem in report.problems:
+            if problem not in known:
+                _LOG.warning("gateway %s: %s", self._service_id, problem)
+        if not self.exists and self._state.service(self._service_id) is not None:
+            check = CheckDefinition(CHECK_NAME, self._check_id, self._service_id, status=report.status)
+            try:
+                await self._state.add_check(check, source="config")
+            except MeshError as error:
+                _LOG.warning("gateway %s: cannot register its health check: %s", self._service_id, error)
+        if self.exists:
+            output = report.output if self._is_registered(of) else STARTING.output
+            self._state.update_check(self._check_id, status=report.status, output=output)
+
+    def _is_registered(self, service: Service | None) -> bool:
+        return service is None or self._state.service(self._service_id) == service
+
+    async def withdraw(self) -> None:
+        """Remove the check of a service that is still registered, but no longer runs as this gateway."""
+        if self.exists:
+            try:
+                await self._state.remove_check(self._check_id)
+            except MeshError as error:
+                _LOG.warning("gateway %s: cannot remove its health check: %s", self._service_id, error)

@@ -1,0 +1,101 @@
+"""The source of a mesh gateway, which follows every mesh service of its datacenter and the remote clusters."""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import cast
+
+from agent.host.gateways.backends import scope_queries
+from agent.host.gateways.source import GatewayHost, GatewaySource, Registration, Waiting, Wanted
+from agent.host.sidecars.inputs import ClusterInputs, health_of
+from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
+from agent.system.net.addresses import split_address
+from agent.system.turn import Turn
+from mesh.model.catalog import VirtualIp
+from mesh.model.destinations import is_local
+from mesh.model.mesh_gateways import is_authorized
+from mesh.model.query import ListNodes, ListVirtualIps, ReadQuery
+from mesh.model.remotes import GatewayAddress, instance_key
+from mesh.model.scopes import service_scope
+from mesh.names import fold
+from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxyconfig.inputs import SidecarInputs
+from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayInputs, MeshGatewayRenderer
+
+_SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
+_NODES = ListNodes()
+_UNAUTHORIZED = (
+    "no calls are sent to this gateway: register it with a token that has mesh:write, after all servers are upgraded"
+)
+
+
+class MeshGatewaySource(GatewaySource):
+    """The source of one mesh gateway. Each service is one of its users in `cluster`."""
+
+    def __init__(self, key: str, host: GatewayHost, cluster: ClusterInputs) -> None:
+        super().__init__(key, host, cluster)
+        self._renderer = MeshGatewayRenderer()
+        self._listed: tuple[VirtualIp, ...] = ()
+        self._users: dict[str, str] = {}  # by case-folded service name
+        self._loaded: Collection[str] = ()  # the services whose instances have arrived
+
+    async def render(
+        self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
+    ) -> Wanted | Waiting:
+        host, cluster = self._host, self._cluster
+        service = self._as_proxy(registration, cluster.chains.config)
+        assert service.proxy is not None
+        nodes = () if LOCAL_NETWORKS in service.proxy.config else (_NODES,)
+        has_arrived = self._follow_own(service, (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS, *nodes))
+        if not has_arrived or not registration.is_served(service):
+            return Waiting()
+        await self._follow_services(cluster.value(_SERVICES, ()))
+        if isinstance(leaf := self._own_leaf(), Waiting):
+            return leaf
+        waiting = cluster.waiting()
+        # A service waits again when its namespace changes, and must keep its routes meanwhile.
+        loaded = [name for name, user in self._users.items() if user not in waiting or name in self._loaded]
+        services = self._loaded = {name: cluster.instances(name) for name in loaded}
+        if len(services) < len(self._users) and (needs_all or not served):
+            return Waiting()  # the gateway must not become healthy while it would reject valid names
+        own = SidecarInputs(
+            host.facts, service, 0, host.leaves.roots, leaf.certificate_pem, leaf.private_key_pem, (),
+            cluster.chains.config, {}, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
+        )  # fmt: skip
+        remotes, listening = cluster.value(REMOTE_CLUSTERS, ()), (one for one in host.servers.all() if one.peering_port)
+        inputs = MeshGatewayInputs(
+            own,
+            services,
+            remotes,
+            cluster.value(_NODES, ()),
+            [GatewayAddress(one.address[0], one.peering_port, one.alive) for one in listening],
+            {one.origin.peer: _addresses(one.peering_addresses) for one in remotes if one.origin.peer},
+        )
+        key = fold(host.state.node_name), fold(service.service_id)
+        warnings = [
+            _UNAUTHORIZED for row in own.mesh_gateways if instance_key(row) == key and not is_authorized(row.service)
+        ]
+        proxy = self._renderer.render(inputs, served.get(service.service_id), warnings)
+        return Wanted({proxy.proxy_id: proxy}, warnings=tuple(warnings))
+
+    def close(self) -> None:
+        for user in self._users.values():
+            self._cluster.follow(user, ())
+        super().close()
+
+    async def _follow_services(self, listed: tuple[VirtualIp, ...]) -> None:
+        """Follow the instances and the resolvers of exactly these services."""
+        if listed is self._listed:
+            return
+        names, turn = {fold(row.service) for row in listed if is_local(row.service)}, Turn()
+        for name in self._users.keys() - names:
+            self._cluster.follow(self._users.pop(name), ())
+        for name in sorted(names - self._users.keys()):
+            user = self._users[name] = f"{self._key} {name}"
+            self._cluster.follow(
+                user, (*scope_queries((service_scope(name),)), cast(ReadQuery[object], health_of(name)))
+            )
+            await turn.share()
+        self._listed = listed
+
+
+def _addresses(texts: Iterable[str]) -> list[GatewayAddress]:
+    return [GatewayAddress(*address) for address in map(split_address, texts) if address is not None]

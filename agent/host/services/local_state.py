@@ -1,0 +1,686 @@
+"""The agent's local state: its services, its checks and their latest results.
+
+API registrations are written to disk (mode 0600, fsynced) before the caller gets a response, and are restored after a
+restart. Definitions from configuration files are not stored. Reads use memory and never block. IDs are
+case-insensitive, as in the catalog: `Web` and `web` are the same service.
+"""
+
+import logging
+import time
+from collections.abc import Callable, Collection, Iterable
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from agent.common.definitions import SIDECAR_SUFFIX, ServiceDefinition, check_row, with_sidecar_port
+from agent.host.services.entries import (
+    SCRIPTS_DISABLED,
+    CheckEntry,
+    ServiceEntry,
+    check_tenant,
+    is_reserved,
+    reject_network_namespace,
+    service_tenant,
+    truncate_output,
+)
+from agent.host.services.entries import Source as Source
+from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
+from agent.host.services.stored_upgrade import migrate
+from agent.system.net.addresses import LOOPBACK, join_address
+from agent.system.net.listening import is_local
+from agent.system.runtime import Runtime
+from agent.system.subscribers import Subscribers
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
+from mesh.acl.tenants import UNLIMITED, Tenant, Tenants, separate_key
+from mesh.errors import Code, InvalidRequest, LimitExceeded, NotFound, Refused
+from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK
+from mesh.model.acl import secret_digest
+from mesh.model.catalog import SIDECAR_KIND, Service
+from mesh.model.check import Check, CheckDefinition, CheckStatus
+from mesh.names import fold
+
+SERVICES_MAX = 16384  # per host; each costs memory on every server
+CHECKS_MAX = 4 * SERVICES_MAX
+OUTPUT_FRAME_BYTES = 1024  # room for text around a target's output, such as the URL or the aliased check
+
+_LOG = logging.getLogger("mesh.local_state")
+
+# Port allocation for sidecars that are registered without a port.
+HOLD_S = 10.0  # a deregistered sidecar drains for 8 s
+
+
+def unknown_service(service_id: str) -> NotFound:
+    """Return the error for a service ID that is not registered on this agent."""
+    return NotFound(
+        f'Unknown service ID "{service_id}". Ensure that the service ID is passed, not the service name.',
+        code=Code.SERVICE_NOT_FOUND,
+    )
+
+
+def unknown_check(check_id: str) -> NotFound:
+    """Return the error for a check ID that is not registered on this agent."""
+    return NotFound(f'Unknown check ID "{check_id}". Ensure that the check ID is passed, not the check name.')
+
+
+class LocalState:
+    """The services and checks of one agent. Changes are serialized, and subscribers are notified after each."""
+
+    def __init__(
+        self,
+        node_name: str,
+        runtime: Runtime,
+        *,
+        data_dir: Path | None = None,
+        sidecar_ports: tuple[int, int] = (21000, 21255),
+        loopback: str = LOOPBACK,
+        check_output_bytes_max: int = 4096,
+        script_sources: Collection[Source] = (),
+        file_token: Callable[[], str] = str,
+        agent_ports: Iterable[int] = (),
+        has_netns_broker: bool = False,
+    ) -> None:
+        """Create an empty state. Nothing is stored if `data_dir` is None.
+
+        `sidecar_ports` is the inclusive range for sidecars without a port, and `loopback` is the address that their
+        checks use. `script_sources` lists the sources that may define script checks. `file_token` returns the token for
+        services in configuration files that set none. `agent_ports` lists the agent's own TCP ports, which a sidecar
+        may use only with agent:write.
+        """
+        self._node_name = node_name
+        self._runtime = runtime
+        self._files = LocalFiles(data_dir)
+        self.tenants = Tenants(node_name, agent_ports, is_local)
+        self._sidecar_ports = SidecarPorts(sidecar_ports, self.tenants.is_used, runtime.unix_time_s)
+        self._loopback = loopback
+        self._check_output_bytes_max = check_output_bytes_max
+        self._script_sources = script_sources
+        self._file_token = file_token
+        self._has_netns_broker = has_netns_broker
+        self.discards_output = False  # `discard_check_output`
+        self._services: dict[str, ServiceEntry] = {}
+        self._checks: dict[str, CheckEntry] = {}
+        self._checks_by_service: dict[str, set[str]] = {}  # node checks are under the empty ID
+        self._restored_expiries: dict[str, float] = {}
+        # Checks that predate this process and have not run yet. Their status in the catalog is a better guess than
+        # critical, which would take all services of a restarting agent out of rotation.
+        self._unproven: set[str] = set()
+        self._services_view: tuple[Service, ...] | None = None  # cached until the next change
+        self._checks_view: tuple[Check, ...] | None = None
+        self._subscribers = Subscribers[[]]()
+        self._output_subscribers = Subscribers[[]]()  # also notified of output-only changes
+        self._trackers: list[dict[str, None]] = []
+        self._lock = trio.Lock()
+
+    # -- reads
+
+    @property
+    def node_name(self) -> str:
+        """The name of this agent's node."""
+        return self._node_name
+
+    def services(self) -> tuple[Service, ...]:
+        """Return all services, sorted by ID."""
+        if self._services_view is None:
+            self._services_view = tuple(self._services[key].stored.service for key in sorted(self._services))
+        return self._services_view
+
+    def checks(self) -> tuple[Check, ...]:
+        """Return all checks, sorted by ID."""
+        if self._checks_view is None:
+            self._checks_view = tuple(self._checks[key].row for key in sorted(self._checks))
+        return self._checks_view
+
+    def service(self, service_id: str) -> Service | None:
+        entry = self._services.get(fold(service_id))
+        return entry.stored.service if entry else None
+
+    def token_of(self, service_id: str) -> str:
+        """Return the secret of the token with which the agent acts for the service, or "" if it has none.
+
+        That is a gateway's own token, or else the one that registered the service.
+        """
+        entry = self._services.get(fold(service_id))
+        return "" if entry is None else self._token(entry)
+
+    def gateway_token_of(self, service_id: str) -> str:
+        """Return the secret of a gateway's own token, or "" if the service has none."""
+        entry = self._services.get(fold(service_id))
+        return entry.stored.token if entry is not None and entry.stored.registrant else ""
+
+    def is_registrant(self, service_id: str, token: str) -> bool:
+        """Return whether the token with this secret registered the service."""
+        entry = self._services.get(fold(service_id))
+        if entry is not None and entry.stored.registrant:
+            return entry.stored.registrant == secret_digest(token).hex()
+        return token == self.token_of(service_id)
+
+    def _token(self, entry: ServiceEntry) -> str:
+        return entry.stored.token or (self._file_token() if entry.source == "config" else "")
+
+    def token_for(self, service: str) -> str:
+        """Return the secret of an ACL token that registered the named service or its proxy, or "" if none did."""
+        for entry in self._services.values():
+            row, token = entry.stored.service, self._token(entry)
+            if token and service in (row.service, row.proxy.destination_service_name if row.proxy else ""):
+                return token
+        return ""
+
+    def check(self, check_id: str) -> Check | None:
+        entry = self._checks.get(fold(check_id))
+        return entry.row if entry else None
+
+    def definition(self, check_id: str) -> CheckDefinition | None:
+        """Return the check's definition, or None if there is no such check."""
+        entry = self._checks.get(fold(check_id))
+        return entry.definition if entry else None
+
+    def tenant_of(self, check_id: str) -> Tenant | None:
+        """Return the `Tenant` (registration and token permissions) of a check, or None for a node or unknown check."""
+        entry = self._checks.get(fold(check_id))
+        if entry is None:
+            return None
+        return self.tenants.get(fold(entry.definition.service_id) if entry.with_service else separate_key(check_id))
+
+    def reads_all(self, check_id: str) -> bool:
+        """Return whether the token that registered a check could read all services and nodes."""
+        entry, tenant = self._checks.get(fold(check_id)), self.tenant_of(check_id)
+        return tenant.grant.reads_all if tenant else entry is not None and (entry.grant or UNLIMITED).reads_all
+
+    def output_bytes_max(self, definition: CheckDefinition) -> int:
+        """Return the maximum number of output bytes to store for the check."""
+        return min(self._check_output_bytes_max, definition.output_bytes_max or self._check_output_bytes_max)
+
+    def why_not_run(self, check_id: str) -> str:
+        """Return why the check must not run (for example, script checks are now disabled), or "" if it may."""
+        entry = self._checks.get(fold(check_id))
+        if entry is None or not entry.definition.script_args or entry.source in self._script_sources:
+            return ""
+        return SCRIPTS_DISABLED[entry.source]
+
+    def is_operators(self, definition: CheckDefinition) -> bool:
+        """Return True if the check is exempt from `forbidden_check_networks`, since no API caller chose its target.
+
+        This applies to checks from configuration files, Docker checks, and TCP checks of a sidecar's own port.
+        """
+        entry = self._checks.get(fold(definition.check_id))
+        if entry is None or entry.source == "config" or definition.type == "docker":
+            return True
+        owner = self.service(definition.service_id) if definition.type == "tcp" else None
+        if owner is None or owner.kind != SIDECAR_KIND:
+            return False
+        return definition.tcp == join_address((self._loopback, owner.port))
+
+    def _reject_scripts(self, checks: Iterable[CheckDefinition], source: Source) -> None:
+        if source not in self._script_sources and any(check.script_args for check in checks):
+            raise Refused(SCRIPTS_DISABLED[source])
+
+    def checks_of(self, service_id: str) -> tuple[Check, ...]:
+        """Return a service's checks sorted by ID, or the node's checks for an empty ID."""
+        return tuple(self._checks[key].row for key in sorted(self._checks_by_service.get(fold(service_id), ())))
+
+    def track(self) -> dict[str, None]:
+        """Return a new dict to which a service's case-folded ID is added whenever the service or its checks change.
+
+        The key "" means that a node check changed. The caller deletes each key after processing it.
+        """
+        tracker: dict[str, None] = {}
+        self._trackers.append(tracker)
+        return tracker
+
+    def keys(self) -> tuple[str, ...]:
+        """Return the case-folded IDs of all services, preceded by "", which stands for the node's own checks."""
+        return ("", *self._services)
+
+    def is_proven(self, check_id: str) -> bool:
+        """Return True unless the check is still waiting for its first result since the agent restarted."""
+        return fold(check_id) not in self._unproven
+
+    def restored_expiry_s(self, check_id: str) -> float | None:
+        """Return the Unix time at which a TTL result restored from disk expires, or None if none was restored."""
+        return self._restored_expiries.get(fold(check_id))
+
+    def subscribe(self, callback: Callable[[], None], *, outputs: bool = False) -> Callable[[], None]:
+        """Call `callback`, which must not block, after every change. Return a function that unsubscribes it.
+
+        Many health endpoints print a timestamp, so a change to only a passing check's output needs `outputs`.
+        """
+        tables = (self._subscribers, self._output_subscribers) if outputs else (self._subscribers,)
+        subscriptions = [table.add(callback) for table in tables]
+
+        def unsubscribe() -> None:
+            for end in subscriptions:
+                end()
+
+        return unsubscribe
+
+    def _notify(self, changed: Iterable[str], *, redefined: bool = False, only_output: bool = False) -> None:
+        """Call the subscribers, and record the service IDs in `changed` in every dict that `track` has returned."""
+        self._checks_view = None
+        if redefined:
+            self._services_view = None
+        keys = dict.fromkeys(changed)
+        for tracker in self._trackers:
+            tracker.update(keys)
+        (self._output_subscribers if only_output else self._subscribers).tell()
+
+    def _put_service(self, entry: ServiceEntry) -> None:
+        key = fold(entry.stored.service.service_id)
+        self._services[key] = entry
+        self._sidecar_ports.release(self.tenants.put(key, service_tenant(entry)))
+        if is_reserved(entry.stored.service):
+            _LOG.error("service %s is kept out of the catalog: its name or ID is reserved; choose another", key)
+
+    def _drop_service(self, key: str) -> None:
+        service = self._services.pop(key).stored.service
+        if service.kind == SIDECAR_KIND:
+            self._sidecar_ports.hold(service.port, key)
+        self._sidecar_ports.release(self.tenants.put(key, None))
+
+    def _put_check(self, key: str, entry: CheckEntry) -> None:
+        self._unlink_check(key)
+        self._checks[key] = entry
+        self._checks_by_service.setdefault(fold(entry.definition.service_id), set()).add(key)
+        owner = self.tenants.get(fold(entry.definition.service_id))
+        self.tenants.put(separate_key(key), check_tenant(entry, owner))
+
+    def _unlink_check(self, key: str) -> None:
+        former = self._checks.pop(key, None)
+        if former is not None:
+            self._sidecar_ports.release(self.tenants.put(separate_key(key), None))
+            owner = fold(former.definition.service_id)
+            self._checks_by_service[owner].remove(key)
+            if not self._checks_by_service[owner]:
+                del self._checks_by_service[owner]
+
+    # -- services
+
+    async def add_service(
+        self,
+        definition: ServiceDefinition,
+        *,
+        source: Source = "api",
+        replace_checks: bool = False,
+        token: str = "",
+        rights: AclAuthorizer = ALLOW_ALL,
+        gateway_token: str = "",
+    ) -> None:
+        """Register or update a service with its checks and sidecar.
+
+        Existing checks keep their status. Checks that the definition omits remain, unless `replace_checks` is set.
+        `token` is used if the definition has none, and `gateway_token` is stored in its place. Raises PermissionDenied,
+        InvalidRequest, Refused (scripts are disabled), LimitExceeded or StorageFailed, and then changes nothing.
+        """
+        for part in filter(None, (definition, definition.sidecar)):
+            self._reject_scripts(part.checks, source)
+            if not self._has_netns_broker:
+                reject_network_namespace(part.service)
+        if source == "config":
+            await self._reclaim_check_ids(definition)
+        async with self._lock:
+            registrant = secret_digest(token).hex() if gateway_token else ""
+            token = gateway_token or definition.token or token
+            services, checks, gone = self._merge_registration(
+                definition, source, token, registrant, replace_checks=replace_checks
+            )
+            grant, widened = self.tenants.authorize([service_tenant(one) for one in services.values()], rights)
+            services = {key: one.granted(grant, rights) for key, one in services.items()}
+            services |= {key: self._services[key].granted(wider) for key, wider in widened.items()}
+            changes = [change for entry in services.values() for change in self._service_changes(entry)]
+            moved = [key for key, entry in checks.items() if entry.with_service and self._has_own_file(key)]
+            changes += [self._files.check(key, None) for key in moved]
+            parted = [key for key, entry in checks.items() if not entry.with_service and self._checks[key].with_service]
+            changes += [change for key in parted for change in self._check_changes(key, checks[key])]
+            changes += self._check_removals(sorted(gone))
+            await self._files.apply(changes)
+            for entry in services.values():
+                self._put_service(entry)
+            for key in gone:
+                self._drop_check(key)
+            new = [key for key in checks if key not in self._checks]
+            for key, check in checks.items():
+                self._put_check(key, check)
+            if source == "config":
+                self._note_unproven(new)
+        self._notify(services, redefined=True)
+
+    def _merge_registration(
+        self, definition: ServiceDefinition, source: Source, token: str, registrant: str, *, replace_checks: bool
+    ) -> tuple[dict[str, ServiceEntry], dict[str, CheckEntry], set[str]]:
+        """Compute the effect of a registration: the services to store, the checks to store and the checks to remove."""
+        services: dict[str, ServiceEntry] = {}
+        checks: dict[str, CheckEntry] = {}
+        gone: set[str] = set()
+        for part, sidecar_of in self._parts(definition):
+            key = fold(part.service.service_id)
+            rows = {fold(check.check_id): check for check in part.checks}
+            earlier = self._checks_with(key)
+            if replace_checks:
+                gone |= earlier.keys() - rows.keys()
+            for check_key, entry in earlier.items():
+                if check_key not in rows and check_key not in gone:
+                    remaining = self._services[key].left_to(entry, source, token)
+                    checks[check_key] = replace(remaining, row=_of_service(entry.row, part.service))
+            kept = tuple(entry.definition for key, entry in checks.items() if key in earlier and entry.with_service)
+            for check_key, check in rows.items():
+                self._reject_foreign_check(check_key, part.service)
+                checks[check_key] = self._check_entry(check, part.service, source, with_service=True)
+            stored = StoredService(
+                part.service, (*kept, *part.checks), sidecar_of, token, runs_mesh_gateways=True, registrant=registrant
+            )
+            services[key] = ServiceEntry(stored, source)
+        if len(self._services) + sum(key not in self._services for key in services) > SERVICES_MAX:
+            raise LimitExceeded(f"this agent has reached its limit of {SERVICES_MAX} services; deregister some first")
+        if len(self._checks) + sum(key not in self._checks for key in checks) > CHECKS_MAX:
+            raise LimitExceeded(f"this agent has reached its limit of {CHECKS_MAX} checks; deregister some first")
+        return services, checks, gone
+
+    def _checks_with(self, service_key: str) -> dict[str, CheckEntry]:
+        return {key: self._checks[key] for key in sorted(self._checks_by_service.get(service_key, ()))}
+
+    def _reject_foreign_check(self, check_key: str, service: Service) -> None:
+        entry = self._checks.get(check_key)
+        if entry is None or fold(entry.definition.service_id) == fold(service.service_id):
+            return
+        owner = f"service {entry.definition.service_id!r}" if entry.definition.service_id else "the node"
+        raise InvalidRequest(f"Invalid check: the ID {entry.definition.check_id!r} is used by a check of {owner}")
+
+    async def _reclaim_check_ids(self, definition: ServiceDefinition) -> None:
+        """Remove other services' API-registered checks whose IDs `definition` uses. A conflict would block startup."""
+        for check in (check for part, _ in self._parts(definition) for check in part.checks):
+            entry = self._checks.get(fold(check.check_id))
+            if entry and entry.source == "api" and fold(entry.definition.service_id) != fold(check.service_id):
+                _LOG.warning("removing check %s, registered by API: a configuration file uses its ID", check.check_id)
+                await self.remove_check(check.check_id)
+
+    def _parts(self, definition: ServiceDefinition) -> list[tuple[ServiceDefinition, str]]:
+        """Return the definitions to register: the service and, if it has one, its sidecar.
+
+        Each is paired with the ID of its parent service, or "". A sidecar that sets no port keeps its current port or
+        gets a free one.
+        """
+        sidecar = definition.sidecar
+        if sidecar is None:
+            return [(definition, "")]
+        key = fold(sidecar.service.service_id)
+        known = self.service(key)
+        port = sidecar.service.port or (known.port if known else 0) or self._sidecar_ports.lowest_free(key)
+        placed = with_sidecar_port(sidecar, definition.service, port, loopback=self._loopback)
+        return [(definition, ""), (placed, definition.service.service_id)]
+
+    async def remove_service(self, service_id: str) -> None:
+        """Deregister a service with its checks and its sidecar. Raises NotFound or StorageFailed."""
+        async with self._lock:
+            key = fold(service_id)
+            if key not in self._services:
+                raise unknown_service(service_id)
+            keys = [key]
+            sidecar = self._services.get(fold(service_id + SIDECAR_SUFFIX))
+            if sidecar is not None and fold(sidecar.stored.sidecar_of) == key:
+                keys.append(fold(sidecar.stored.service.service_id))
+            checks = [check_key for each in keys for check_key in self._checks_with(each)]
+            changes = [self._files.service(each, None) for each in keys]
+            await self._files.apply([*changes, *self._check_removals(checks)])
+            for each in keys:
+                self._drop_service(each)
+            for check_key in checks:
+                self._drop_check(check_key)
+        self._notify(keys, redefined=True)
+
+    # -- checks
+
+    async def add_check(
+        self, definition: CheckDefinition, *, source: Source = "api", rights: AclAuthorizer = ALLOW_ALL
+    ) -> None:
+        """Register or update a check separately from its service. An existing check keeps its status by default.
+
+        Raises NotFound for an unknown service ID, Refused if scripts are disabled, PermissionDenied, InvalidRequest,
+        LimitExceeded or StorageFailed.
+        """
+        self._reject_scripts((definition,), source)
+        async with self._lock:
+            service = self.service(definition.service_id) if definition.service_id else None
+            if definition.service_id and service is None:
+                raise NotFound(f'ServiceID "{definition.service_id}" does not exist')
+            if service is not None:
+                definition = replace(definition, service_id=service.service_id)
+            key = fold(definition.check_id)
+            if len(self._checks) + (key not in self._checks) > CHECKS_MAX:
+                raise LimitExceeded(f"this agent has reached its limit of {CHECKS_MAX} checks; deregister some first")
+            earlier = self._checks.get(key)
+            for one in (definition, earlier.definition) if earlier else (definition,):
+                self.tenants.require_service(one.service_id, rights)
+            grant = self.tenants.authorize_check(definition, service, rights)
+            entry = replace(self._check_entry(definition, service, source, with_service=False), grant=grant)
+            changes = self._check_changes(key, entry)
+            owner = self._without_check(earlier) if earlier else None
+            if owner is not None:
+                changes += self._service_changes(owner)
+            await (self._files.apply_or_defer if definition.type == "maintenance" else self._files.apply)(changes)
+            if owner is not None:
+                self._put_service(owner)
+            self._put_check(key, entry)
+            if earlier is None and source == "config":
+                self._note_unproven([key])
+        self._notify({fold(one.definition.service_id) for one in (earlier, entry) if one}, redefined=True)
+
+    async def remove_check(self, check_id: str) -> None:
+        """Deregister a check. Raises NotFound or StorageFailed."""
+        async with self._lock:
+            key = fold(check_id)
+            entry = self._checks.get(key)
+            if entry is None:
+                raise unknown_check(check_id)
+            owner = self._without_check(entry)
+            changes = self._check_removals([key])
+            if owner is not None:
+                changes += self._service_changes(owner)
+            await self._files.apply(changes)
+            if owner is not None:
+                self._put_service(owner)
+            self._drop_check(key)
+        self._notify((fold(entry.definition.service_id),), redefined=True)
+
+    def update_check(self, check_id: str, *, status: CheckStatus, output: str) -> None:
+        """Record a check's result. Does nothing if the check was deregistered."""
+        key = fold(check_id)
+        entry = self._checks.get(key)
+        if entry is None:
+            return
+        was_unproven = key in self._unproven
+        self._unproven.discard(key)
+        output = (
+            "" if self.discards_output else truncate_output(output, self._check_output_bytes_max + OUTPUT_FRAME_BYTES)
+        )
+        row = replace(entry.row, status=status, output=output)
+        if row != entry.row or was_unproven:
+            self._checks[key] = replace(entry, row=row)
+            only_output = status == "passing" == entry.row.status and not was_unproven and row.name != GATEWAY_CHECK
+            self._notify((fold(entry.definition.service_id),), only_output=only_output)
+
+    def adopt_results(self, rows: Iterable[Check]) -> None:
+        """Copy the catalog's status and output into the checks that have not run since a restart."""
+        changed: set[str] = set()
+        for row in rows if self._unproven else ():
+            key = fold(row.check_id)
+            entry = self._checks.get(key)
+            if entry is None or key not in self._unproven:
+                continue
+            adopted = replace(entry.row, status=row.status, output=row.output)
+            if adopted != entry.row:
+                changed.add(fold(entry.definition.service_id))
+            self._checks[key] = replace(entry, row=adopted)
+        if changed:
+            self._notify(changed)
+
+    def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:
+        """Replace a local service's tags with `tags` from the catalog. For services with `enable_tag_override`."""
+        key = fold(service_id)
+        entry = self._services[key]
+        service = replace(entry.stored.service, tags=tags)
+        self._services[key] = replace(entry, stored=replace(entry.stored, service=service))
+        for check_key, check in self._checks_with(key).items():
+            self._checks[check_key] = replace(check, row=_of_service(check.row, service))
+        self._notify((key,), redefined=True)
+
+    async def keep_result(self, check_id: str, *, expires_at_s: float) -> None:
+        """Store a TTL check's latest result, so that it survives a restart before `expires_at_s` (Unix time).
+
+        The file is not fsynced, since the application's next heartbeat replaces a lost result. Raises StorageFailed.
+        """
+        entry = self._checks.get(fold(check_id))
+        if entry is None:
+            return
+        result = StoredResult(entry.row.check_id, entry.row.status, entry.row.output, expires_at_s)
+        await self._files.apply([self._files.result(fold(check_id), result)], durable=False)
+
+    def _check_entry(
+        self, definition: CheckDefinition, service: Service | None, source: Source, *, with_service: bool
+    ) -> CheckEntry:
+        row = check_row(definition, node=self._node_name, service=service, status=definition.status or "critical")
+        earlier = self._checks.get(fold(definition.check_id))
+        # Re-registering a service must not flap its health. A separately registered check may set a new status.
+        if earlier is not None and (with_service or not definition.status):
+            row = replace(row, status=earlier.row.status, output=earlier.row.output)
+        return CheckEntry(definition, row, source, with_service)
+
+    def _without_check(self, entry: CheckEntry) -> ServiceEntry | None:
+        """Return a copy of the check's service entry without the check, or None for a separately registered check."""
+        if not entry.with_service:
+            return None
+        owner = self._services[fold(entry.definition.service_id)]
+        key = fold(entry.definition.check_id)
+        checks = tuple(check for check in owner.stored.checks if fold(check.check_id) != key)
+        return replace(owner, stored=replace(owner.stored, checks=checks))
+
+    def _note_unproven(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            definition = self._checks[key].definition
+            if definition.type not in ("", "ttl", "maintenance") and not definition.status:
+                self._unproven.add(key)
+
+    def _drop_check(self, key: str) -> None:
+        self._unproven.discard(key)
+        self._unlink_check(key)
+        self._restored_expiries.pop(key, None)
+
+    # -- disk
+
+    def _service_changes(self, entry: ServiceEntry) -> list[FileChange]:
+        """Return the file updates for a service: write it if it came from the API, else delete any older API copy."""
+        key = fold(entry.stored.service.service_id)
+        if entry.source == "api":
+            return [self._files.service(key, entry.stored)]
+        former = self._services.get(key)
+        return [self._files.service(key, None)] if former is not None and former.source == "api" else []
+
+    def _check_changes(self, key: str, entry: CheckEntry) -> list[FileChange]:
+        """Return the file updates for a check: write it if it came from the API, else delete any older API copy."""
+        if entry.source == "api":
+            return [self._files.check(key, StoredCheck(entry.definition, entry.grant))]
+        return [self._files.check(key, None)] if self._has_own_file(key) else []
+
+    def _check_removals(self, keys: Iterable[str]) -> list[FileChange]:
+        """Return the file changes that remove the checks and their stored results."""
+        return [change for key in keys for change in (self._files.check(key, None), self._files.result(key, None))]
+
+    def _has_own_file(self, check_key: str) -> bool:
+        entry = self._checks.get(check_key)
+        return entry is not None and not entry.with_service and entry.source == "api"
+
+    async def store_deferred(self) -> None:
+        """Keep trying to store a maintenance mode that began on a full disk, until cancelled."""
+        await self._files.run()
+
+    async def restore(self) -> None:
+        """Load the stored registrations, logging and skipping invalid files. Raises StorageFailed."""
+        services, checks, results = await self._files.read()
+        await self._files.apply(migrate(self._files, services, checks))
+        for stored in services:
+            service_id = stored.service.service_id
+            stored = replace(stored, checks=tuple(replace(check, service_id=service_id) for check in stored.checks))
+            self._put_service(ServiceEntry(stored, "api"))
+            for check in stored.checks:
+                entry = self._check_entry(check, stored.service, "api", with_service=True)
+                self._put_check(fold(check.check_id), entry)
+        for stored_check in checks:
+            definition = stored_check.definition
+            service = self.service(definition.service_id) if definition.service_id else None
+            if definition.service_id and service is None:
+                _LOG.warning(
+                    "check %s was not restored: its service %s no longer exists",
+                    definition.check_id,
+                    definition.service_id,
+                )
+                continue
+            entry = self._check_entry(definition, service, "api", with_service=False)
+            self._put_check(fold(definition.check_id), replace(entry, grant=stored_check.grant))
+        self._restore_results(results)
+        self._note_unproven(self._checks)
+        self._notify(self.keys(), redefined=True)
+
+    def _restore_results(self, results: Iterable[StoredResult]) -> None:
+        now_s = self._runtime.unix_time_s()
+        for result in results:
+            key = fold(result.check_id)
+            entry = self._checks.get(key)
+            # A clock set back must not stretch a result beyond one TTL.
+            if entry is None or not now_s < result.expires_at_s <= now_s + entry.definition.ttl_s:
+                continue
+            row = replace(entry.row, status=result.status, output=result.output)
+            self._checks[key] = replace(entry, row=row)
+            self._restored_expiries[key] = result.expires_at_s
+
+
+def _of_service(row: Check, service: Service) -> Check:
+    return replace(row, service_name=service.service, service_tags=service.tags)
+
+
+class SidecarPorts:
+    """An allocator of the lowest free port in a range, for sidecars that are registered without a port."""
+
+    def __init__(
+        self, ports: tuple[int, int], is_used: Callable[[int], bool], now_s: Callable[[], float] = time.time
+    ) -> None:
+        self._low, self._high = ports
+        self._is_used = is_used
+        self._now_s = now_s
+        self._free_from = self._low
+        self._draining: dict[int, tuple[str, float]] = {}  # by port: the former sidecar's key, and when it left
+
+    def hold(self, port: int, key: str) -> None:
+        """Keep the port of a deregistered sidecar from other sidecars while it drains."""
+        if self._low <= port <= self._high:
+            self._draining[port] = key, self._now_s()
+
+    def lowest_free(self, key: str = "") -> int:
+        """Return the lowest unused port for the sidecar `key`. Raises InvalidRequest if all are in use.
+
+        The port of another sidecar that still drains is used only if there is no other.
+        """
+        now_s = self._now_s()
+        for port in [port for port, (_, since_s) in self._draining.items() if abs(now_s - since_s) >= HOLD_S]:
+            del self._draining[port]
+            self.release((port,))
+        for port, (former, _) in self._draining.items():
+            if former == key and not self._is_used(port):
+                return port
+        # The second search finds ports that were freed without `release`: those of config entries.
+        for start in (self._free_from, self._low):
+            for port in range(start, self._high + 1):
+                if port not in self._draining and not self._is_used(port):
+                    self._free_from = port
+                    return port
+        for port in self._draining:
+            if not self._is_used(port):
+                return port
+        raise InvalidRequest(
+            f"Invalid SidecarService: none of the ports {self._low} to {self._high} is free; set a Port or raise "
+            "ports.sidecar_max_port"
+        )
+
+    def release(self, ports: Iterable[int]) -> None:
+        """Make these ports available for allocation again, unless they are still in use."""
+        for port in ports:
+            if self._low <= port < self._free_from and not self._is_used(port):
+                self._free_from = port

@@ -1,0 +1,18 @@
+"""Synchronization of the data plane's configuration with this agent's proxy services and the cluster state.
+
+`registrations` reports which local services have changed, `registered` holds the proxy services, and `inputs` watches
+the cluster state. `chains` caches discovery chains, `scopes` selects the config entries to watch, and `certificates`
+holds the leaves. `render_cache` passes these inputs to `mesh.proxyconfig`, which renders one sidecar's configuration.
+`isolation` removes listeners on other services' ports, and `departures` drains deregistered sidecars. `manager`
+coordinates these modules, holds the valid configurations and detects port conflicts, and `delivery` sends them to a
+`data_plane`. `tracing` and `otel_variables` read the `OTEL_*` environment variables.
+
+Two modules work without a running sidecar: `scoped_chain` compiles one discovery chain, and `connection_policies`
+authorizes connections that no Mesh sidecar receives.
+"""
+
+from agent.host.sidecars.manager import Problem, SidecarManager
+from agent.host.sidecars.tracing import Tracing
+from mesh.proxyconfig.inputs import HostInputs
+
+__all__ = ["HostInputs", "Problem", "SidecarManager", "Tracing"]

@@ -1,0 +1,550 @@
+"""The cluster state that this host's sidecars depend on. Each query has one watch, while any sidecar needs it."""
+
+import itertools
+import random
+from collections.abc import Awaitable, Callable, Collection, Iterable, Set
+from functools import lru_cache, partial
+from typing import cast
+
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.follow import follow_reads
+from agent.host.sidecars.chains import Chains, Outdated
+from agent.host.sidecars.registrations import Replaced
+from agent.host.sidecars.remote_reads import REMOTE_CLUSTERS, REMOTE_QUERIES, RemoteRead, awaits_import, with_result
+from agent.host.sidecars.rule_index import RuleIndex
+from agent.host.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merge_entries, supports_scopes
+from agent.system.backoff import with_jitter
+from agent.system.turn import Turn
+from mesh.model.catalog import TERMINATING_KIND, Service, VirtualIp
+from mesh.model.check import ServiceHealth
+from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.destinations import query_label, remote_label, split_label
+from mesh.model.query import (
+    IndexedResult,
+    ListConfigEntries,
+    ListImportedHealth,
+    ListIntentions,
+    ListRemoteClusters,
+    ListScopedEntries,
+    ListServiceHealth,
+    ListVirtualIps,
+    MatchIntentions,
+    QueryResultT,
+    ReadMeta,
+    ReadOptions,
+    ReadQuery,
+    ResolvePreparedQuery,
+)
+from mesh.model.steps import DatacentersQuery
+from mesh.names import fold
+from mesh.proxyconfig.directory import MeshServices
+from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.resources.names import DEFAULT_NAMESPACE, is_qualified, service_namespace
+from mesh.wire import encode
+
+_ENTRIES_USER = ""  # the user of the entries that all sidecars need: no sidecar has an empty ID
+_ENTRY_QUERIES = (ListConfigEntries, ListScopedEntries)
+_RULE_QUERIES = (*_ENTRY_QUERIES, MatchIntentions, ListIntentions, ListRemoteClusters)
+_IN_CHAINS: IndexedResult[object] = IndexedResult((), ReadMeta(1))
+
+MESH_SERVICES = ListVirtualIps(with_addresses=True)
+
+OLDER_SERVERS_POLL_S = 60.0  # how often servers without scopes are checked for an upgrade
+_PROBE_PAUSE_S = 1.0
+_MOVES_PAUSE_S = 0.5  # between batches of namespaces while many services are loading
+CONCURRENT_QUERIES_MAX = 64  # limit on polling tasks that wait for their first result
+
+
+class _Watch:
+    """One watched query and the proxy IDs of the sidecars that need it. `end` cancels its task or subscription."""
+
+    __slots__ = ("answer", "end", "index", "query", "users")
+
+    def __init__(self, query: ReadQuery[object]) -> None:
+        self.query = query
+        self.users: set[str] = set()
+        self.end: Callable[[], None] = _do_nothing
+        self.answer: IndexedResult[object] | None = None
+        self.index = 0  # of the latest result, which `answer` is not if the value is unchanged
+
+
+def health_of(label: str) -> ReadQuery[tuple[ServiceHealth, ...]]:
+    """Return the query for the instances of a local or remote service that sidecars can call."""
+    service, origin = split_label(label)
+    return ListImportedHealth(origin, service) if origin else ListServiceHealth(label, connect=True, or_unmeshed=True)
+
+
+@lru_cache(maxsize=16384)
+def _health_key(service: str) -> bytes:
+    return encode(health_of(service))
+
+
+def _do_nothing() -> None:
+    pass
+
+
+class ClusterInputs:
+    """The latest result of each query, and the chains compiled from them. Results are kept during server outages."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        datacenter: str,
+        rng: random.Random,
+        *,
+        on_news: Callable[[ReadQuery[object], Set[str]], None],
+        on_entries: Callable[[Outdated], None],
+        scoped: bool = False,
+        batch_moves: bool = False,
+        rule_index: RuleIndex | None = None,
+    ) -> None:
+        """`on_news` is called with each query whose result is new or has changed, and the sidecars that need it.
+        `on_entries` is called when `chains` has changed. With `scoped`, `chains` has only the mesh-wide entries and
+        those of the scopes that sidecars follow. Otherwise it has all entries. With `batch_moves`, the namespaces of
+        services reach `chains` in batches, and their users are `waiting` until then.
+        """
+        self.chains = Chains(datacenter)
+        self._backend = backend
+        self._rng = rng
+        self._rule_index = rule_index or RuleIndex()
+        self._on_update = on_news
+        self._on_entries = on_entries
+        self._own: dict[str, dict[str, Service]] = {}  # this host's services, by folded name and then by ID
+        self._own_namespaces: dict[str, str] = {}
+        self._namespaces: dict[str, str] = {}  # the namespaces of watched services
+        self._mesh_services: tuple[tuple[VirtualIp, ...], MeshServices] = (), MeshServices()
+        self._by_kind = not scoped  # all entries are followed, and the watches of scopes are idle
+        self._scoped = scoped
+        self._batch_moves = batch_moves
+        self._moved: set[bytes] = set()  # queries for instances whose namespace is not in `chains` yet
+        self._taken: list[tuple[ConfigEntry, ...]] = []  # the results that `chains` was built from
+        self._scope_failed = trio.Event()
+        self._results: dict[bytes, tuple[ConfigEntry, ...]] = {}  # the non-empty results of entry queries
+        self._arrived: set[bytes] = set()  # entry queries whose first result is not in `chains` yet
+        self._interrupted: set[bytes] = set()  # scopes whose query has failed, so that their result may be outdated
+        self._must_retry = False
+        self._entries: list[ConfigEntry] = []  # the entries that `chains` was built from
+        self._has_entries = False
+        self._is_reading = False  # a thread is translating resources
+        self._to_read = trio.Event()
+        self._watches: dict[bytes, _Watch] = {}
+        self._needs: dict[str, frozenset[bytes]] = {}  # by sidecar
+        self._without_result: set[bytes] = set()
+        self._changed: dict[bytes, None] = {}  # queries whose result may have changed
+        self._has_changes = trio.Event()  # set when `_changed` may have new keys
+        self._first_polls = 0  # number of polling tasks without a first result
+        self._first_result = trio.Event()  # set when one of those tasks gets its result
+
+    def follow_entries(self, *, wanted: bool) -> None:
+        """Start or stop following the config entries that all sidecars need."""
+        if wanted != (_ENTRIES_USER in self._needs):
+            self._has_entries = False
+            queries = ENTRIES_BY_KIND if self._by_kind else (MESH_WIDE_ENTRIES,)
+            self.follow(_ENTRIES_USER, cast(tuple[ReadQuery[object], ...], queries) if wanted else ())
+
+    def follow(self, proxy_id: str, queries: Iterable[ReadQuery[object]]) -> None:
+        """Replace the set of queries that are watched for the sidecar."""
+        wanted = {encode(query): query for query in queries}
+        former = self._needs.pop(proxy_id, frozenset())
+        if any(isinstance(query, ListScopedEntries) and not self._is_in_chains(key) for key, query in wanted.items()):
+            # The list is provisional. Keep the other queries, whose results would have to be sent again.
+            wanted |= {key: self._watches[key].query for key in former}
+        if wanted:
+            self._needs[proxy_id] = frozenset(wanted)
+        new: dict[bytes, None] = {}
+        for key in wanted.keys() - former:
+            watch = self._watches.get(key)
+            if watch is None:
+                watch = self._watches[key] = _Watch(wanted[key])
+                if not self._is_idle(watch):
+                    self._without_result.add(key)
+                    new[key] = None
+            watch.users.add(proxy_id)
+        if proxy_id == _ENTRIES_USER:
+            self._changed = new | self._changed  # first, as all sidecars wait for them
+        else:
+            self._changed.update(new)
+        self._has_changes.set()
+        for key in former - wanted.keys():
+            watch = self._watches[key]
+            watch.users.remove(proxy_id)
+            if not watch.users:
+                watch.end()
+                del self._watches[key]
+                self._without_result.discard(key)
+                self._arrived.discard(key)
+                if isinstance(watch.query, ListServiceHealth):
+                    self.chains.forget(watch.query.service)
+                elif isinstance(watch.query, ListImportedHealth) and watch.query.origin.peer:
+                    # The chain of `api@dc2` may still be in use: a redirect ends this watch too.
+                    self.chains.forget(remote_label(watch.query.service, watch.query.origin))
+                elif isinstance(watch.query, ResolvePreparedQuery):
+                    self.chains.forget(query_label(watch.query.name))
+                    self._take_input(watch.query, None)
+                elif isinstance(watch.query, _ENTRY_QUERIES):
+                    self._results.pop(key, None)
+                    self._interrupted.discard(key)
+                    self._to_read.set()
+
+    def forget(self) -> None:
+        """Stop all watches and drop their results. The chains are kept."""
+        for watch in self._watches.values():
+            watch.end()
+        for table in (self._watches, self._needs, self._without_result, self._changed, self._results, self._arrived):
+            table.clear()
+        self._interrupted.clear()
+        self._has_entries = self._is_reading = False
+
+    @property
+    def complete(self) -> bool:
+        """True if every query has a result."""
+        return not self._without_result
+
+    def waiting(self) -> set[str]:
+        """Return the users that follow a query whose first result has not arrived."""
+        keys = itertools.chain(self._without_result, filter(self._watches.__contains__, self._moved))
+        return {user for key in keys for user in self._watches[key].users}
+
+    @property
+    def has_entries(self) -> bool:
+        """True once `chains` has the config entries that all sidecars need."""
+        return self._has_entries
+
+    def answer(self, query: ReadQuery[QueryResultT]) -> IndexedResult[QueryResultT] | None:
+        """Return the query's result, as the same object until it changes, or None if it has not arrived.
+
+        For a scope, the result is empty and only shows that the scope's entries are in `chains`.
+        """
+        if isinstance(query, ListScopedEntries):
+            return cast("IndexedResult[QueryResultT]", _IN_CHAINS) if self._is_in_chains(encode(query)) else None
+        watch = self._watches.get(encode(query))
+        return None if watch is None else cast("IndexedResult[QueryResultT] | None", watch.answer)
+
+    def value(self, query: ReadQuery[QueryResultT], otherwise: QueryResultT) -> QueryResultT:
+        """Return the value of the query's result, or `otherwise` if the result has not arrived."""
+        result = self.answer(query)
+        return otherwise if result is None else result.value
+
+    def instances(self, service: str) -> tuple[ServiceHealth, ...]:
+        """Return `value(health_of(service), ())`, fast enough for the thousands of backends of a gateway."""
+        watch = self._watches.get(_health_key(service))
+        return () if watch is None or watch.answer is None else cast("tuple[ServiceHealth, ...]", watch.answer.value)
+
+    def mesh_services(self) -> MeshServices:
+        """Return the result of MESH_SERVICES, as the same object until it changes."""
+        rows = self.value(MESH_SERVICES, ())
+        if rows is not self._mesh_services[0]:
+            self._mesh_services = rows, MeshServices(rows, self._mesh_services[1])
+        return self._mesh_services[1]
+
+    def home(self, service: str) -> str:
+        """Return the namespace of a watched service's instances, or SEVERAL_NAMESPACES if they are in several."""
+        return self._namespaces.get(fold(service), DEFAULT_NAMESPACE)
+
+    def locate(self, changed: Collection[Replaced]) -> None:
+        """Update the namespaces of this host's services from the registrations that have changed."""
+        names = dict.fromkeys(fold(service.service) for service in itertools.chain(*changed) if service is not None)
+        for former, service in changed:
+            if former is not None:
+                del self._own[fold(former.service)][former.service_id]
+            if service is not None:
+                self._own.setdefault(fold(service.service), {})[service.service_id] = service
+        moved = [name for name in names if _record_namespace(self._own_namespaces, name, self._own[name].values())]
+        if moved:
+            self._update_namespaces()
+        for name in names:
+            if not self._own[name]:
+                del self._own[name]
+
+    def with_defaults(self, service: Service) -> Service:
+        """The service with what config entries add to its proxy's registration, as far as they are known here."""
+        if service.proxy is None:
+            return service
+        return replace(service, proxy=with_defaults(service.proxy, self.chains.config))
+
+    def service_defaults(self, service: str) -> ConfigEntry | None:
+        """Return the service-defaults of a service, if that entry is known here."""
+        return self.chains.config.service(service).entry("service-defaults")
+
+    # -- watches
+
+    async def run(self) -> None:
+        """Read the queries that are new or have changed, until cancelled.
+
+        A backend that has the state locally reports changes; otherwise a task polls the query. Concurrency is limited
+        because there may be thousands of queries, and their results all arrive together when a leader is elected.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._take_entries)
+            if self._scoped:
+                nursery.start_soon(self._adapt_to_servers)
+            while True:
+                await self._has_changes.wait()
+                self._has_changes = trio.Event()
+                turn = Turn()
+                while self._changed:
+                    key = next(iter(self._changed))
+                    del self._changed[key]
+                    self._refresh_watch(key, nursery)
+                    await turn.share()
+                    while self._first_polls >= CONCURRENT_QUERIES_MAX:
+                        self._first_result = trio.Event()
+                        await self._first_result.wait()
+
+    def _refresh_watch(self, key: bytes, nursery: trio.Nursery) -> None:
+        watch = self._watches.get(key)
+        if watch is not None and not self._is_idle(watch):
+            watch.end()
+            is_stored = not isinstance(watch.query, DatacentersQuery)
+            result = self._backend.read_at_once(watch.query, ReadOptions()) if is_stored else None
+            if (
+                result is None
+                or (not result.value and self._awaits_import(watch))
+                or not self._store_result(key, watch, result)
+            ):
+                self._begin(key, watch, nursery)
+
+    def _awaits_import(self, watch: _Watch) -> bool:
+        if watch.answer is not None or not isinstance(watch.query, ListImportedHealth):
+            return False
+        return awaits_import(watch.query, self.value(REMOTE_CLUSTERS, ()))
+
+    def _begin(self, key: bytes, watch: _Watch, nursery: trio.Nursery) -> None:
+        """Start a task that polls the query until the backend can report changes itself."""
+        scope = trio.CancelScope()
+        watch.end = scope.cancel
+        got_result = False
+        self._first_polls += 1
+
+        def answered() -> None:
+            nonlocal got_result
+            if not got_result:
+                got_result = True
+                self._first_polls -= 1
+                self._first_result.set()
+
+        def deliver(result: IndexedResult[object]) -> None:
+            answered()
+            if not scope.cancel_called and self._store_result(key, watch, result):
+                scope.cancel()
+
+        def contact(*, reached: bool) -> None:
+            if isinstance(watch.query, ListScopedEntries) and not scope.cancel_called:
+                answered()  # older servers never respond with a result, and other queries must not wait for one
+                if reached:
+                    self._resume(key)
+                else:
+                    self._interrupt(key, watch)
+
+        async def ask() -> None:
+            read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]] = partial(self._backend.read, watch.query)
+            if isinstance(watch.query, REMOTE_QUERIES):
+                has_result = watch.answer is not None
+                on_wait = answered if self._awaits_import(watch) else None  # other queries must not wait for an import
+                read = RemoteRead(self._backend, watch.query, self._rng, has_result=has_result, on_wait=on_wait)
+            read = partial(self._read_as_new, read) if isinstance(watch.query, _RULE_QUERIES) else read
+            try:
+                with scope:
+                    name = type(watch.query).__name__
+                    await follow_reads(read, deliver, name=name, rng=self._rng, contact=contact, for_sidecars=True)
+            finally:
+                answered()
+
+        nursery.start_soon(ask)
+
+    async def _read_as_new(
+        self, read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]], options: ReadOptions
+    ) -> IndexedResult[object]:
+        result = await read(options)
+        if options.consistency == "stale" and result.meta.index:
+            self._rule_index.require_as_new(result.meta)
+        return result
+
+    def _store_result(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> bool:
+        """Store a query's result. Return whether the backend will report the next change."""
+
+        def changed() -> None:
+            self._changed[key] = None
+            self._has_changes.set()
+
+        is_stored = result.meta.index and not isinstance(watch.query, DatacentersQuery)
+        end = self._backend.tell_change(watch.query, result.meta.index, changed) if is_stored else None
+        if end is not None:
+            watch.end = end
+        if isinstance(watch.query, _RULE_QUERIES) and result.meta.index:
+            self._rule_index.note(result.meta, watch.index)
+            watch.index = result.meta.index
+        if isinstance(watch.query, _ENTRY_QUERIES):
+            self._receive_entries(key, watch, result)
+        elif watch.answer is None or watch.answer.value != result.value:
+            watch.answer = result
+            self._without_result.discard(key)
+            if isinstance(watch.query, ListServiceHealth) and watch.query.connect and self._has_moved(watch.query):
+                if self._batch_moves:
+                    self._moved.add(key)
+                    self._to_read.set()
+                else:
+                    self._update_namespaces()
+            self._take_input(watch.query, result.value)
+            self._on_update(watch.query, watch.users)
+        return end is not None
+
+    def _take_input(self, query: ReadQuery[object], value: object) -> None:
+        inputs = with_result(self.chains.inputs, query, value)
+        if inputs is not self.chains.inputs and (outdated := self.chains.take_inputs(inputs)).services:
+            self._on_entries(outdated)
+
+    def _has_moved(self, query: ListServiceHealth) -> bool:
+        """Update the namespace of the service's instances, and return whether it has changed."""
+        if not query.connect:  # the instances of a linked service, which has no namespace
+            return False
+        instances = [row.service for row in self.value(query, ()) if row.service.kind != TERMINATING_KIND]
+        if not instances and is_qualified(query.service, self._namespaces):
+            return False  # its resources must outlast its instances
+        return _record_namespace(self._namespaces, fold(query.service), instances)
+
+    # -- config entries
+
+    def _is_idle(self, watch: _Watch) -> bool:
+        return self._by_kind and isinstance(watch.query, ListScopedEntries)
+
+    def _is_in_chains(self, key: bytes) -> bool:
+        """Return whether `chains` has the entries of the scope with this query key."""
+        return self._has_entries and (self._by_kind or (key in self._watches and key not in self._without_result))
+
+    def _receive_entries(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> None:
+        """Store a result for `_take_entries`. The results of one write must reach `chains` together."""
+        self._resume(key)
+        if watch.answer is None:
+            self._arrived.add(key)
+        elif watch.answer.value == result.value:
+            return
+        watch.answer = result
+        if result.value:
+            self._results[key] = cast(tuple[ConfigEntry, ...], result.value)
+        else:
+            self._results.pop(key, None)
+        self._to_read.set()
+
+    def _interrupt(self, key: bytes, watch: _Watch) -> None:
+        self._scope_failed.set()
+        if watch.answer is not None:
+            self._interrupted.add(key)
+            self._must_retry = True
+
+    def _resume(self, key: bytes) -> None:
+        """Note that a scope's result is current. After an outage, retry the other scopes without their backoff."""
+        if key in self._interrupted:
+            self._interrupted.remove(key)
+            self._changed.pop(key, None)  # its retry is no longer needed
+            self._to_read.set()
+            if self._must_retry:
+                self._must_retry = False
+                self._changed = dict.fromkeys(sorted(self._interrupted)) | self._changed
+                self._has_changes.set()
+
+    def _catch_up(self) -> None:
+        """Read the scopes that have changed in the local state, but that `run` has not reached yet."""
+        for key in self._changed:
+            watch = self._watches.get(key)
+            if watch is not None and isinstance(watch.query, _ENTRY_QUERIES) and watch.answer is not None:
+                result = self._backend.read_at_once(cast(ReadQuery[object], watch.query), ReadOptions())
+                if result is not None:
+                    self._receive_entries(key, watch, result)
+
+    async def _take_entries(self) -> None:
+        """Update `chains` after each batch of results, until cancelled. A thread translates large batches."""
+        while True:
+            await self._to_read.wait()
+            if self._moved and len(self._without_result) > CONCURRENT_QUERIES_MAX:
+                await trio.sleep(_MOVES_PAUSE_S)
+            self._catch_up()
+            self._to_read = trio.Event()
+            # A write during an outage may have moved a policy between scopes, so all of them must be current.
+            if self._interrupted or not (self._has_entries or self._has_first_results()):
+                continue
+            outdated, results, entries = Outdated(), list(self._results.values()), self._entries
+            must_take = self._is_reading or not self._has_entries or bool(self._moved)
+            if must_take or results != self._taken:  # most scopes are empty, and their arrival changes nothing
+                entries = merge_entries(results)
+                stored, resources, namespaces = self._with_namespaces(entries)
+                if self.chains.would_take_long(resources):
+                    self._is_reading = True
+                    await self.chains.read_ahead(stored, resources, namespaces)
+                    self._to_read.set()
+                    continue
+                if must_take or entries != self._entries:
+                    outdated = self.chains.take(stored, resources, namespaces)
+            self._taken = results
+            self._moved.clear()
+            arrived = [self._watches[key] for key in self._arrived]
+            sidecars = set(self._needs) if not self._has_entries else {user for one in arrived for user in one.users}
+            self._without_result -= self._arrived
+            self._arrived.clear()
+            self._entries, self._has_entries, self._is_reading = entries, True, False
+            self._on_entries(outdated._replace(sidecars=frozenset(sidecars - {_ENTRIES_USER})))
+
+    def _has_first_results(self) -> bool:
+        """Return whether every entry query has a result. Until then, `chains` keeps the entries that it has."""
+        waiting = (self._watches[key].query for key in self._without_result - self._arrived)
+        return _ENTRIES_USER in self._needs and not any(isinstance(query, _ENTRY_QUERIES) for query in waiting)
+
+    def _update_namespaces(self) -> None:
+        """Update `chains` after a service has moved to another namespace."""
+        if not self._is_reading:  # otherwise `_take_entries` is about to do it
+            self._on_entries(self.chains.take(*self._with_namespaces(self._entries)))
+
+    def _with_namespaces(
+        self, entries: list[ConfigEntry]
+    ) -> tuple[list[ConfigEntry], list[ConfigEntry], dict[str, str]]:
+        """Return the arguments of `Chains.take` for these entries and resources."""
+        stored = [entry for entry in entries if entry.kind != RESOURCE]
+        return (
+            stored,
+            [entry for entry in entries if entry.kind == RESOURCE],
+            {**self._own_namespaces, **self._namespaces},
+        )
+
+    async def _adapt_to_servers(self) -> None:
+        """Follow all entries by kind while the servers are too old for scopes, until cancelled."""
+        while True:
+            if self._by_kind:
+                await trio.sleep(with_jitter(OLDER_SERVERS_POLL_S, self._rng))
+            else:
+                await self._scope_failed.wait()
+            self._scope_failed = trio.Event()
+            supported = await supports_scopes(self._backend)
+            if supported is not None and supported == self._by_kind:
+                self._switch(by_kind=not supported)
+            await trio.sleep(_PROBE_PAUSE_S)
+
+    def _switch(self, *, by_kind: bool) -> None:
+        wanted = _ENTRIES_USER in self._needs
+        self.follow_entries(wanted=False)
+        self._by_kind = by_kind
+        for table in (self._results, self._arrived, self._interrupted):
+            table.clear()
+        for key, watch in self._watches.items():
+            if isinstance(watch.query, ListScopedEntries):
+                watch.end()
+                watch.answer = None
+                if by_kind:
+                    self._without_result.discard(key)
+                else:
+                    self._without_result.add(key)
+                    self._changed[key] = None
+        self.follow_entries(wanted=wanted)
+
+
+def _record_namespace(namespaces: dict[str, str], name: str, instances: Iterable[Service]) -> bool:
+    """Record the namespace of a service's instances in `namespaces`, and return whether it has changed."""
+    former, namespace = (
+        namespaces.pop(name, DEFAULT_NAMESPACE),
+        service_namespace(name, (service.meta for service in instances)),
+    )
+    if namespace != DEFAULT_NAMESPACE:
+        namespaces[name] = namespace
+    return namespace != former

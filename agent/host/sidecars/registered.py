@@ -1,0 +1,251 @@
+"""This host's sidecars, derived from the proxy registrations and their destination services."""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import cast
+
+from agent.host.sidecars.chains import Chains, Outdated
+from agent.host.sidecars.inputs import MESH_SERVICES as MESH_SERVICES
+from agent.host.sidecars.inputs import ClusterInputs
+from agent.host.sidecars.inputs import health_of as health_of
+from agent.host.sidecars.remote_reads import MESH_GATEWAYS, NEAREST_DATACENTERS, PEER_SERVICES, REMOTE_CLUSTERS
+from agent.host.sidecars.scopes import sidecar_scopes
+from mesh.filters.ext_authz.render import provider_upstreams
+from mesh.model.catalog import SIDECAR_KIND, Proxy, Service, VirtualIp
+from mesh.model.destinations import is_local, query_in, split_label, upstream_label
+from mesh.model.intention import WILDCARD
+from mesh.model.query import ListScopedEntries, ListServiceHealth, MatchIntentions, ReadQuery, ResolvePreparedQuery
+from mesh.names import fold
+from mesh.proxyconfig.external import egress_of
+from mesh.proxyconfig.inputs import ExposedCheck, HostInputs
+from mesh.proxyconfig.off_mesh import for_caller, registered_services
+from mesh.proxyconfig.upstreams import are_unmeshed
+from mesh.proxyconfig.virtual import SERVICES_MAX, has_placeholders, namespace_in, preload_limit, virtual_services
+from mesh.resources.names import labels_of, meta_namespace
+from mesh.resources.token_providers import JWT_PROVIDER
+from mesh.traffic.chain import Chain
+
+ExposeChecks = Callable[[Collection[str]], Mapping[str, tuple[ExposedCheck, ...]]]
+
+
+@dataclass(frozen=True)
+class Sidecar:
+    """One proxy service and the services that it may call.
+
+    `application_port` is the destination service's port, used if the proxy's registration specifies none. `upstreams`
+    are the labels of what it may call, declared or not. `virtual` are those that a transparent sidecar may call by
+    address. A service that resources may forbid by namespace can be in `upstreams` only, because its namespace is known
+    only once it is watched. `exposed` are the service's checks that go through the sidecar. `deferred` are the services
+    of `virtual` that are not loaded because they are not in use; they are not among `upstreams`. `external` are the
+    labels of the ServiceEntry hosts that it has listeners for. With `calls_unmeshed`, a target has no sidecar that
+    would enforce the intentions. The services of the directory are in `virtual` or `out_of_scope` only if they are
+    needed.
+    """
+
+    service: Service
+    proxy: Proxy
+    application_port: int
+    upstreams: tuple[str, ...]
+    virtual: tuple[VirtualIp, ...]
+    exposed: tuple[ExposedCheck, ...] = ()
+    deferred: frozenset[str] = frozenset()
+    external: tuple[str, ...] = ()
+    calls_unmeshed: bool = False
+    out_of_scope: tuple[str, ...] = ()
+
+    @cached_property
+    def namespace(self) -> str:
+        """The namespace of the workload, which decides the resources that apply to its calls."""
+        return meta_namespace((self.service.meta,))
+
+    @cached_property
+    def chained(self) -> tuple[str, ...]:
+        """The services and external hosts whose chains the sidecar needs."""
+        return tuple(dict.fromkeys((*self.upstreams, *self.external)))
+
+    def own_chain(self, name: str, chains: Chains) -> Chain | None:
+        """Return one of those chains, with the policies that select this workload."""
+        chain, service = chains.of(name, self.namespace), self.service
+        if chain is None or not chain.selected:
+            return chain
+        return for_caller(chain, labels_of(self.proxy.destination_service_name, service.meta, service.tags))
+
+    def registered(self, name: str, chains: Chains) -> tuple[str, ...]:
+        """Return the services of a chain that may be called without a sidecar."""
+        chain = self.own_chain(name, chains)
+        return () if chain is None else registered_services(chain, is_of_host=name in self.external)
+
+    def calls_remote(self, chains: Chains) -> bool:
+        """Return whether one of the sidecar's chains leads to another cluster."""
+        return not all(is_local(label) for name in self.chained for label in chains.services(name, self.namespace))
+
+    def queries(self, chains: Chains) -> Iterable[ReadQuery[object]]:
+        """Yield the queries that the sidecar's configuration depends on, except for mesh-wide config entries."""
+        for scope in sidecar_scopes(self.service, self.proxy, self.chained, chains):
+            yield cast(ReadQuery[object], ListScopedEntries(scope))
+        yield cast(ReadQuery[object], intentions_of(self.proxy.destination_service_name))
+        yield cast(ReadQuery[object], REMOTE_CLUSTERS)
+        if self.calls_remote(chains):
+            yield cast(ReadQuery[object], MESH_GATEWAYS)
+        if self.proxy.mode == "transparent":
+            yield cast(ReadQuery[object], MESH_SERVICES)
+        registered = [service for name in self.chained for service in self.registered(name, chains)]
+        yield from (cast(ReadQuery[object], ListServiceHealth(service)) for service in registered)
+        may_leave_mesh = registered or self.calls_unmeshed or (self.upstreams and chains.config.policies.outside)
+        if self.proxy.mode == "transparent" or may_leave_mesh:
+            yield cast(ReadQuery[object], calls_of(self.proxy.destination_service_name))
+        for name in self.upstreams:
+            yield from _own_queries(name, chains)
+            yield from (
+                cast(ReadQuery[object], health_of(service)) for service in chains.services(name, self.namespace)
+            )
+        for name in self.external:
+            yield from (
+                cast(ReadQuery[object], health_of(service)) for service in chains.services(name, self.namespace)
+            )
+        for name in self.chained:
+            yield from (
+                cast(ReadQuery[object], health_of(service)) for service in chains.spellings(name, self.namespace)
+            )
+
+    def rests_on(self, outdated: Outdated) -> bool:
+        """Return whether the change affects the sidecar's configuration."""
+        own, changes = fold(self.proxy.destination_service_name), outdated.changes
+        return (
+            ("service-defaults", own) in changes.entries
+            or own in changes.services
+            or self.service.service_id in outdated.sidecars
+            or changes.is_mesh_wide
+            or any(kind == JWT_PROVIDER for kind, _name in changes.entries)
+            or self.proxy.mode == "transparent"  # it may call any service, so any service's entries matter
+            or not outdated.services.isdisjoint(self.chained)
+        )
+
+
+def _own_queries(label: str, chains: Chains) -> Iterator[ReadQuery[object]]:
+    """Yield the queries that determine an upstream's chain, other than those for config entries."""
+    service, origin = split_label(label)
+    if name := query_in(label):
+        yield cast(ReadQuery[object], ResolvePreparedQuery(name))
+        if (query := chains.inputs.queries.get(name)) is not None and query.failover.nearest_n:
+            yield cast(ReadQuery[object], NEAREST_DATACENTERS)
+    elif origin.peer:
+        yield cast(ReadQuery[object], PEER_SERVICES)
+    else:
+        yield cast(ReadQuery[object], health_of(service))  # its namespace determines which resources apply to it
+
+
+def intentions_of(service: str) -> MatchIntentions:
+    """Return the query for the intentions whose destination is the service."""
+    return MatchIntentions("destination", service)
+
+
+def calls_of(service: str) -> MatchIntentions:
+    """Return the query for the intentions whose source is the service."""
+    return MatchIntentions("source", service)
+
+
+def registered_sidecar(
+    proxy_id: str,
+    services: Mapping[str, Service],
+    cluster: ClusterInputs,
+    host: HostInputs,
+    used: Collection[str] | None = None,
+) -> Sidecar | None:
+    """Return the local sidecar with this ID, with the defaults from config entries, or None if there is none.
+
+    `exposed` is left empty. `used` are the services that the sidecar calls transparently. If `used` is None, all
+    services that it may call are loaded.
+    """
+    registered = services.get(proxy_id)
+    if registered is None or registered.kind != SIDECAR_KIND:
+        return None
+    service = cluster.with_defaults(registered)
+    proxy = service.proxy
+    if proxy is None:
+        return None
+    application = services.get(proxy.destination_service_id)
+    callable_services = _virtual_ips(service, proxy, cluster, default_allow=host.default_allow)
+    labels = labels_of(proxy.destination_service_name, service.meta, service.tags)
+    workload = cluster.chains.config.workload(proxy.destination_service_name, labels, service.kind)
+    listed = cluster.mesh_services().listed if proxy.mode == "transparent" else {}
+    is_small = len(callable_services) + len(listed) <= preload_limit(proxy, [])
+    needed = listed.values() if used is None or is_small else [listed[name] for name in sorted(listed.keys() & used)]
+    in_scope = {row.service: row for row in needed if workload.may_call(row.service, namespace_in(row, WILDCARD))}
+    deferred = _deferred_services(proxy, callable_services, used, host.datacenter)
+    callable_services += tuple(in_scope.values())[:SERVICES_MAX]
+    called = _upstreams(proxy, (row for row in callable_services if row.service not in deferred), host.datacenter)
+    sidecar = Sidecar(
+        service,
+        proxy,
+        application_port=application.port if application is not None else 0,
+        upstreams=tuple(dict.fromkeys((*called, *provider_upstreams(workload)))),
+        virtual=tuple(
+            row
+            for row in callable_services
+            if workload.may_call(row.service, namespace_in(row, cluster.home(row.service)))
+        ),
+        deferred=deferred,
+        out_of_scope=tuple(row.service for row in needed if row.service not in in_scope),
+        external=_external_hosts(service, proxy, cluster),
+    )
+    if proxy.mode == "transparent":  # it always follows its intentions
+        return sidecar
+    targets = (one for name in sidecar.chained for one in cluster.chains.services(name, sidecar.namespace))
+    return replace(sidecar, calls_unmeshed=any(are_unmeshed(cluster.instances(one)) for one in targets))
+
+
+def _external_hosts(service: Service, proxy: Proxy, cluster: ClusterInputs) -> tuple[str, ...]:
+    config = cluster.chains.config
+    if not config.policies.outside:
+        return ()
+    egress = egress_of(service, config, cluster.value(calls_of(proxy.destination_service_name), ()))
+    declared = (egress.upstream_label(upstream.destination_name) for upstream in proxy.upstreams)
+    dialable = egress.dialable(config.resources) if proxy.mode == "transparent" else ()
+    return tuple(dict.fromkeys(map(fold, filter(None, (*declared, *(host.label for host in dialable))))))
+
+
+def exposed_checks(
+    sidecars: Mapping[str, Sidecar], expose_checks: ExposeChecks
+) -> Mapping[str, tuple[ExposedCheck, ...]]:
+    """Return the exposed checks by proxy ID. If a service has several sidecars, the last one gets its checks."""
+    exposing = {
+        fold(sidecar.proxy.destination_service_id): proxy_id
+        for proxy_id, sidecar in sidecars.items()
+        if sidecar.proxy.expose.checks
+    }
+    return {exposing[service]: checks for service, checks in expose_checks(exposing.keys() - {""}).items()}
+
+
+def _virtual_ips(
+    service: Service, proxy: Proxy, cluster: ClusterInputs, *, default_allow: bool
+) -> tuple[VirtualIp, ...]:
+    if proxy.mode != "transparent":
+        return ()
+    source = proxy.destination_service_name
+    workload = cluster.chains.config.workload(source, labels_of(source, service.meta, service.tags))
+    rows = cluster.mesh_services().others
+    return virtual_services(
+        tuple(row for row in rows if workload.may_call(row.service, namespace_in(row, WILDCARD))),
+        cluster.value(calls_of(source), ()),
+        cluster.chains.config.entries,
+        source=source,
+        default_allow=default_allow,
+    )
+
+
+def _deferred_services(
+    proxy: Proxy, virtual: Collection[VirtualIp], used: Collection[str] | None, datacenter: str
+) -> frozenset[str]:
+    """Return the services to load at their first use. A service whose addresses are unknown has to be loaded now."""
+    if used is None or len(virtual) <= preload_limit(proxy, []):
+        return frozenset()
+    declared = set(map(fold, _upstreams(proxy, (), datacenter)))
+    unused = (row.service for row in virtual if row.service not in used and has_placeholders(row))
+    return frozenset(name for name in unused if fold(name) not in declared)
+
+
+def _upstreams(proxy: Proxy, virtual: Iterable[VirtualIp], datacenter: str) -> tuple[str, ...]:
+    declared = (upstream_label(upstream, datacenter) for upstream in proxy.upstreams)
+    return tuple(dict.fromkeys((*declared, *(row.service for row in virtual))))

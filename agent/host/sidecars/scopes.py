@@ -1,0 +1,87 @@
+"""The scopes of config entries (`mesh.model.scopes`) that a sidecar or a discovery chain needs."""
+
+from collections.abc import Iterable, Iterator
+
+from agent.cluster.state.backend import Backend
+from agent.common.rpc.failures import is_unknown_to_server
+from agent.host.sidecars.chains import Chains
+from mesh.effective.recording import Lookups
+from mesh.errors import MeshError
+from mesh.model.catalog import Proxy, Service
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.query import ListConfigEntries, ListScopedEntries, ReadOptions
+from mesh.model.scopes import (
+    ANY_LABEL,
+    AUDITED,
+    MESH_WIDE,
+    SCOPED_KINDS,
+    SERVICE_ENTRIES,
+    WORKLOAD_ENTRIES,
+    label_scope,
+    service_scope,
+    service_scopes,
+)
+from mesh.names import short_name
+from mesh.resources.istio.egress import external_host
+from mesh.resources.names import DEFAULT_NAMESPACE, labels_of, meta_namespace
+from mesh.traffic.effective import EntryKey
+from mesh.traffic.external_hosts import is_external
+
+LABEL_SCOPES_MAX = 16  # a sidecar with more labels follows one scope that has the resources of all labels
+
+MESH_WIDE_ENTRIES = ListScopedEntries(MESH_WIDE)
+ENTRIES_BY_KIND = tuple(map(ListConfigEntries, SCOPED_KINDS))  # the same entries as in all scopes together
+
+
+def sidecar_scopes(service: Service, proxy: Proxy, upstreams: Iterable[str], chains: Chains) -> list[str]:
+    """Return the scopes that a sidecar needs besides the mesh-wide one. `upstreams` are the services that it may call.
+
+    The entries of these scopes can lead to more scopes. The list is complete once `chains` has all of its entries.
+    """
+    own = proxy.destination_service_name
+    namespace = meta_namespace((service.meta,))
+    names = (own, short_name(own, namespace))  # `targetRefs` are in the scope of the label `app`
+    labels = {label_scope(*pair) for pair in labels_of(own, service.meta, service.tags).pairs}
+    labels.update(label_scope("app", name) for name in names)
+    scopes = {*map(service_scope, names), *(labels if len(labels) <= LABEL_SCOPES_MAX else (ANY_LABEL,))}
+    outside = chains.config.policies.outside
+    for upstream in proxy.upstreams:
+        scopes.add(service_scope(upstream.destination_name))
+        if "." in upstream.destination_name or external_host(outside, upstream.destination_name) is not None:
+            scopes.update((SERVICE_ENTRIES, WORKLOAD_ENTRIES))  # a wildcard may cover it, and rules may name it
+    if proxy.mode == "transparent":
+        scopes.update((AUDITED, SERVICE_ENTRIES, WORKLOAD_ENTRIES))
+        scopes.add(label_scope("namespace", DEFAULT_NAMESPACE))  # its Sidecar applies while a namespace is unverified
+    for name in upstreams:
+        scopes.update(map(service_scope, chains.spellings(name, namespace)))
+        scopes.update(lookup_scopes(chains.lookups(name, namespace)))
+    return sorted(scopes - {MESH_WIDE})
+
+
+def lookup_scopes(lookups: Lookups) -> Iterator[str]:
+    """Yield the scopes that determine everything that a discovery chain has looked up."""
+    for kind, name in (*lookups.entries, *(("", name) for name in lookups.services)):
+        if is_external(name):
+            yield from (SERVICE_ENTRIES, WORKLOAD_ENTRIES)
+        else:
+            yield from (MESH_WIDE,) if kind == "proxy-defaults" else service_scopes(name)
+
+
+def merge_entries(results: Iterable[Iterable[ConfigEntry]]) -> list[ConfigEntry]:
+    """Return each entry of several query results once, in its newest version."""
+    found: dict[EntryKey, ConfigEntry] = {}
+    for entries in results:
+        for entry in entries:
+            known = found.setdefault(entry.key, entry)
+            if known is not entry and known.modify_index < entry.modify_index:
+                found[entry.key] = entry
+    return list(found.values())
+
+
+async def supports_scopes(backend: Backend) -> bool | None:
+    """Return whether the servers are new enough for `ListScopedEntries`, or None if they cannot be reached."""
+    try:
+        await backend.read(ListScopedEntries(""), ReadOptions())  # no entry is in this scope
+    except MeshError as error:
+        return False if is_unknown_to_server(error) else None
+    return True

@@ -1,0 +1,238 @@
+"""The agent's client for the control socket of a proxy worker process. Replies arrive in request order."""
+
+import contextlib
+import os
+import signal
+import socket
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import trio
+
+from agent.dataplane.control import (
+    REPLIES,
+    Adopt,
+    Configure,
+    Demand,
+    Drain,
+    FrameReader,
+    HandoverReply,
+    Ping,
+    Reconfigure,
+    Reply,
+    Request,
+    frame,
+)
+from agent.dataplane.descriptors import DescriptorStream
+from agent.system.net.unix_peers import peer_of
+from mesh.errors import LimitExceeded, ProtocolError, Unreachable
+
+CONNECT_TIMEOUT_S = 2.0
+CALLS_MAX = 64  # calls awaiting a reply; the agent normally has only a few
+
+_UNLIMITED = (Ping, Adopt, Configure, Reconfigure, Drain)  # only a few tasks send these, one call at a time
+
+# Timeouts that exclude the time a process waits for a CPU, so that a worker on a busy host is not taken for hung.
+STARVED_S_MAX = 300.0  # beyond this, a starved worker is as useless as a hung one
+_SLACK_S = 0.05  # normal scheduling delay on a busy host
+
+
+class _Call:
+    def __init__(self) -> None:
+        self.done = trio.Event()
+        self.reply: Reply | None = None
+        self.abandoned = False
+        self.sockets: tuple[socket.socket, ...] = ()
+
+
+class ControlClient:
+    """The agent's control connection to one proxy worker process. Calls get replies only while `run` is running."""
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._stream = stream
+        self._frames = DescriptorStream(stream)
+        self._process = _peer_process(stream)
+        if self._process[1] >= 0:
+            weakref.finalize(self, os.close, self._process[1])
+        self._sending = trio.Lock()
+        self._calls: deque[_Call] = deque()
+        self._demanded = trio.Event()
+        self.over = trio.Event()  # set when the connection closes; further calls raise Unreachable
+
+    @property
+    def pid(self) -> int:
+        """The worker's process ID, or 0 on systems other than Linux."""
+        return self._process[0]
+
+    def kill(self) -> None:
+        """Send SIGKILL to the worker and close the connection. Uses a pidfd if possible, to be safe from PID reuse."""
+        pid, handle = self._process
+        with contextlib.suppress(OSError):
+            if handle >= 0:
+                signal.pidfd_send_signal(handle, signal.SIGKILL)
+            elif pid > 0:
+                os.kill(pid, signal.SIGKILL)
+        self.close()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Read the worker's replies and pass each to the waiting call, until the connection closes.
+
+        If the worker sends an invalid or unrequested reply, this method closes the connection and returns normally.
+        """
+        reader = FrameReader(self._frames)
+        task_status.started()
+        try:
+            while (data := await reader.read()) is not None:
+                reply = REPLIES.decode(data)
+                if isinstance(reply, Demand):
+                    self._demanded.set()
+                    continue
+                if not self._calls:
+                    break  # an unsolicited reply: the peer is not a valid worker
+                call = self._calls.popleft()
+                if isinstance(reply, HandoverReply):
+                    call.sockets = self._frames.take(len(reply.keys))
+                if call.abandoned:
+                    _close_all(call.sockets)
+                call.reply = reply
+                call.done.set()
+        except (ProtocolError, Unreachable):
+            pass
+        finally:
+            self.close()
+
+    async def wait_demand(self) -> None:
+        """Wait until the worker has sent `Demand` since the last such wait, or the connection has closed."""
+        await self._demanded.wait()
+        if not self.over.is_set():
+            self._demanded = trio.Event()
+
+    def close(self) -> None:
+        """Close the connection and fail all pending calls."""
+        if not self.over.is_set():
+            self.over.set()
+            self._demanded.set()
+            self._stream.socket.close()
+            self._frames.discard()
+        while self._calls:
+            self._calls.popleft().done.set()
+
+    async def call(self, request: Request, *, timeout_s: float, sockets: Sequence[socket.socket] = ()) -> Reply:
+        """Send a request to the worker process, passing it copies of `sockets`, and return its reply.
+
+        Raises Unreachable if the connection closes or the call times out. The worker may still act on a call that
+        timed out. Time that it spends waiting for a CPU does not count towards the timeout. A query raises
+        LimitExceeded if 64 calls are already pending.
+        """
+        return (await self._call(request, timeout_s, sockets))[0]
+
+    async def call_for_sockets(self, request: Request, *, timeout_s: float) -> tuple[Reply, tuple[socket.socket, ...]]:
+        """Send a request to the worker, and return its reply and the sockets that it passed with the reply.
+
+        The caller must close the sockets. Raises the same errors as `call`.
+        """
+        return await self._call(request, timeout_s, ())
+
+    async def _call(
+        self, request: Request, timeout_s: float, sockets: Sequence[socket.socket]
+    ) -> tuple[Reply, tuple[socket.socket, ...]]:
+        if len(self._calls) >= CALLS_MAX and not isinstance(request, _UNLIMITED):
+            raise LimitExceeded(f"more than {CALLS_MAX} calls wait for the worker's reply")
+        data = frame(request)
+        call = _Call()
+        deadline = Deadline(self.pid, timeout_s)
+        try:
+            with trio.move_on_after(timeout_s) as timeout:
+                async with self._sending:
+                    if self.over.is_set():
+                        raise Unreachable("the control connection to the worker has ended")
+                    # Cancelling a send closes the connection, which one caller must not do to the others.
+                    with trio.CancelScope(deadline=timeout.deadline, shield=True):
+                        await self._send(data, call, sockets)
+                await call.done.wait()  # if cancelled here, the reply is dropped when it arrives
+            while call in self._calls and (left_s := deadline.left_s()) > 0:
+                with trio.move_on_after(left_s):
+                    await call.done.wait()
+            if call.reply is not None:
+                return call.reply, call.sockets
+            if call.done.is_set():
+                name = type(request).__name__
+                raise Unreachable(f"the worker's control connection closed before it replied to {name}")
+        except trio.Cancelled:
+            call.abandoned = True
+            _close_all(call.sockets)
+            raise
+        call.abandoned = True
+        raise Unreachable(f"the worker did not reply to {type(request).__name__} within {timeout_s:g} s")
+
+    async def _send(self, data: bytes, call: _Call, sockets: Sequence[socket.socket]) -> None:
+        self._calls.append(call)
+        sent = False
+        try:
+            await self._frames.send(data, sockets)
+            sent = True
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise Unreachable(f"the control connection to the worker broke: {error}") from error
+        finally:
+            if not sent:
+                self.close()  # also on a timeout: part of the request may have been sent
+
+
+def _close_all(sockets: Sequence[socket.socket]) -> None:
+    for sock in sockets:
+        sock.close()
+
+
+def _peer_process(stream: trio.SocketStream) -> tuple[int, int]:
+    """Return the process ID and a pidfd of the process at the other end of a Unix socket.
+
+    The process ID is 0 if the system does not report it. The pidfd is -1 if it cannot be opened.
+    """
+    if not hasattr(socket, "SO_PEERCRED"):
+        return 0, -1
+    pid = peer_of(stream.socket).pid
+    try:
+        return pid, os.pidfd_open(pid)
+    except (OSError, AttributeError):
+        return pid, -1  # the process exited, or the kernel or this Python build (conda-forge) lacks pidfd
+
+
+async def connect(path: Path) -> ControlClient:
+    """Connect to the worker's control socket. Raises Unreachable on failure."""
+    sock = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
+    try:
+        with trio.fail_after(CONNECT_TIMEOUT_S):
+            await sock.connect(str(path))
+    except (OSError, trio.TooSlowError) as error:
+        sock.close()
+        raise Unreachable(f"cannot connect to a worker at {path}: {error}") from error
+    except BaseException:
+        sock.close()
+        raise
+    return ControlClient(trio.SocketStream(sock))
+
+
+def cpu_wait_s(pid: int) -> float:
+    """Return the total seconds that the process has waited in the run queue, or 0 if that is unavailable."""
+    try:
+        return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
+    except (OSError, ValueError, IndexError):
+        return 0.0
+
+
+class Deadline:
+    """The deadline for a worker process's reply. Time that the process waits for a CPU extends it, by up to 300 s."""
+
+    def __init__(self, pid: int, timeout_s: float, wait_s: Callable[[int], float] = cpu_wait_s) -> None:
+        self._pid = pid
+        self._wait_s = wait_s
+        self._waited_before_s = wait_s(pid)
+        self._at = trio.current_time() + timeout_s
+
+    def left_s(self) -> float:
+        """Return the remaining seconds, or 0 if the deadline has passed."""
+        starved_s = min(self._wait_s(self._pid) - self._waited_before_s, STARVED_S_MAX)
+        left_s = self._at + starved_s - trio.current_time()
+        return left_s if left_s > _SLACK_S else 0.0

@@ -1,0 +1,99 @@
+"""All workers of a host: one group for the sidecars, and one for each gateway.
+
+Each group has its own supervisor, and so its own sockets, configuration and shared memory. Every launch starts a new
+program that has no key yet, so no worker inherits the keys of another group or of the agent.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from agent.common.telemetry.openmetrics import Example
+from agent.host.workers.metrics import WorkerMetrics
+from agent.host.workers.place import Worker
+from agent.host.workers.process import stored_groups
+from agent.host.workers.supervisor import WorkerSupervisor
+from agent.system.netns.client import BrokerClient
+from agent.system.runtime import Runtime
+
+
+class HostWorkers:
+    """The supervisors of a host's workers, and the queries that span all of them.
+
+    The arguments are those of `WorkerSupervisor`. The user of a supervisor also runs it.
+    """
+
+    def __init__(
+        self,
+        *,
+        runtime: Runtime,
+        data_dir: Path | None,
+        exit_with_agent: bool,
+        workers: int,
+        drain_time_s: float,
+        clock_ahead_s: Callable[[], float],
+        broker: BrokerClient | None = None,
+    ) -> None:
+        self._data_dir = data_dir
+        self._metrics = WorkerMetrics()
+        self.restarts = self._metrics.restarts
+        self._supervisor = partial(
+            WorkerSupervisor,
+            runtime=runtime,
+            data_dir=data_dir,
+            exit_with_agent=exit_with_agent,
+            workers=workers,
+            drain_time_s=drain_time_s,
+            clock_ahead_s=clock_ahead_s,
+            metrics=self._metrics,
+        )
+        self.sidecars = self._supervisor(broker=broker)
+        self._gateways: dict[WorkerSupervisor, str] = {}  # the service ID of each
+        self._former_starts = 0  # of the groups that were removed
+
+    def stored_groups(self) -> list[str]:
+        """Return the groups whose workers an earlier agent may have left running."""
+        return stored_groups(self._data_dir)
+
+    def add(self, group: str, gateway_id: str) -> WorkerSupervisor:
+        """Return a new supervisor for the workers of a gateway. Raises ConfigError if it has no directory."""
+        supervisor = self._supervisor(group=group)
+        self._gateways[supervisor] = gateway_id
+        return supervisor
+
+    def remove(self, supervisor: WorkerSupervisor) -> None:
+        """Forget a gateway's supervisor that has stopped."""
+        del self._gateways[supervisor]
+        self._former_starts += supervisor.starts
+
+    def by_gateway(self) -> Iterator[tuple[str, Worker]]:
+        """Yield each connected worker with the ID of its gateway, which is empty for the sidecars' workers."""
+        for supervisor, gateway_id in ((self.sidecars, ""), *self._gateways.items()):
+            yield from ((gateway_id, worker) for worker in supervisor.workers)
+
+    @property
+    def workers(self) -> tuple[Worker, ...]:
+        """The workers that are currently connected."""
+        return tuple(worker for _, worker in self.by_gateway())
+
+    async def stats(self) -> str:
+        """Return all workers' merged metrics as Prometheus text, or "" without workers. Raises Unreachable."""
+        starts = self._former_starts + sum(one.starts for one in (self.sidecars, *self._gateways))
+        return await self._metrics.collect(self.workers, starts)
+
+    def examples(self) -> dict[str, Example]:
+        """Return the OpenMetrics exemplars (sample traces) from the last `stats` call, by histogram bucket."""
+        return {name: example for worker in self.workers for name, example in worker.examples.items()}
+
+    async def replace_workers(self) -> int:
+        """Replace the workers of every group, and return their number. See `WorkerSupervisor.replace_workers`."""
+        busy = [one for one in (self.sidecars, *self._gateways) if one.workers]
+        return sum([await supervisor.replace_workers() for supervisor in busy or (self.sidecars,)])
+
+    async def stop(self, *, drain: bool, as_replaced: bool = False) -> None:
+        """Stop every supervisor. See `WorkerSupervisor.stop`."""
+        async with trio.open_nursery() as nursery:
+            for supervisor in (self.sidecars, *self._gateways):
+                nursery.start_soon(partial(supervisor.stop, drain=drain, as_replaced=as_replaced))

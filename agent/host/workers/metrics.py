@@ -1,0 +1,120 @@
+"""Collection of the metrics of all proxy workers."""
+
+from collections.abc import Iterable
+
+import trio
+
+from agent.host.workers.place import Worker
+from agent.system.subscribers import Subscribers
+from mesh.errors import LimitExceeded, Unreachable
+
+# Aggregation of the workers' metrics: samples are summed, and counters never decrease.
+SAMPLES_KEPT_MAX = 50_000  # samples of exited workers; above this, those that no live worker reports are dropped
+_LATEST = ("envoy_server_live", "envoy_server_uptime")  # merged by maximum: a sum would be meaningless
+
+
+class WorkerMetrics:
+    """The sum of the workers' metrics, including the final counters of workers that have exited."""
+
+    def __init__(self) -> None:
+        self.restarts = Subscribers[[]]()  # notified when a worker is lost or fails to start, but not for a replacement
+        self._statistics = WorkerStatistics()
+        self._counting = trio.Lock()  # only one thread may use `_statistics` at a time
+
+    async def collect(self, workers: Iterable[Worker], starts: int) -> str:
+        """Return the merged metrics as Prometheus text, or "" without workers. Raises Unreachable if none responds."""
+        texts: dict[int, str] = {}
+        failures: list[LimitExceeded | Unreachable] = []
+
+        async def ask(worker: Worker) -> None:
+            try:
+                texts[worker.pid] = await worker.statistics()
+            except (LimitExceeded, Unreachable) as error:
+                failures.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for worker in workers:
+                nursery.start_soon(ask, worker)
+        if failures and not texts:
+            raise failures[0]
+        if not texts:
+            return ""
+        own = f"# TYPE mesh_worker_starts counter\nmesh_worker_starts {starts}\n"
+        own += f"# TYPE mesh_workers gauge\nmesh_workers {len(texts)}\n"
+        async with self._counting:  # with thousands of upstreams, the text has tens of megabytes
+            return await trio.to_thread.run_sync(self._statistics.merged, texts.values()) + own
+
+    async def retire(self, statistics: str) -> None:
+        """Store the final counters of a worker that has exited."""
+        if statistics:
+            async with self._counting:
+                await trio.to_thread.run_sync(self._statistics.retire, statistics)
+
+
+class WorkerStatistics:
+    """An aggregator that sums the metrics of all proxy workers, including the final counters of exited workers.
+
+    Prometheus treats a decrease as a counter reset and counts the whole value again. A worker's last reported counters
+    therefore stay in the sum after it exits.
+    """
+
+    def __init__(self) -> None:
+        self._gone: dict[str, float] = {}
+
+    def retire(self, text: str) -> None:
+        """Keep the counters in `text`, an exited worker's last Prometheus metrics, so that the sums never decrease."""
+        kinds, samples = _parse(text)
+        for name, value in samples.items():
+            if kinds.get(_family(name), "counter") != "gauge":
+                self._gone[name] = self._gone.get(name, 0.0) + value
+
+    def merged(self, texts: Iterable[str]) -> str:
+        """Merge the workers' Prometheus texts into one. Return "" if there are no samples."""
+        kinds: dict[str, str] = {}
+        totals: dict[str, float] = {}
+        for text in texts:
+            shown, samples = _parse(text)
+            kinds |= shown
+            for name, value in samples.items():
+                total = totals.get(name, 0.0)
+                totals[name] = max(total, value) if name.startswith(_LATEST) else total + value
+        if not totals:
+            return ""
+        if len(self._gone) > SAMPLES_KEPT_MAX:
+            self._gone = {name: value for name, value in self._gone.items() if name in totals}
+        for name, value in self._gone.items():
+            # Omit listeners that are no longer served, as a single worker would.
+            if name in totals:
+                totals[name] += value
+        families: dict[str, list[str]] = {}
+        for name, value in totals.items():
+            families.setdefault(_family_of(name, kinds), []).append(f"{name} {value:.15g}")
+        lines: list[str] = []
+        for family in sorted(families):
+            lines += [f"# TYPE {family} {kinds.get(family, 'untyped')}", *families[family]]
+        return "\n".join(lines) + "\n"
+
+
+def _parse(text: str) -> tuple[dict[str, str], dict[str, float]]:
+    kinds: dict[str, str] = {}
+    samples: dict[str, float] = {}
+    for line in text.splitlines():
+        if line.startswith("# TYPE "):
+            _, _, family, kind = line.split(" ", 3)
+            kinds[family] = kind
+        elif line and not line.startswith("#"):
+            name, _, value = line.rpartition(" ")
+            samples[name] = float(value)
+    return kinds, samples
+
+
+def _family(name: str) -> str:
+    return name.partition("{")[0]
+
+
+def _family_of(name: str, kinds: dict[str, str]) -> str:
+    family = _family(name)
+    for suffix in ("_bucket", "_sum", "_count"):
+        if kinds.get(family.removesuffix(suffix)) == "histogram":
+            return family.removesuffix(suffix)
+    return family

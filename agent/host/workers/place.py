@@ -1,0 +1,233 @@
+"""The agent's records of its proxy worker processes (`Worker`) and of their numbered slots (`WorkerSlot`)."""
+
+import contextlib
+import logging
+import os
+import socket
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from agent.common.telemetry.openmetrics import Example
+from agent.dataplane.control import (
+    PROTOCOL,
+    Ack,
+    Adopt,
+    Configure,
+    Drain,
+    Handover,
+    HandoverReply,
+    Nack,
+    Ping,
+    Pong,
+    Reconfigure,
+    Stats,
+    StatsReply,
+)
+from agent.dataplane.descriptors import SOCKETS_PER_FRAME_MAX
+from agent.host.workers.control_client import ControlClient
+from agent.host.workers.socket_table import SocketTable
+from mesh.errors import LimitExceeded, Unreachable
+from mesh.proxy.resources import ListenerKey, difference, listener_changes
+from mesh.proxy.sidecar_config import WorkerConfig
+
+_LOG = logging.getLogger("mesh.supervisor")
+
+CALL_TIMEOUT_S = 5.0  # for calls whose failure does not affect the worker
+HUNG_S = 20.0  # a worker that is silent for this long is replaced; swapping or a throttled cgroup pause it for less
+SIDECARS_AT_ONCE = 128
+CONFIGURE_TIMEOUT_S = HUNG_S
+
+
+@dataclass(eq=False)
+class Worker:
+    """The agent's record of one proxy worker process: its control connection, configuration and last metrics."""
+
+    client: ControlClient
+    path: Path
+    held: set[ListenerKey] = field(default_factory=set)
+    serving: bool = False  # it has a configuration
+    config: WorkerConfig | None = None  # the last configuration that this agent sent
+    protocol: int = PROTOCOL
+    last_statistics: str = ""
+    examples: dict[str, Example] = field(default_factory=dict)  # exemplars for `last_statistics`
+    failure: str = ""  # why it is being replaced, if it has stopped responding
+    is_released: bool = False  # left to the next agent, so a call that this agent's stop interrupts is no failure
+
+    @property
+    def pid(self) -> int:
+        """The worker's process ID."""
+        return self.client.pid
+
+    async def configure(self, config: WorkerConfig, sockets: SocketTable, place: int) -> str:
+        """Apply `config` to this worker process, first passing it any listening sockets that it lacks.
+
+        Returns "" on success. If the worker rejects the configuration, it keeps its previous one and the reason is
+        returned. Raises Unreachable if the worker does not reply; its state is then unknown.
+
+        A new worker gets the configuration in parts, because applying thousands of sidecars in one call can exceed the
+        timeout on a busy host.
+        """
+        parts = () if self.serving else range(SIDECARS_AT_ONCE, len(config.sidecars), SIDECARS_AT_ONCE)
+        for end in parts:
+            part = replace(config, sidecars=config.sidecars[:end])
+            reason = await self._configure(part, sockets, place)
+            if reason:
+                return reason
+        return await self._configure(config, sockets, place)
+
+    async def _configure(self, config: WorkerConfig, sockets: SocketTable, place: int) -> str:
+        former = self.config
+        change = None if former is None else difference(former, config)
+        step = listener_changes(former or WorkerConfig(0), config)
+        missing = [key for key in step.opened if key not in self.held]
+        own = sockets.of(place)
+        for start in range(0, len(missing), SOCKETS_PER_FRAME_MAX):
+            batch = tuple(missing[start : start + SOCKETS_PER_FRAME_MAX])
+            given = [own[key] for key in batch]
+            if not isinstance(await self.client.call(Adopt(batch), timeout_s=HUNG_S, sockets=given), Ack):
+                raise Unreachable(f"worker {self.pid} did not take over its listening sockets")
+        request = Configure(config) if change is None else Reconfigure(change)
+        reply = await self.client.call(request, timeout_s=CONFIGURE_TIMEOUT_S)
+        match reply:
+            case Ack():
+                if former is None:
+                    self.held.clear()  # the worker has closed the sockets that the configuration does not list
+                self.held.difference_update(step.closed)
+                self.held.update(step.opened)
+                self.serving, self.config = True, config
+                return ""
+            case Nack(error=reason):
+                self.config = None  # send the next configuration in full, in case the two sides disagree
+                return reason or "no reason given"
+        raise Unreachable(
+            f"worker {self.pid} sent the unexpected reply {type(reply).__name__} to {type(request).__name__}"
+        )
+
+    async def drain(self, request: Drain) -> None:
+        """Start draining the worker, wait until it has closed its listeners or stopped responding, and disconnect.
+
+        A failed worker that still does not respond is killed.
+        """
+        if not self.failure:
+            with contextlib.suppress(LimitExceeded, Unreachable):
+                await self.statistics()
+        try:
+            await self.client.call(request, timeout_s=CALL_TIMEOUT_S)
+        except Unreachable as error:
+            if self.failure:
+                self.kill(self.failure)
+            else:
+                _LOG.info("proxy worker process %d did not confirm that it is draining: %s", self.pid, error)
+        else:
+            # Replies are ordered, so the listeners are closed by the next one. An idle worker exits instead.
+            with contextlib.suppress(Unreachable):
+                await self.client.call(Ping(), timeout_s=CALL_TIMEOUT_S)
+        self.client.close()
+
+    def kill(self, reason: str) -> None:
+        """Kill the worker with all its connections, and log the reason."""
+        _LOG.error("killing proxy worker process %d, unless it has exited: %s", self.pid, reason)
+        self.client.kill()
+
+    async def statistics(self) -> str:
+        """Return the worker's metrics as Prometheus text. Raises Unreachable."""
+        reply = await self.client.call(Stats(), timeout_s=CALL_TIMEOUT_S)
+        if isinstance(reply, StatsReply):
+            self.last_statistics, self.examples = reply.prometheus, reply.examples
+        return self.last_statistics
+
+
+@dataclass(eq=False)
+class WorkerSlot:
+    """A numbered slot for one proxy worker process. A replacement worker inherits the slot's listening sockets."""
+
+    number: int
+    worker: Worker | None = None
+    predecessor: Worker | None = None  # an outdated, draining or failed worker that serves until `worker` is ready
+    path: Path | None = None  # control socket of the slot's last worker
+    last_statistics: str = ""  # that worker's last metrics
+
+    @property
+    def serves(self) -> bool:
+        """True if a worker in this slot is serving traffic."""
+        predecessor = self.predecessor
+        if predecessor is not None and not predecessor.client.over.is_set():
+            return True
+        return self.worker is not None and self.worker.serving
+
+    def give_up(self, worker: Worker, reason: str) -> None:
+        """Stop relying on a worker that does not respond.
+
+        If it has connections, it stays until its replacement serves, and is then drained or killed. Either way, it
+        cannot keep accepting connections under outdated rules.
+        """
+        if worker.failure or worker.is_released:
+            return
+        worker.failure = reason
+        if self.worker is worker and worker.serving and self.predecessor is None:
+            _LOG.warning("replacing proxy worker process %d: %s", worker.pid, reason)
+            self.worker, self.predecessor = None, worker
+        else:
+            worker.kill(reason)
+
+
+@dataclass(eq=False)
+class FoundWorker:
+    """A proxy worker process that was found already running, with its status and copies of its listening sockets."""
+
+    worker: Worker
+    pong: Pong
+    sockets: dict[ListenerKey, socket.socket] = field(default_factory=dict)
+
+    @property
+    def is_usable(self) -> bool:
+        """True if this agent can configure the worker: its protocol is new enough and it is not draining."""
+        return self.pong.protocol >= PROTOCOL and not self.pong.draining
+
+    def identities(self) -> set[int]:
+        """Return the inodes of the worker's sockets. Copies of one socket have the same inode."""
+        return {os.fstat(sock.fileno()).st_ino for sock in self.sockets.values()}
+
+    def close(self) -> None:
+        """Close the control connection and the agent's copies of the sockets."""
+        self.close_sockets()
+        self.worker.client.close()
+
+    def close_sockets(self) -> None:
+        """Close the agent's copies of the sockets."""
+        for sock in self.sockets.values():
+            sock.close()
+        self.sockets.clear()
+
+
+async def query_worker(path: Path, client: ControlClient) -> FoundWorker | None:
+    """Ask a running proxy worker for its status and for copies of its listening sockets.
+
+    Returns None if the worker's reply is not a status. Kills the worker and returns None if it does not reply.
+    """
+    worker = Worker(client, path)
+    try:
+        pong = await client.call(Ping(), timeout_s=HUNG_S)
+        if not isinstance(pong, Pong):
+            client.close()
+            return None
+        found = FoundWorker(worker, pong)
+        while pong.protocol >= 2:
+            reply, sockets = await client.call_for_sockets(Handover(len(found.sockets)), timeout_s=HUNG_S)
+            if not isinstance(reply, HandoverReply):
+                break
+            found.sockets.update(zip(reply.keys, sockets, strict=True))
+            if not reply.remaining or not reply.keys:
+                break
+    except Unreachable as error:
+        _LOG.warning(
+            "cannot query proxy worker process %d on its control socket %s: %s; killing it", worker.pid, path, error
+        )
+        client.kill()
+        return None
+    worker.held = set(found.sockets)
+    worker.serving = pong.config_version >= 0
+    worker.protocol = pong.protocol
+    return found

@@ -1,0 +1,472 @@
+"""The worker supervisor: keeps the data plane's worker processes running and sends them their configuration.
+
+Workers keep serving when the agent exits, and the next agent adopts them. They stop on a graceful leave, or when an
+agent of another build has started and configured replacements. In dev mode they exit with the agent.
+
+Each worker occupies a slot (`WorkerSlot`), and the agent keeps copies of each slot's listening sockets
+(`socket_table`). A replacement worker gets the same sockets, so connections in the backlog are not affected.
+
+This module keeps a worker in each slot. `adoption`, `configurator`, `drainer` and `metrics` do the other jobs.
+"""
+
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import trio
+
+from agent.dataplane.control import Drain, Ping, Pong
+from agent.host.workers.adoption import Adoption
+from agent.host.workers.configurator import Configurator
+from agent.host.workers.drainer import Drainer
+from agent.host.workers.metrics import WorkerMetrics
+from agent.host.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Worker, WorkerSlot
+from agent.host.workers.process import WorkerDirectory, WorkerStarter
+from agent.host.workers.rollout import configure_worker
+from agent.host.workers.socket_table import SocketTable
+from agent.host.workers.usage import ServiceUsage
+from agent.system.backoff import Backoff
+from agent.system.netns.client import BrokerClient
+from agent.system.netns.protocol import Added, Removed
+from agent.system.runtime import Runtime
+from agent.system.subscribers import Subscribers
+from mesh.errors import Refused, Unreachable
+from mesh.proxy.resources import ListenerKey
+from mesh.proxy.sidecar_config import WorkerConfig
+
+_LOG = logging.getLogger("mesh.supervisor")
+
+PING_INTERVAL_S = 5.0
+FILES_INTERVAL_S = 5.0
+PING_TIMEOUT_S = HUNG_S
+RESTART_S_MIN = 0.1
+RESTART_S_MAX = 30.0
+STEADY_S = 10.0  # a worker that ran this long resets the restart backoff
+FAILURES_MAX = 3  # consecutive failures before a slot's sockets are closed
+DRAIN_TIMEOUT_S = 40.0  # for a graceful leave
+DRAIN_IDLE_S = 1.0
+# On a leave, outbound listeners stay for local applications; a busy host needs this long to start an agent.
+OUTBOUND_S = 30.0
+REPLACED_TIMEOUT_S = 600.0  # default drain time of a replaced worker, as in Envoy
+QUEUE_S = 10.0  # how long connections may wait in the backlog for a new agent's first configuration
+STOP_PATIENCE_S = 2.0  # wait for restarting workers on stop, because only the agent holds their sockets
+
+
+class WorkerSupervisor:
+    """The component that starts, configures and restarts an agent's proxy worker processes.
+
+    Start `run` in a task before calling the other methods.
+    """
+
+    def __init__(
+        self,
+        *,
+        runtime: Runtime,
+        data_dir: Path | None,
+        exit_with_agent: bool = False,
+        workers: int = 1,
+        drain_time_s: float = REPLACED_TIMEOUT_S,
+        clock_ahead_s: Callable[[], float] = float,
+        group: str = "",
+        metrics: WorkerMetrics | None = None,
+        broker: BrokerClient | None = None,
+    ) -> None:
+        """Create the supervisor. Raises ConfigError if the directory for the control sockets cannot be created.
+
+        If `data_dir` is None, workers exit with the agent, because no later agent could find them. `drain_time_s` is
+        the longest time that a replaced worker may drain. `clock_ahead_s` is a function that returns how many seconds
+        the servers' clock is ahead of this host's; the workers receive this offset with each ping. `group` is as in
+        `WorkerDirectory`. The supervisors of a host share their `metrics`. `broker` provides the sockets of other
+        network namespaces, and the supervisor runs it.
+        """
+        self._clock_ahead_s = clock_ahead_s
+        self._directory = WorkerDirectory(data_dir, group)
+        self._exit_with_agent = exit_with_agent or data_dir is None
+        self._starter = WorkerStarter(self._directory, exit_with_agent=self._exit_with_agent)
+        self._rng = runtime.random_source("supervisor")
+        self._places = tuple(WorkerSlot(number) for number in range(workers))
+        self._sockets = SocketTable(workers, broker)
+        self._broker = broker
+        self.usage = ServiceUsage()
+        self._metrics = metrics or WorkerMetrics()
+        self._drainer = Drainer(drain_time_s, self._metrics)
+        self._configurator = Configurator(self._places, self._sockets, self._drainer, broker.path if broker else "")
+        self._adoption = Adoption(
+            self._directory, self._places, self._sockets, self._configurator, self._drainer, self.usage
+        )
+        self._ready = trio.Event()  # set and replaced whenever a worker becomes configurable
+        self._wanted = trio.Event()
+        self._replacing = trio.Lock()
+        self._looked = trio.Event()  # set once the search for running workers has finished
+        self._stopping = False
+        self._scope = trio.CancelScope()
+        self._nursery: trio.Nursery | None = None
+        self._starts = 0
+        self._subscribers = Subscribers[[]]()
+        self._on_unknown_key: Callable[[], None] = lambda: None
+
+    # -- public interface
+
+    @property
+    def running(self) -> bool:
+        """True if the agent is connected to any proxy worker process, even an outdated one that awaits replacement."""
+        return any(place.worker is not None or place.predecessor is not None for place in self._places)
+
+    @property
+    def fresh(self) -> bool:
+        """True if the supervisor has finished looking for a previous agent's workers and no worker serves traffic."""
+        return self._looked.is_set() and not any(place.serves for place in self._places)
+
+    def listens(self, port: int) -> bool:
+        """Return True if this agent holds a listening socket on this port for one of its proxy workers."""
+        return self._sockets.has_port(port)
+
+    @property
+    def workers(self) -> tuple[Worker, ...]:
+        """The workers that are currently connected, in slot order."""
+        return tuple(place.worker for place in self._places if place.worker is not None)
+
+    @property
+    def pid(self) -> int:
+        """The process ID of the first worker, or 0 if there is none."""
+        workers = self.workers
+        return workers[0].pid if workers else 0
+
+    @property
+    def starts(self) -> int:
+        """The number of workers that this supervisor has started."""
+        return self._starts
+
+    def subscribe(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Register a callback, and return a function that unsubscribes it.
+
+        The callback runs when a proxy worker becomes ready for a configuration, when the search for a previous agent's
+        workers ends, when a slot has no worker and there is no configuration to start one with, and when a listener's
+        network namespace appears or disappears.
+        """
+        return self._subscribers.add(callback)
+
+    def tell_unknown_keys(self, callback: Callable[[], None]) -> None:
+        """Set the callback that runs a few seconds after a worker sees a JWT signed with an unknown key."""
+        self._on_unknown_key = callback
+
+    async def configure(self, config: WorkerConfig) -> Mapping[ListenerKey, str]:
+        """Apply `config` to all proxy workers under a new version number, starting the workers if necessary.
+
+        Workers that start later get the configuration before they accept connections. A listener whose address another
+        program uses is skipped; the return value maps each skipped listener to its error message.
+
+        Raises Refused if any worker rejects the configuration, after rolling the other workers back. Raises Unreachable
+        if no worker responds in time.
+        """
+        self._wanted.set()
+        await self._wait_ready()
+        async with self._configurator.lock:
+            return await self._configurator.configure(config)
+
+    async def replace_workers(self) -> int:
+        """Replace the workers one by one without dropping connections, and return how many were replaced.
+
+        The old workers finish their open connections for up to `proxy_drain_time`. Raises Refused if the workers are
+        not configured yet or a new worker rejects the configuration. Raises Unreachable if a new worker does not start.
+        """
+        async with self._replacing:
+            replaced = [(place, place.worker) for place in self._places if place.worker is not None]
+            successors = await self._successors(len(replaced))
+            try:
+                for place, worker in replaced:
+                    await self._replace(place, worker, successors.pop())
+            finally:
+                for unused in successors:
+                    unused.client.kill()
+        return len(replaced)
+
+    async def stats(self) -> str:
+        """Return all workers' merged metrics as Prometheus text, or "" without workers. Raises Unreachable."""
+        return await self._metrics.collect(self.workers, self._starts)
+
+    async def dismiss(self) -> None:
+        """Drain the workers for good, including those of a previous agent, and stop. Their counters are kept."""
+        await self._looked.wait()
+        self._stopping = True
+        async with self._configurator.lock, trio.open_nursery() as nursery:
+            self._sockets.close_all()
+            for place in self._places:
+                for worker in filter(None, (place.worker, place.predecessor)):
+                    nursery.start_soon(self._drainer.drain, worker)
+        await self.stop(drain=True)
+        self._directory.discard()
+
+    async def stop(self, *, drain: bool, as_replaced: bool = False) -> None:
+        """Stop supervising the proxy workers. They keep serving, unless `drain` is true or the agent is in dev mode.
+
+        In those two cases, the workers finish their open connections, inbound first, and exit within 40 s. This method
+        returns as soon as they have stopped accepting inbound connections. With `as_replaced`, they drain like
+        replaced workers instead.
+        """
+        self._stopping = True
+        if drain or self._exit_with_agent:
+            self._sockets.close_all()  # otherwise new connections would hang in the backlog of these copies
+            # No later agent can find dev mode workers, so they would only block its ports.
+            outbound_s = 0.0 if self._exit_with_agent else OUTBOUND_S
+            request = self._drainer.request if as_replaced else Drain(DRAIN_TIMEOUT_S, DRAIN_IDLE_S, outbound_s)
+            async with trio.open_nursery() as nursery:
+                for place in self._places:
+                    for worker in (place.worker, place.predecessor):
+                        if worker is not None:
+                            nursery.start_soon(worker.drain, request)
+        elif self._configurator.accepted is not None and self._nursery is not None:
+            with trio.move_on_after(STOP_PATIENCE_S):
+                while any(place.worker is None for place in self._places):
+                    await self._ready.wait()
+        for worker in self.workers:
+            worker.is_released = True
+        self._scope.cancel()
+        self._sockets.close_all()
+        self._directory.remove()
+
+    def _wake_waiters(self) -> None:
+        self._ready.set()
+        self._ready = trio.Event()
+
+    async def _wait_ready(self) -> None:
+        with trio.move_on_after(CONFIGURE_TIMEOUT_S):
+            while not self.workers:
+                await self._ready.wait()
+            return
+        raise Unreachable(f"no worker was ready within {CONFIGURE_TIMEOUT_S:g} s")
+
+    # -- worker lifecycle
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Adopt a previous agent's proxy workers, then keep the workers running until cancelled or stopped.
+
+        New workers are started only after the first call of `configure`, unless there is a broker.
+        """
+        with trio.CancelScope() as self._scope:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                task_status.started()
+                try:
+                    await self._adoption.take_over(nursery)
+                    if self._broker is not None:
+                        notify = self._subscribers.tell
+                        await nursery.start(
+                            NamespaceFollower(self._broker, self._sockets, self._configurator, notify).run
+                        )
+                        if not self.running:
+                            self._wanted.set()  # otherwise the first pod's start would wait for a worker's
+                    self._wake_waiters()
+                    self._looked.set()
+                    self.usage.is_complete = True
+                    self._subscribers.tell()
+                    async with trio.open_nursery() as places:
+                        places.start_soon(self._keep_files)
+                        for place in self._places:
+                            places.start_soon(self._keep, place, nursery)
+                finally:
+                    self._nursery = None
+                    for place in self._places:
+                        for worker in (place.worker, place.predecessor):
+                            if worker is not None:
+                                worker.client.close()
+                        place.worker = place.predecessor = None
+                    self._sockets.close_all()  # the next agent gets copies from the workers
+
+    async def _keep_files(self) -> None:
+        """Periodically rotate the workers' log, and replace the workers if a control socket file was deleted.
+
+        Replacing them creates new socket files. Without one, the agent would not find its worker after a restart.
+        """
+        while True:
+            try:
+                await trio.to_thread.run_sync(self._directory.trim_log)
+            except OSError as error:
+                _LOG.warning("cannot rotate the worker log: %s", error)
+            if self._configurator.accepted is not None and not all(worker.path.exists() for worker in self.workers):
+                _LOG.warning(
+                    "proxy worker control sockets in %s were deleted; replacing the workers", self._directory.path
+                )
+                try:
+                    await self.replace_workers()
+                except (Refused, Unreachable) as error:
+                    _LOG.warning("cannot replace the proxy workers whose control sockets were deleted: %s", error)
+            await trio.sleep(FILES_INTERVAL_S)
+
+    async def _keep(self, place: WorkerSlot, nursery: trio.Nursery) -> None:
+        """Keep a proxy worker process running in the slot `place`, restarting it with backoff when it exits."""
+        backoff = Backoff(RESTART_S_MIN, RESTART_S_MAX, self._rng, steady_s=STEADY_S)
+        while not self._stopping:
+            worker = place.worker or await self._adoption.reconnect(place, nursery)
+            if worker is None:
+                await self._metrics.retire(place.last_statistics)
+            place.last_statistics = ""
+            if worker is None and self._configurator.accepted is None:
+                self._subscribers.tell()
+                await self._wait_wanted(place)
+            started = trio.current_time()
+            try:
+                await self._run_worker(place, worker or await self._start(nursery))
+            except Unreachable as error:
+                _LOG.error("%s", error)
+            pause_s = backoff.fail(started)
+            if backoff.failures >= FAILURES_MAX:
+                self._sockets.close_place(place.number)
+                await self._drainer.drain_failed(place)
+            if not self._stopping:
+                self._metrics.restarts.tell()
+                _LOG.warning(
+                    "proxy worker %d of %d is down; reconnecting or restarting in %.1f s",
+                    place.number + 1,
+                    len(self._places),
+                    pause_s,
+                )
+            await trio.sleep(pause_s)
+
+    async def _wait_wanted(self, place: WorkerSlot) -> None:
+        """Wait for the first call of `configure`.
+
+        If no worker serves in the slot `place` after 10 s, close the listening sockets that the slot inherited from an
+        earlier worker. Clients then fail over instead of waiting in the backlog.
+        """
+        while not self._wanted.is_set():
+            with trio.move_on_after(QUEUE_S):
+                await self._wanted.wait()
+            if not self._wanted.is_set() and not place.serves:
+                self._sockets.close_place(place.number)
+
+    async def _run_worker(self, place: WorkerSlot, worker: Worker) -> None:
+        """Put `worker` in the slot `place` and monitor it until its control connection closes.
+
+        If the worker is replaced in the meantime, monitor its replacement instead.
+        """
+        try:
+            if place.worker is not worker:
+                await self._introduce(place, worker)
+            while place.worker is not None:
+                watched = place.worker
+                try:
+                    await self._watch(watched)
+                except Unreachable as error:
+                    if place.worker is not watched or self._stopping:
+                        pass  # this agent drained the worker, and closed the connection during a ping
+                    elif watched.client.over.is_set():
+                        raise
+                    elif self._configurator.accepted is None:
+                        watched.kill(f"{error}, and this agent has no configuration for a replacement yet")
+                    else:
+                        place.give_up(watched, str(error))
+                if place.worker is watched:
+                    return
+        finally:
+            last, place.worker = place.worker or worker, None
+            if place.predecessor is None or not place.predecessor.failure:  # otherwise the drainer takes its metrics
+                place.last_statistics = last.last_statistics
+            for one in {last, worker} - {place.predecessor}:
+                one.client.close()
+
+    async def _introduce(self, place: WorkerSlot, worker: Worker) -> None:
+        """Apply the current configuration to a new proxy worker, then let it take over its share of the traffic."""
+        async with self._configurator.lock:
+            await self._configurator.catch_up(place, worker)
+            place.worker, place.path = worker, worker.path
+            self._wake_waiters()
+        self._subscribers.tell()
+
+    async def _start(self, nursery: trio.Nursery) -> Worker:
+        path, client = await self._starter.start(nursery)
+        self._starts += 1
+        nursery.start_soon(client.run)
+        nursery.start_soon(self.usage.follow_started, client)
+        _LOG.info("started worker %d", client.pid)
+        return Worker(client, path)
+
+    async def _watch(self, worker: Worker) -> None:
+        """Ping the worker until it fails or its connection closes. Raises Unreachable if it does not respond."""
+        while not worker.failure:
+            pong = await worker.client.call(Ping(self._clock_ahead_s()), timeout_s=PING_TIMEOUT_S)
+            if isinstance(pong, Pong) and pong.met_unknown_key:
+                self._on_unknown_key()
+            with trio.move_on_after(PING_INTERVAL_S):
+                await worker.client.over.wait()
+                return
+
+    async def _successors(self, count: int) -> list[Worker]:
+        """Start and return `count` replacement workers. They are forked together, so that they share memory.
+
+        Raises Refused if there is no configuration yet, and Unreachable if a worker does not start.
+        """
+        if self._configurator.accepted is None or self._nursery is None:
+            raise Refused("this agent has not configured its workers yet; try again in a moment")
+        successors: list[Worker] = []
+        failures: list[Unreachable] = []
+
+        async def start(lives_in: trio.Nursery) -> None:
+            try:
+                successors.append(await self._start(lives_in))
+            except Unreachable as error:
+                failures.append(error)
+
+        async with trio.open_nursery() as starts:
+            for _ in range(count):
+                starts.start_soon(start, self._nursery)
+        if failures:
+            for successor in successors:
+                successor.client.kill()
+            raise failures[0]
+        return successors
+
+    async def _replace(self, place: WorkerSlot, worker: Worker, successor: Worker) -> None:
+        try:
+            async with self._configurator.lock:
+                if place.worker is not worker or self._configurator.accepted is None:
+                    raise Unreachable(f"worker {worker.pid} exited before it could be replaced; it is being restarted")
+                await configure_worker(place, successor, self._configurator.accepted, self._sockets)
+                place.worker, place.path = successor, successor.path
+        finally:
+            if place.worker is not successor:
+                successor.client.kill()
+        await self._drainer.drain(worker)
+
+
+class NamespaceFollower:
+    """The task that keeps the listening sockets in step with the broker. `reconfigure` requests a `configure`."""
+
+    def __init__(
+        self, broker: BrokerClient, sockets: SocketTable, configurator: Configurator, reconfigure: Callable[[], None]
+    ) -> None:
+        self._broker = broker
+        self._sockets = sockets
+        self._configurator = configurator
+        self._reconfigure = reconfigure
+        self._added: set[str] = set()
+        self._removed: set[str] = set()
+        self._changed = trio.Event()
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Follow the broker until cancelled. Start this after the sockets of running workers have been adopted."""
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._broker.run, self._record_change)
+            task_status.started()
+            while True:
+                await self._changed.wait()
+                async with self._configurator.lock:
+                    self._changed = trio.Event()
+                    added, removed, self._added, self._removed = self._added, self._removed, set(), set()
+                    await self._apply(added, removed)
+
+    def _record_change(self, change: Added | Removed) -> None:
+        (self._added if isinstance(change, Added) else self._removed).add(change.namespace)
+        self._changed.set()
+
+    async def _apply(self, added: set[str], removed: set[str]) -> None:
+        stale = self._configurator.stale
+        stale |= self._sockets.in_namespaces(removed)
+        for key in self._sockets.in_namespaces(added) - stale:
+            try:
+                if not await self._sockets.offer(key):
+                    stale.add(key)
+            except Unreachable as error:
+                _LOG.warning("cannot pass a listening socket of the network namespace %s on: %s", key.namespace, error)
+        if stale or any(key.namespace in added for key in self._configurator.taken):
+            self._reconfigure()

@@ -1,0 +1,78 @@
+"""Periodic collection of the workers' traffic metrics, so that queries can cover the recent past."""
+
+from collections.abc import Callable
+
+import trio
+from msgspec.structs import replace
+
+from agent.dataplane.control import Count, CountReply
+from agent.host.workers.edges import Workers
+from agent.host.workers.external_traffic import PID, ExternalTraffic
+from agent.host.workers.place import Worker
+from mesh.errors import LimitExceeded, Unreachable
+from mesh.traffic_metrics.egress import EgressHistory
+from mesh.traffic_metrics.memory import Memory, Shown
+from mesh.traffic_metrics.report import MetricsRequest, Silent, TrafficMetrics, build_report
+
+READ_S = 10.0
+WORKER_TIMEOUT_S = 2.0
+WORKER_PROTOCOL = 6  # the first protocol version that supports `Count`
+
+
+class TrafficMetricsReader:
+    """A task that polls the proxy workers' traffic metrics and stores their history.
+
+    The arguments are functions. `unix_time_s` returns a time that all agents agree on, because their metrics are summed
+    by minute. `certificate_ends` returns the certificate expiry times of local services. `silent` returns the local
+    services whose application is not listening.
+    """
+
+    def __init__(
+        self,
+        supervisor: Workers,
+        unix_time_s: Callable[[], float],
+        certificate_ends: Callable[[], dict[str, float]],
+        silent: Callable[[], tuple[Silent, ...]],
+        external: ExternalTraffic,
+    ) -> None:
+        self._external = external
+        self._supervisor = supervisor
+        self._unix_time_s = unix_time_s
+        self._certificate_ends = certificate_ends
+        self._silent = silent
+        self._memory = Memory()
+        self._egress = EgressHistory()
+
+    def answer(self, asked: MetricsRequest) -> TrafficMetrics:
+        """Return the stored traffic metrics that match the query."""
+        if asked.egress:
+            return TrafficMetrics(egress=self._egress.rows())
+        found = build_report(self._memory, asked)
+        if not asked.window_s:
+            return found
+        return replace(found, certificate_ends=self._certificate_ends(), silent=self._silent())
+
+    async def run(self) -> None:
+        """Read the proxy workers' traffic metrics every 10 s, until cancelled."""
+        while True:
+            await self._read()
+            await trio.sleep(READ_S)
+
+    async def _read(self) -> None:
+        found: dict[int, Shown] = {}
+
+        async def ask(worker: Worker) -> None:
+            try:
+                reply = await worker.client.call(Count(), timeout_s=WORKER_TIMEOUT_S)
+            except (Unreachable, LimitExceeded):
+                return  # counters are cumulative, so the next poll catches up
+            if isinstance(reply, CountReply):
+                found[worker.pid] = reply.shown
+
+        workers = [worker for worker in self._supervisor.workers if worker.protocol >= WORKER_PROTOCOL]
+        async with trio.open_nursery() as nursery:
+            for worker in workers:
+                nursery.start_soon(ask, worker)
+        self._memory.take({**found, PID: self._external.shown()}, trio.current_time(), self._unix_time_s())
+        self._egress.take({pid: shown.egress for pid, shown in found.items()}, (worker.pid for worker in workers))
+        self._memory.forget(self._memory.known - {PID, *(worker.pid for worker in workers)})

@@ -1,0 +1,1 @@
+"""The optional integrations. An agent imports none of them when it starts."""

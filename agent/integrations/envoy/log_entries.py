@@ -1,0 +1,302 @@
+"""The counting of Envoy's access log entries, by the rules of `agent.dataplane.telemetry.traffic_metrics`."""
+
+import re
+from collections.abc import Iterable, Mapping
+from functools import cached_property, partial
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from agent.host.workers.external_traffic import ExternalTraffic, Tally
+from agent.integrations.envoy.protos import parse
+from agent.system.logs.repeats import RepeatedLog
+from mesh.authz.peers import peer_caller
+from mesh.envoy.authorization.filters import DEFAULT_RULE
+from mesh.envoy.telemetry import DENIED_PREFIX, DESTINATION_KEY
+from mesh.model.destinations import caller_label
+from mesh.names import ServiceRef, fold
+from mesh.proxy.sidecar_config import SidecarConfig, TargetConfig
+from mesh.proxy.tap import VALUE_BYTES_MAX, TapRecord
+
+Entry = Any  # an `HTTPAccessLogEntry` or a `TCPAccessLogEntry`, or one of their parts
+
+_SERVICE_ID: Final = re.compile(r"spiffe://([^/]+)/ns/default/dc/([a-z0-9_-]{1,64})/svc/([A-Za-z0-9._-]{1,255})")
+_SUBJECT: Final = re.compile(r"(?:UID=([^,]{1,253}),)?OU=([^,]{1,63}),O=Mesh workload")
+_RBAC_DENIAL: Final = "rbac_access_denied_matched_policy["
+_JWT_DENIAL: Final = "jwt_authn_access_denied"
+_UPSTREAM_CONNECTED: Final = 1  # of the enum AccessLogType
+_METHODS: Final = ("*", "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")  # by number
+_NO_HEADERS: Final = (("(unavailable)", "Envoy does not report headers to the agent"),)
+_FLAGS: Final = {
+    "no_healthy_upstream": "UH", "upstream_request_timeout": "UT", "local_reset": "LR", "upstream_remote_reset": "UR",
+    "upstream_connection_failure": "UF", "upstream_connection_termination": "UC", "upstream_overflow": "UO",
+    "no_route_found": "NR", "delay_injected": "DI", "fault_injected": "FI", "rate_limited": "RL",
+    "downstream_connection_termination": "DC", "upstream_retry_limit_exceeded": "URX", "stream_idle_timeout": "SI",
+    "downstream_protocol_error": "DPE", "upstream_protocol_error": "UPE", "no_cluster_found": "NC",
+    "duration_timeout": "DT",
+}  # fmt: skip
+
+
+class EntryCounter:
+    """The counter of the entries in one of a proxy's logs. `targets` are by the name of their cluster."""
+
+    def __init__(
+        self,
+        sidecar: SidecarConfig,
+        targets: Mapping[str, TargetConfig],
+        log_name: str,
+        traffic: ExternalTraffic,
+        audit_log: RepeatedLog,
+    ) -> None:
+        self._audit_log = audit_log
+        self._sidecar = sidecar
+        self._targets = targets
+        self._log_name = log_name
+        self._is_inbound = log_name in ("inbound", "anonymous")
+        self._identifies_callers = self._is_inbound or log_name == "meshed"
+        self._traffic = traffic.of(sidecar.proxy_id, sidecar.service)
+        self._taps = traffic.taps
+
+    def count(self, entries: Iterable[Entry], *, http: bool) -> None:
+        """Count entries of one protocol, and pass them to the taps."""
+        self._taps.expire()
+        for entry in entries:
+            common = entry.common_properties
+            caller = self._caller(common) if self._log_name in ("inbound", "meshed") else ServiceRef("")
+            if caller is None and self._is_inbound:
+                continue  # a failed handshake, or a health check that only connects
+            service, has_ended = self._service(common), common.access_log_type != _UPSTREAM_CONNECTED
+            if self._log_name == "edge" and has_ended:
+                self._edge(entry, http=http)
+            elif self._identifies_callers and has_ended and caller is not None:
+                self._inbound(entry, caller, service, http=http)
+            if not self._is_inbound:
+                self._outbound(entry, service, http=http)
+            if self._taps.is_watched and has_ended:
+                self._taps.offer(partial(self._record, entry, caller or ServiceRef(""), service, http))
+
+    @cached_property
+    def _linked_services(self) -> dict[str, str]:
+        """The services that a terminating gateway stands for, by their SPIFFE ID."""
+        identities = (chain.identity for listener in self._sidecar.gateway for chain in listener.chains)
+        return {one.spiffe_id: one.service for one in identities if one is not None}
+
+    @cached_property
+    def _external_hosts(self) -> dict[str, str]:
+        """The sidecar's external hosts, by the name of the route that would deny them."""
+        hosts = (one.external.host for one in self._sidecar.outbound if one.external is not None)
+        return {DENIED_PREFIX + host: host for host in hosts}
+
+    def _service(self, common: Entry) -> str:
+        """Return the service that the proxy acted as. A terminating gateway presents that service's certificate."""
+        own = self._sidecar.service
+        if self._log_name != "meshed":
+            return own
+        names = common.tls_properties.local_certificate_properties.subject_alt_name
+        return self._linked_services.get(names[0].uri, own) if names else own
+
+    def _caller(self, common: Entry) -> ServiceRef | None:
+        certificate = common.tls_properties.peer_certificate_properties
+        names = certificate.subject_alt_name
+        found = _SERVICE_ID.fullmatch(names[0].uri) if names else None
+        failure = common.downstream_transport_failure_reason
+        if found is None or (failure and not _is_unadmitted(common)):  # the certificate may be forged
+            return None
+        domain, datacenter, service = found.groups()
+        for bundle in self._sidecar.remote_bundles:
+            if bundle.peer and (bundle.trust_domain, bundle.datacenter) == (domain, datacenter):
+                return peer_caller(bundle.peer, fold(service))
+        subject = _SUBJECT.fullmatch(certificate.subject)
+        account, namespace = subject.groups("") if subject else ("", "")
+        remote = "" if datacenter == self._sidecar.datacenter else datacenter
+        return ServiceRef(fold(service), namespace, remote, service_account=account)
+
+    def _inbound(self, entry: Entry, caller: ServiceRef, service: str, *, http: bool) -> None:
+        method, path = (_method(entry), _path(entry)) if http else ("", "")
+        is_allowed = not _denial(entry, http=http)
+        self._traffic.authorized(caller, service, method.encode(), path.encode(), allowed=is_allowed)
+        if is_allowed:
+            self._audit(entry, caller.name, service, http=http)
+        label = caller_label(caller)
+        if label != caller.name:  # no sidecar of this cluster counts the call
+            tally = self._traffic.edge(label, service, http=http)
+            if http:
+                _count_request(tally, entry)
+            else:
+                tally.connection(failed=entry.common_properties.response_flags.upstream_connection_failure)
+
+    def _edge(self, entry: Entry, *, http: bool) -> None:
+        """Count a call from a gateway's client, which has no sidecar that would count it."""
+        traffic = self._traffic
+        if http and entry.response.response_code.value:
+            _count_request(traffic.edge("", traffic.service, http=True), entry)
+        if not _denial(entry, http=http):
+            self._audit(entry, "", traffic.service, http=http)
+        elif not _is_unadmitted(entry.common_properties):  # no rule decides an outside client's handshake
+            traffic.edge("", traffic.service, http=http).denied += 1
+
+    def _audit(self, entry: Entry, caller: str, service: str, *, http: bool) -> None:
+        if rule := _audited_rule(entry, http=http):
+            text = "audit: %s from %s to %s would have been denied by rule %s"
+            call = f"{_method(entry)} {_path(entry)[:200]}" if http else "a connection"
+            self._audit_log.warning(rule, text, call, caller or "plaintext", service, rule)
+
+    def _outbound(self, entry: Entry, source: str, *, http: bool) -> None:
+        common = entry.common_properties
+        target = self._target(common, http=http)
+        if target is None:
+            route = common.route_name if http else _logged_destination(common, http=False)
+            if route.startswith(DENIED_PREFIX) and route in self._external_hosts:
+                self._traffic.edge(source, self._external_hosts[route], http=http).denied += 1
+        elif http:
+            self._outbound_request(entry, source, target)
+        else:
+            self._outbound_connection(common, source, target)
+
+    def _target(self, common: Entry, *, http: bool) -> TargetConfig | None:
+        if common.upstream_cluster:
+            return self._targets.get(common.upstream_cluster)
+        targets = [self._targets.get(name) for name in _logged_destination(common, http=http).split("\n")]
+        if len(targets) == 1:
+            return targets[0]
+        # Envoy does not report which cluster of a TCP split it has chosen.
+        return next((one for one in targets if one and not any(its.healthy for its in one.endpoints)), None)
+
+    def _outbound_request(self, entry: Entry, source: str, target: TargetConfig) -> None:
+        common, traffic = entry.common_properties, self._traffic
+        attempts = common.upstream_request_attempt_count
+        if not (attempts or _is_unserved(common)):
+            return
+        tally = traffic.target(target.name)
+        _count_request(tally, entry)
+        tally.retried += max(0, attempts - 1)
+        if destination := _destination(target, common):
+            _count_request(traffic.edge(source, destination, http=True), entry)
+
+    def _outbound_connection(self, common: Entry, source: str, target: TargetConfig) -> None:
+        """Count a connection when it is established or when it fails. The end of an established one is no news."""
+        flags = common.response_flags
+        is_connected = common.access_log_type == _UPSTREAM_CONNECTED
+        has_failed = not is_connected and (_is_unserved(common) or flags.upstream_retry_limit_exceeded)
+        if (is_connected or has_failed) and (destination := _destination(target, common)):
+            tally = self._traffic.edge(source, destination, http=False)
+            tally.connection(failed=has_failed)
+            tally.metrics.overflowed += has_failed and flags.upstream_overflow
+
+    def _record(self, entry: Entry, caller: ServiceRef, service: str, http: bool, headers: bool) -> TapRecord:  # noqa: FBT001
+        common = entry.common_properties
+        target, endpoint = self._target(common, http=http), common.upstream_remote_address.socket_address
+        denial, audited = _denial(entry, http=http), _audited_rule(entry, http=http)
+        decision = f"denied: {denial}" if denial else f"audit-denied: rule {audited}" if audited else ""
+        record = TapRecord(
+            at_s=_seconds(common.start_time),
+            service=service,
+            direction="inbound" if self._is_inbound else "outbound",
+            source=caller.name,
+            method="",
+            path="",
+            authority="",
+            status=0,
+            flags=",".join(_FLAGS[one.name] for one, _ in common.response_flags.ListFields() if one.name in _FLAGS),
+            duration_s=_seconds(common.duration),
+            bytes_received=entry.request.request_body_bytes if http else entry.connection_properties.received_bytes,
+            bytes_sent=entry.response.response_body_bytes if http else entry.connection_properties.sent_bytes,
+            target="" if target is None else target.name,
+            endpoint=f"{endpoint.address[:VALUE_BYTES_MAX]}:{endpoint.port_value}" if endpoint.address else "",
+            route=common.route_name[:VALUE_BYTES_MAX],
+            attempts=common.upstream_request_attempt_count,
+            request_id="",
+            decision=decision or ("allowed" if self._identifies_callers else ""),
+        )
+        if not http:
+            return record
+        return replace(
+            record,
+            method=_method(entry),
+            path=_path(entry),  # Envoy's query may still have a JWT in it
+            authority=entry.request.authority[:VALUE_BYTES_MAX],
+            status=entry.response.response_code.value,
+            request_id=entry.request.request_id[:VALUE_BYTES_MAX],
+            grpc_status=_grpc_status(entry.response),
+            request_headers=_NO_HEADERS if headers else (),
+        )
+
+
+def _seconds(time: Entry) -> float:
+    return float(time.seconds + time.nanos / 1e9)
+
+
+def _method(entry: Entry) -> str:
+    number: int = entry.request.request_method
+    return _METHODS[number if 0 <= number < len(_METHODS) else 0]
+
+
+def _path(entry: Entry) -> str:
+    path: str = entry.request.path
+    return path[:VALUE_BYTES_MAX].partition("?")[0]
+
+
+def _grpc_status(response: Entry) -> str:
+    return str(response.response_trailers.get("grpc-status") or response.response_headers.get("grpc-status", ""))[:8]
+
+
+def _count_request(tally: Tally, entry: Entry) -> None:
+    common, response = entry.common_properties, entry.response
+    status = response.response_code.value
+    if status == 200 and _is_unserved(common):  # Envoy's own response to a gRPC call
+        status = 503
+    tally.request(status, _grpc_status(response), 1000.0 * _seconds(common.duration))
+    tally.metrics.overflowed += common.response_flags.upstream_overflow
+
+
+def _is_unserved(common: Entry) -> bool:
+    """Return whether a call found no usable endpoint, or a circuit breaker rejected it."""
+    return bool(common.response_flags.no_healthy_upstream or common.response_flags.upstream_overflow)
+
+
+def _logged_destination(common: Entry, *, http: bool) -> str:
+    """Return the value of `DESTINATION_KEY`, or "" if the entry has none."""
+    if http:
+        found = common.metadata.filter_metadata.get(DESTINATION_KEY)
+        cluster = None if found is None else found.fields.get("cluster")
+        return "" if cluster is None else str(cluster.string_value)
+    state = common.filter_state_objects.get(DESTINATION_KEY)
+    return "" if state is None else str(parse("google.protobuf.StringValue", state.value).value)
+
+
+def _destination(target: TargetConfig, common: Entry) -> str:
+    """Return the label of the service that got a call, or "" if it is outside the mesh."""
+    if target.spans_clusters:
+        dialed = common.upstream_remote_address.socket_address
+        for one in target.endpoints:
+            if one.imported and one.port == dialed.port_value and one.address == dialed.address:
+                return one.imported
+    return target.imported or target.service
+
+
+def _is_unadmitted(common: Entry) -> bool:
+    """Return whether a handshake failed only because intentions deny the caller, whose chain Envoy has verified."""
+    return "SAN_match" in common.downstream_transport_failure_reason.replace(" ", "_")
+
+
+def _denial(entry: Entry, *, http: bool) -> str:
+    """Return the rule that denied a call, or "" if none did."""
+    details: str = (
+        entry.response.response_code_details if http else entry.common_properties.connection_termination_details
+    )
+    if details.startswith(_RBAC_DENIAL):
+        return _rule(details.removeprefix(_RBAC_DENIAL).removesuffix("]"))
+    if not http and _is_unadmitted(entry.common_properties):
+        return "intentions"
+    return "invalid JWT" if details.startswith(_JWT_DENIAL) else ""
+
+
+def _audited_rule(entry: Entry, *, http: bool) -> str:
+    """Return the rule in audit mode that would have denied a call, or "" if there is none."""
+    found = entry.common_properties.metadata.filter_metadata.get(f"envoy.filters.{'http' if http else 'network'}.rbac")
+    policy = None if found is None else found.fields.get("shadow_effective_policy_id")
+    return "" if policy is None else _rule(policy.string_value)
+
+
+def _rule(policy: str) -> str:
+    return "default" if policy == DEFAULT_RULE else policy[:VALUE_BYTES_MAX]

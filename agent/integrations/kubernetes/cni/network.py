@@ -1,0 +1,111 @@
+"""The addresses, listeners and nftables table of one network namespace."""
+
+import os
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import trio
+
+from agent.system.net.connections import reset_connections
+from agent.system.net.listening import listeners
+from agent.system.net.netlink import attributes, query
+from agent.system.net.nft import run_nft
+from agent.system.netns.namespace import call_inside, enter_namespace
+from mesh.errors import ConfigError
+from mesh.redirection import SOCKET_MARK
+
+T = TypeVar("T")
+
+_THREADS_MAX: Final = 4  # each may run one `nft`, which takes several MiB
+_LIMITER = trio.CapacityLimiter(_THREADS_MAX)
+
+_GET_ADDRESSES: Final = 22  # RTM_GETADDR
+_ADDRESS = struct.Struct("=BxxB4x")  # ifaddrmsg: family, scope
+_PEER, _LOCAL = 1, 2  # IFA_ADDRESS, which is the local address unless there is IFA_LOCAL
+_SCOPE_LINK: Final = 253  # and the host's scope above it
+_NETFILTER: Final = 12  # NETLINK_NETFILTER
+_GET_GENERATION: Final = 10 << 8 | 16  # NFNL_SUBSYS_NFTABLES, NFT_MSG_GETGEN
+_GENERATION: Final = 1  # NFTA_GEN_ID
+
+
+class Network:
+    """A network namespace with one table of Mesh. It owns `descriptor`. Its methods raise OSError or ConfigError."""
+
+    def __init__(self, descriptor: int, table: str) -> None:
+        self.descriptor = descriptor
+        self.inode = os.fstat(descriptor).st_ino
+        self._table = table
+        self._script = ""
+        self._listing = ""
+        self._generation = 0
+
+    def close(self) -> None:
+        """Close the descriptor."""
+        os.close(self.descriptor)
+        self.descriptor = -1
+
+    def addresses(self) -> tuple[str, ...]:
+        """Return the addresses that other hosts can reach, IPv4 first. A pod that was deleted has none."""
+        with enter_namespace(self.descriptor):
+            messages = query(socket.NETLINK_ROUTE, _GET_ADDRESSES, bytes(_ADDRESS.size))
+        found = []
+        for message in messages:
+            family, scope = _ADDRESS.unpack_from(message)
+            if family in (socket.AF_INET, socket.AF_INET6) and scope < _SCOPE_LINK:
+                values = attributes(message[_ADDRESS.size :])
+                found.append(socket.inet_ntop(family, values.get(_LOCAL) or values[_PEER]))
+        return tuple(sorted(found, key=lambda address: ":" in address))
+
+    def listening_ports(self) -> set[int]:
+        """Return the TCP ports that have a listener."""
+        with enter_namespace(self.descriptor):
+            return {one.port for family in (socket.AF_INET, socket.AF_INET6) for one in listeners(family)}
+
+    async def has_rules(self) -> bool:
+        """Return whether the table exists."""
+        return f"table inet {self._table}" in (await self._call(lambda: run_nft("list", "tables"))).splitlines()
+
+    async def set_rules(self, script: str) -> bool:
+        """Make the table match a script. Return True if it had this script before, and was changed by someone else."""
+        return await self._call(lambda: self._set_rules(script))
+
+    async def remove_rules(self) -> None:
+        """Delete the table, if it exists."""
+        self._script = ""
+        script = f"add table inet {self._table}\ndelete table inet {self._table}\n"
+        await self._call(lambda: run_nft("-f", "-", script=script))
+
+    async def reset_connections(self) -> int:
+        """Reset the connections with other hosts, except those of the proxy. Return their number."""
+        return await self._call(lambda: reset_connections(SOCKET_MARK))
+
+    def _set_rules(self, script: str) -> bool:
+        is_repeated = script == self._script
+        if is_repeated:
+            # The kernel counts every change of the namespace's rules, so most checks need no `nft`.
+            generation = _generation()
+            if generation == self._generation or (self._listing and self._list() == self._listing):
+                self._generation = generation
+                return False
+        self._script, before = "", _generation()
+        run_nft("-f", "-", script=script)
+        self._listing, self._generation = self._list(), _generation()
+        if self._generation == before + 1:  # otherwise the listing may have another program's change
+            self._script = script
+        return is_repeated
+
+    def _list(self) -> str:
+        with suppress(ConfigError):
+            return run_nft("list", "table", "inet", self._table)
+        return ""
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        return await call_inside(self.descriptor, function, _LIMITER)
+
+
+def _generation() -> int:
+    (message,) = query(_NETFILTER, _GET_GENERATION, bytes(4), is_dump=False)
+    return int.from_bytes(attributes(message[4:])[_GENERATION])

@@ -1,0 +1,306 @@
+"""The node's running pods: gives each one in the mesh its listeners and rules, and keeps them that way.
+
+A pod gets its first rules after its proxy listens. It loses them only when the agent confirms for this very pod that it
+is outside the mesh. A list of workloads that lacks the pod is not enough, because the list may be older than the pod.
+
+A missed pod is one that belonged in the mesh when this process first saw it, and that started without the plugin: on a
+new node, or after another program rewrote the CNI configuration. It gets its rules even without listeners, and loses
+its open connections. A pod that is labelled while it runs keeps them.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from typing import Final, NoReturn
+
+import trio
+from msgspec.structs import replace
+
+from agent.integrations.kubernetes.cni.agent_link import AgentLink
+from agent.integrations.kubernetes.cni.host import Host
+from agent.integrations.kubernetes.cni.network import Network
+from agent.system.netns.broker import Broker
+from mesh.errors import MeshError, NotFound, Refused, Unreachable
+from mesh.kubernetes.cni.inventory import is_static
+from mesh.kubernetes.cni.messages import PodRef, Problem
+from mesh.kubernetes.cni.rules import NODE_TABLE, PROBES_TABLE, ProbeTarget, listening_ports, node_rules, probe_rules
+from mesh.kubernetes.workload import Workload
+
+_LOG = logging.getLogger("mesh.cni")
+
+LISTEN_S: Final = 5.0  # after the agent's response; it may still be moving to a pod's new namespace
+_LISTEN_POLL_S: Final = 0.02
+
+
+@dataclass
+class _Pod:
+    """One sandbox of a pod. `has_rules` is None until the namespace has been inspected."""
+
+    ref: PodRef
+    network: Network
+    has_rules: bool | None = None
+    workload: Workload | None = None
+    connection: int = 0  # the connection over which the agent enrolled it
+    was_offered: bool = False  # the agent has responded about it, even if with an error
+    may_be_missed: bool = False  # it is a missed pod if it has no rules
+    problem: str = ""
+    lock: trio.Lock = field(default_factory=trio.Lock)
+    changed: trio.Event = field(default_factory=trio.Event)
+    following: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class Pods:
+    """The pods that may join the mesh. Each has a task in `nursery` that checks it every `check_s` seconds."""
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        host: Host,
+        broker: Broker,
+        agent: AgentLink,
+        is_in_charge: Callable[[], bool],
+        check_s: float,
+    ) -> None:
+        self._nursery = nursery
+        self._host = host
+        self._broker = broker
+        self._agent = agent
+        self._is_in_charge = is_in_charge
+        self._check_s = check_s
+        self._pods: dict[str, _Pod] = {}
+        self._node = Network(os.dup(host.namespace), PROBES_TABLE)
+        self._node_lock = trio.Lock()
+        self._targets: set[ProbeTarget] = set()
+        self._changed = trio.Event()
+        self._is_complete = False
+        self._has_sought_listed = False
+        self._seen_outside: set[str] = set()  # the UIDs of the node's pods that some list of workloads lacked
+
+    @property
+    def is_settled(self) -> bool:
+        """True if the agent has been asked to serve every running pod of its list."""
+        listed = (self._pods.get(uid) for uid in self._agent.workloads or ())
+        return self._has_sought_listed and all(pod is None or pod.was_offered for pod in listed)
+
+    def take_charge(self) -> None:
+        """Inspect every pod again, because another process has managed their rules until now."""
+        for pod in self._pods.values():
+            pod.has_rules = pod.has_rules or None
+        self.notify()
+
+    def notify(self) -> None:
+        """Check every pod now, because the workloads have changed."""
+        self._changed.set()
+        for pod in self._pods.values():
+            pod.changed.set()
+
+    # ---- calls of the plugin
+
+    async def handle(self, command: str, ref: PodRef, descriptor: int) -> None:
+        """Execute ADD or DEL. Raises a MeshError or OSError if the pod must not start."""
+        inode = os.fstat(descriptor).st_ino
+        pod = next((one for one in self._pods.values() if one.network.inode == inode), None)
+        if command == "DEL":
+            if pod is not None:  # by namespace, because the pod may have a newer sandbox already
+                self._forget(pod)
+                self._changed.set()
+            return
+        if ref.namespace in self._host.exempt_namespaces or is_static(ref.uid) or inode == self._host.inode:
+            return
+        pod = pod or self._track(ref if ref.uid else await self._with_uid(ref), os.dup(descriptor))
+        async with pod.lock:
+            pod.has_rules, pod.may_be_missed = bool(pod.has_rules), False
+            pod.ref = replace(pod.ref, addresses=pod.network.addresses())
+            await self._enroll(pod)
+            await self._set_rules(pod, is_for_plugin=True)
+
+    async def _with_uid(self, ref: PodRef) -> PodRef:
+        """Complete a pod from a runtime that passes no UID, such as cri-dockerd."""
+        known = (await trio.to_thread.run_sync(self._host.pods)).values()
+        found = [one for one in known if (one.namespace, one.name) == (ref.namespace, ref.name)]
+        if len(found) != 1:
+            raise NotFound(f"the runtime passed no K8S_POD_UID, and kubelet has {len(found)} pods of that name")
+        return found[0]
+
+    # ---- finding pods
+
+    async def run(self) -> NoReturn:
+        """Find the pods that did not start through this process, and keep the node's rules for probes current."""
+        while True:
+            self._changed = trio.Event()
+            try:
+                await self._discover()
+                await self._set_probe_rules()
+            except (MeshError, OSError) as error:
+                self._agent.report(Problem("NodeSetupFailed", f"cannot check the node's pods: {error}"))
+            with trio.move_on_after(self._check_s):
+                await self._changed.wait()
+
+    async def _discover(self) -> None:
+        shared = self._broker.names - self._pods.keys()
+        refs = await trio.to_thread.run_sync(self._host.pods)
+        for uid in shared:  # from the other process of an upgrade; such a pod may have no process yet
+            if uid in refs:
+                with suppress(NotFound):
+                    self._adopt(refs[uid], await self._broker.run_inside(uid, _open_own_namespace), may_be_missed=False)
+            elif self._is_in_charge():
+                self._broker.remove(uid)
+        listed = self._agent.workloads
+        if listed is not None:
+            self._seen_outside = {uid for uid in refs if uid in self._seen_outside or uid not in listed}
+        wanted = refs.keys() & (listed or {}).keys() if self._is_complete else refs.keys()
+        found = await trio.to_thread.run_sync(self._host.open_namespaces, wanted - self._pods.keys())
+        for uid, descriptor in found.items():
+            self._adopt(refs[uid], descriptor, may_be_missed=uid not in self._seen_outside)
+        self._is_complete, self._has_sought_listed = True, listed is not None
+
+    def _adopt(self, ref: PodRef, descriptor: int, *, may_be_missed: bool) -> None:
+        if ref.uid in self._pods:
+            os.close(descriptor)
+            return
+        pod = self._track(ref, descriptor)
+        pod.ref = replace(ref, addresses=pod.network.addresses())
+        pod.may_be_missed = may_be_missed
+        pod.changed.set()
+
+    def _track(self, ref: PodRef, descriptor: int) -> _Pod:
+        if ref.uid in self._pods:
+            self._forget(self._pods[ref.uid])
+        pod = self._pods[ref.uid] = _Pod(ref, Network(descriptor, NODE_TABLE))
+        self._nursery.start_soon(self._follow, pod)
+        return pod
+
+    def _forget(self, pod: _Pod) -> None:
+        del self._pods[pod.ref.uid]
+        pod.following.cancel()
+        pod.network.close()
+        if self._is_in_charge():
+            self._broker.remove(pod.ref.uid)
+
+    # ---- one pod
+
+    async def _follow(self, pod: _Pod) -> None:
+        with pod.following:
+            while True:
+                with trio.move_on_after(self._check_s):
+                    await pod.changed.wait()
+                pod.changed = trio.Event()
+                problem = ""
+                try:
+                    async with pod.lock:
+                        await self._check(pod)
+                except Unreachable:
+                    continue  # the agent's own container shows that
+                except (MeshError, OSError) as error:
+                    problem = f"the node agent cannot serve the pod: {error}"
+                await trio.lowlevel.checkpoint()  # a pod that was deleted meanwhile has no problem
+                if problem and problem != pod.problem:
+                    self._agent.report(Problem("EnrollmentFailed", problem, pod.ref))
+                pod.problem = problem
+                pod.was_offered |= bool(problem)
+
+    async def _check(self, pod: _Pod) -> None:
+        pod.ref = replace(pod.ref, addresses=pod.network.addresses())
+        if not pod.ref.addresses:
+            self._forget(pod)
+            self._changed.set()
+            return
+        if pod.has_rules is None:
+            pod.has_rules = await pod.network.has_rules()
+        listed = (self._agent.workloads or {}).get(pod.ref.uid)
+        if pod.has_rules or (listed is None and self._agent.workloads is not None):
+            pod.may_be_missed = False
+        if listed is None and pod.workload is None and not pod.has_rules:
+            return
+        self._broker.add(pod.ref.uid, pod.network.descriptor)
+        if self._agent.workloads is None:
+            return
+        is_current = pod.workload is not None and pod.connection == self._agent.connection
+        needs_rules = pod.has_rules or pod.may_be_missed
+        if needs_rules or is_current:
+            pod.workload = listed or pod.workload
+        if listed is None or not is_current or _missing_ports(pod, listed):
+            if needs_rules:  # they do not wait for the agent
+                await self._set_rules(pod)
+            await self._enroll(pod)
+        await self._set_rules(pod)
+
+    async def _enroll(self, pod: _Pod) -> None:
+        """Ask the agent about the pod. Wait for its listeners, or remove its rules if it is outside the mesh."""
+        self._broker.add(pod.ref.uid, pod.network.descriptor)
+        connection = self._agent.connection
+        workload = await self._agent.enroll(pod.ref)
+        if workload is not None:
+            with trio.move_on_after(LISTEN_S):
+                while _missing_ports(pod, workload):  # noqa: ASYNC110 - the kernel has no event for it
+                    await trio.sleep(_LISTEN_POLL_S)
+            if missing := _missing_ports(pod, workload):
+                raise Refused(f"the proxy does not listen on port {min(missing)}")
+        elif self._is_in_charge() and self._pods.get(pod.ref.uid) is pod:
+            if pod.has_rules is not False:
+                await pod.network.remove_rules()
+                _LOG.info("pod %s left the mesh", pod.ref)
+                self._changed.set()
+            pod.has_rules = False
+            self._broker.remove(pod.ref.uid)
+        else:
+            pod.has_rules = None  # the process in charge removes them
+        pod.workload, pod.connection, pod.was_offered = workload, connection, True
+
+    async def _set_rules(self, pod: _Pod, *, is_for_plugin: bool = False) -> None:
+        # A call of the plugin must finish even if another process has taken charge meanwhile.
+        if pod.workload is None or not (is_for_plugin or self._is_in_charge()):
+            return
+        script = node_rules(pod.workload)
+        await self._set_probe_rules(only_changes=True)
+        was_in_mesh, pod.has_rules = pod.has_rules, True
+        if await pod.network.set_rules(script):
+            text = "the pod's nftables rules were changed or removed, and Mesh restored them"
+            self._agent.report(Problem("RulesRestored", text, pod.ref))
+        if not was_in_mesh:
+            _LOG.info("pod %s joined the mesh", pod.ref)
+        if pod.may_be_missed:
+            pod.may_be_missed = False
+            await self._reset_connections(pod)
+
+    async def _reset_connections(self, pod: _Pod) -> None:
+        """Reset the connections that a missed pod opened or accepted without its proxy, and report the pod."""
+        try:
+            result = f"Mesh reset its open connections ({await pod.network.reset_connections()})"
+        except OSError as error:
+            result = f"its open connections stay unprotected until you restart it ({error.strerror})"
+        text = (
+            f"the pod started without Mesh's CNI plugin, and ran outside the mesh until now; {result}. "
+            "To prevent that, see node.removeStartupTaint for new nodes, and node.cniOwnConfig for reboots"
+        )
+        self._agent.report(Problem("StartedUnprotected", text, pod.ref))
+
+    async def _set_probe_rules(self, *, only_changes: bool = False) -> None:
+        async with self._node_lock:
+            listed = self._agent.workloads
+            if listed is None or not self._is_complete or not self._is_in_charge():
+                return
+            targets = {
+                (ip_address(address), port)
+                for pod in self._pods.values()
+                if (workload := pod.workload or listed.get(pod.ref.uid)) is not None
+                for address in pod.ref.addresses
+                for port in workload.probe_ports
+            }
+            if only_changes and targets == self._targets:
+                return
+            if await self._node.set_rules(probe_rules(targets)):
+                text = "the node's nftables rules for kubelet's probes were changed or removed, and Mesh restored them"
+                self._agent.report(Problem("RulesRestored", text))
+            self._targets = targets
+
+
+def _missing_ports(pod: _Pod, workload: Workload) -> set[int]:
+    return listening_ports(workload) - pod.network.listening_ports()
+
+
+def _open_own_namespace() -> int:
+    return os.open("/proc/thread-self/ns/net", os.O_RDONLY)

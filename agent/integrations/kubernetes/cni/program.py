@@ -1,0 +1,133 @@
+"""The composition root of `mesh k8s cni`."""
+
+import logging
+import os
+import socket
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NoReturn
+
+import trio
+
+from agent.integrations.kubernetes.cni.agent_link import AgentLink
+from agent.integrations.kubernetes.cni.host import Host
+from agent.integrations.kubernetes.cni.installer import Installer
+from agent.integrations.kubernetes.cni.network import Network
+from agent.integrations.kubernetes.cni.plugin_socket import PluginSocket
+from agent.integrations.kubernetes.cni.pods import Pods
+from agent.system.files import replace_file
+from agent.system.netns.broker import Broker, bind_private
+from mesh.errors import ConfigError
+from mesh.kubernetes.cni.messages import PodRef, Problem
+from mesh.kubernetes.cni.network_config import plugin_entry
+from mesh.kubernetes.cni.rules import NODE_TABLE, PROBES_TABLE
+
+_LOG = logging.getLogger("mesh.cni")
+
+READY: Final = "ready"
+INSTALL_INTERVAL_S: Final = 0.5  # a pod that starts this soon after another program's rewrite joins late
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The flags of `mesh k8s cni`."""
+
+    run_dir: Path
+    host_run_dir: Path
+    bin_dir: Path
+    conf_dir: Path
+    proc_dir: Path
+    pod_logs_dir: Path
+    plugin: Path
+    exempt_namespace: tuple[str, ...]
+    own_config: bool
+    agent_user: int
+    check_interval: float
+
+
+class CniProcess:
+    """The privileged process. Its methods raise ConfigError or OSError if a folder or a permission is missing.
+
+    The file `cni-status` in the run folder has READY or the reason why not. The readiness probe prints it.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._host = Host(settings.proc_dir, settings.pod_logs_dir, settings.exempt_namespace)
+        path = settings.host_run_dir / "plugin.sock"
+        self._socket = PluginSocket(path)
+        entry = plugin_entry(str(path), settings.exempt_namespace)
+        self._installer = Installer(
+            settings.plugin, settings.bin_dir, settings.conf_dir, entry, has_own_file=settings.own_config
+        )
+        self._status = ""
+        self._set_status("starting")
+
+    async def run(self) -> None:
+        """Serve until cancelled. The plugin and all rules stay, so that no pod starts or runs unprotected."""
+        settings, agent = self._settings, AgentLink()
+        handover = settings.host_run_dir / "brokers"
+        broker = Broker(settings.run_dir / "netns.sock", user=settings.agent_user, handover=handover)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(broker.run)
+            pods = Pods(nursery, self._host, broker, agent, self._socket.is_in_charge, settings.check_interval)
+            listening = bind_private(settings.run_dir / "cni.sock", settings.agent_user, socket.SOCK_STREAM)
+            nursery.start_soon(agent.run, listening, pods.notify)
+            nursery.start_soon(pods.run)
+            await self._stay_installed(nursery, agent, pods)
+
+    async def _stay_installed(self, nursery: trio.Nursery, agent: AgentLink, pods: Pods) -> NoReturn:
+        has_served = is_ready = False
+        while True:
+            # The first installation waits until Mesh works, because Mesh's servers may need other pods to start.
+            is_new = agent.workloads is not None and not has_served
+            is_wanted = is_new or self._installer.was_installed
+            has_served = has_served or is_new
+            if is_wanted and not self._socket.is_in_charge() and (is_new or not self._socket.is_served()):
+                self._socket.take_charge(nursery, pods.handle)
+                _LOG.info("serving the CNI plugin")
+                pods.take_charge()
+            problem = await self._install(agent) if self._socket.is_in_charge() else ""
+            is_ready = is_ready or (has_served and pods.is_settled)  # Kubernetes then stops the previous process
+            self._set_status(problem or (READY if is_ready else "waiting for the node agent"))
+            await trio.sleep(INSTALL_INTERVAL_S)
+
+    async def _install(self, agent: AgentLink) -> str:
+        try:
+            if warning := await trio.to_thread.run_sync(self._installer.install):
+                agent.report(Problem("CniConflict", warning))
+        except (ConfigError, OSError) as error:
+            problem = f"cannot install the CNI plugin: {error}"
+            if problem != self._status:
+                agent.report(Problem("CniNotInstalled", problem))
+            return problem
+        return ""
+
+    async def uninstall(self) -> None:
+        """Remove the plugin and all rules, and let every pod start, until cancelled."""
+
+        async def allow(_command: str, _pod: PodRef, _descriptor: int) -> None:
+            await trio.lowlevel.checkpoint()
+
+        async with trio.open_nursery() as nursery:
+            self._socket.take_charge(nursery, allow)
+            await self._remove_all()
+            while True:  # the previous process may have been in the middle of a change
+                await trio.sleep(INSTALL_INTERVAL_S)
+                await self._remove_all()
+                self._set_status(READY)
+                await trio.sleep(self._settings.check_interval)
+
+    async def _remove_all(self) -> None:
+        self._installer.uninstall()
+        pods = self._host.open_namespaces(self._host.pods()).values()
+        networks = [Network(descriptor, NODE_TABLE) for descriptor in pods]
+        for network in (*networks, Network(os.dup(self._host.namespace), PROBES_TABLE)):
+            if await network.has_rules():
+                await network.remove_rules()
+            network.close()
+
+    def _set_status(self, status: str) -> None:
+        if status != self._status:
+            replace_file(self._settings.run_dir / "cni-status", f"{status}\n".encode(), durable=False)
+            self._status = status

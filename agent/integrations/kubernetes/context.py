@@ -1,0 +1,84 @@
+"""The clients and caches that the controller's tasks share."""
+
+import trio
+
+from agent.common.http.api_client import AgentClient
+from agent.integrations.kubernetes.client import KubeClient
+from agent.integrations.kubernetes.events import Events
+from agent.integrations.kubernetes.informer import Informer, Pending
+from mesh.kubernetes.controller_config import ControllerConfig
+from mesh.kubernetes.gateways.exposure import Exposure
+from mesh.kubernetes.kinds import NAMESPACE, POD, SERVICE, Key
+from mesh.kubernetes.objects import Object, Pod, Service
+
+
+class Context:
+    """The shared state of one controller. A task that alone needs a kind runs its own informer."""
+
+    def __init__(self, config: ControllerConfig, kube: KubeClient, agent: AgentClient) -> None:
+        self.config = config
+        self.kube = kube
+        self.agent = agent
+        self.events = Events(kube)
+        self.backends = Backends()
+        self.exposures = Exposures()
+        self.namespaces = Informer(kube, NAMESPACE, Object)
+        self.pods = Informer(kube, POD, Pod)
+        self.services = Informer(kube, SERVICE, Service)
+
+    def is_synced(self) -> bool:
+        """Return whether the caches are complete."""
+        return all(informer.synced.is_set() for informer in (self.namespaces, self.pods, self.services))
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Keep the caches current until cancelled. The task has started once they are complete."""
+        informers = (self.namespaces, self.pods, self.services)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.events.run)
+            for informer in informers:
+                nursery.start_soon(informer.run)
+            for informer in informers:
+                await informer.synced.wait()
+            task_status.started()
+
+
+class Backends:
+    """The Services that routes lead to, which the task for custom resources passes to the catalog sync.
+
+    `changed` has the Services that were added or removed.
+    """
+
+    def __init__(self) -> None:
+        self.keys: frozenset[Key] = frozenset()
+        self.changed = Pending[Key]()
+
+    def replace(self, keys: frozenset[Key]) -> None:
+        """Replace the set."""
+        for key in self.keys ^ keys:
+            self.changed.add(key)
+        self.keys = keys
+
+
+class Exposures:
+    """The exposure of each Gateway, which the provisioner passes to the task that writes statuses.
+
+    `changed` has the keys of the Gateways whose status may be out of date.
+    """
+
+    def __init__(self) -> None:
+        self.changed = Pending[Key]()
+        self._known: dict[Key, Exposure] = {}
+
+    def of(self, gateway: Key) -> Exposure | None:
+        """Return a Gateway's exposure, or None if the provisioner has not seen the Gateway yet."""
+        return self._known.get(gateway)
+
+    def set(self, gateway: Key, exposure: Exposure) -> None:
+        """Store a Gateway's exposure."""
+        if self._known.get(gateway) != exposure:
+            self._known[gateway] = exposure
+            self.changed.add(gateway)
+
+    def retain(self, gateways: frozenset[Key]) -> None:
+        """Forget all other Gateways."""
+        self._known = {key: one for key, one in self._known.items() if key in gateways}

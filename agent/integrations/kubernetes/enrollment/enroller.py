@@ -1,0 +1,161 @@
+"""The routes of `mesh.kubernetes.workload`, which decide what each agent may obtain."""
+
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+import msgspec
+import trio
+
+from agent.common.http.api_client import AgentError
+from agent.common.http.request import ApiRequest, ApiResponse, Handler, Route, json_response, text_response
+from agent.integrations.kubernetes.client import ApiError
+from agent.integrations.kubernetes.context import Context
+from agent.integrations.kubernetes.enrollment.authentication import Authenticator, Unauthenticated
+from agent.integrations.kubernetes.enrollment.nodes import Admissions, StaleNodes
+from agent.integrations.kubernetes.enrollment.tokens import Tokens
+from agent.integrations.kubernetes.enrollment.workloads import Workloads, pod_id
+from agent.system.logs.repeats import RepeatedLog
+from mesh.errors import NotFound, PermissionDenied, Unreachable
+from mesh.kubernetes.cni.messages import Problem
+from mesh.kubernetes.enrollment.grants import PodId
+from mesh.kubernetes.enrollment.placement import Placement, is_mirror
+from mesh.kubernetes.kinds import POD, Key
+from mesh.kubernetes.workload import WAIT_S, Assignment, Enrollment
+
+WORK_S: Final = 15.0  # for the calls to the API server and the agent that one step of a request needs
+
+_LOG = logging.getLogger("mesh.kubernetes")
+
+
+class _Caller(NamedTuple):
+    """The pod of an agent. `node` is the node whose pods it serves, or empty if it serves only its own pod."""
+
+    placement: Placement
+    node: str
+
+
+class Enroller:
+    """The enrollment service of one replica."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._workloads = Workloads(context)
+        self._tokens = Tokens(context, self._workloads)
+        self._authenticator = Authenticator(context.kube)
+        self._admissions = Admissions(context)
+        self._repeats = RepeatedLog(_LOG)
+
+    def routes(self) -> list[Route]:
+        """Return the routes for the controller's server."""
+        return [
+            Route("POST", "/v1/join", self._handler(self._join), body_bytes_max=1024),
+            Route("GET", "/v1/workloads", self._handler(self._assignment), body_bytes_max=0),
+            Route("GET", "/v1/workloads/:namespace/:name", self._handler(self._enrollment), body_bytes_max=0),
+            Route("POST", "/v1/problems", self._handler(self._problem), body_bytes_max=16384),
+        ]
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Follow the caches until cancelled. Start it before them, so that the index is complete when they are."""
+        with self._workloads.following():
+            task_status.started()
+            await self._tokens.run()
+
+    async def lead(self) -> None:
+        """Report problems, and remove the tokens and nodes of pods that are gone, until cancelled."""
+        with self._tokens.leading():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._workloads.report_problems)
+                nursery.start_soon(StaleNodes(self._context).run)
+
+    def _handler(self, respond: Callable[[ApiRequest, _Caller], Awaitable[ApiResponse]]) -> Handler:
+        async def handler(request: ApiRequest) -> ApiResponse:
+            try:
+                with trio.fail_after(WORK_S):
+                    caller = await self._caller(request)
+                return await respond(request, caller)
+            except Unauthenticated as error:
+                self._repeats.warning("token", "denied a request from %s: %s", request.client_address, error)
+                return text_response(str(error), status=401)
+            except (AgentError, ApiError, Unreachable, trio.TooSlowError) as error:
+                text = str(error) or f"the API server or Mesh's servers did not respond within {WORK_S:g} s"
+                self._repeats.warning("failed", "cannot serve the agent at %s: %s", request.client_address, text)
+                return text_response(f"the controller cannot respond now: {text}", status=503)
+
+        return handler
+
+    async def _caller(self, request: ApiRequest) -> _Caller:
+        """Authenticate a request. Raises PermissionDenied unless its pod runs a node agent, a sidecar or a gateway."""
+        bound = await self._authenticator.pod_of(request.token, request.client_address)
+        placement = self._workloads.cached(bound) or await self._workloads.read(bound.key)
+        if placement is None or pod_id(placement.pod) != bound or placement.pod.is_finished:
+            raise Unauthenticated(f"the token's pod {bound.key} has ended")
+        pod, config = placement.pod, self._context.config
+        is_node = (pod.key.namespace, pod.spec.service_account_name) == (config.namespace, config.node_service_account)
+        if is_node and pod.spec.node_name and "node" in config.modes:
+            return _Caller(placement, pod.spec.node_name)
+        if placement.mode != "sidecar" or placement.workload is None:
+            reasons = placement.rejection or " ".join(problem.message for problem in placement.problems)
+            raise PermissionDenied(f"the pod {pod.key} may not run a sidecar. {reasons}".strip())
+        return _Caller(placement, "")
+
+    async def _join(self, _request: ApiRequest, caller: _Caller) -> ApiResponse:
+        return json_response(await self._admissions.admit(caller.placement.pod))
+
+    async def _assignment(self, request: ApiRequest, caller: _Caller) -> ApiResponse:
+        until = trio.current_time() + WAIT_S
+        while True:
+            changed = self._workloads.next_change(caller.node or caller.placement.pod.key)
+            with trio.fail_after(WORK_S):
+                caller = await self._caller(request)  # its pod may have ended while it waited
+                placements = self._workloads.index.on_node(caller.node) if caller.node else [caller.placement]
+                served = (one for one in placements if one.workload and (one.mode == "node" or not caller.node))
+                enrollments = tuple([await self._enrollment_of(one) for one in served])
+            version = hashlib.sha256(msgspec.json.encode(enrollments, order="deterministic")).hexdigest()[:32]
+            if version != request.params.get("version") or trio.current_time() >= until:
+                return json_response(Assignment(version, enrollments))
+            with trio.move_on_at(until):
+                await changed.wait()
+
+    async def _enrollment(self, request: ApiRequest, caller: _Caller) -> ApiResponse:
+        """Respond for one pod. The pod and its namespace are read again, since either may be newer than the caches."""
+        key, uid = Key(request.capture("namespace"), request.capture("name")), request.params.get("uid")
+        if not caller.node and key != caller.placement.pod.key:
+            raise PermissionDenied(f"the pod {caller.placement.pod.key} may read only its own workload")
+        with trio.fail_after(WORK_S):
+            placement = await self._workloads.read(key) if _is_pod_name(key) else None
+            if placement is None or placement.pod.spec.node_name != caller.placement.pod.spec.node_name:
+                raise NotFound(f"there is no pod {key} on this node")
+            if placement.pod.metadata.uid != uid and not is_mirror(placement.pod):  # kubelet knows another UID for it
+                raise NotFound(f"the pod {key} does not have the UID {uid[:64]!r}")
+            if caller.node and placement.mode != "node":
+                return json_response(Enrollment())
+            if placement.rejection:
+                return text_response(placement.rejection, status=409)
+            return json_response(await self._enrollment_of(placement))
+
+    async def _problem(self, request: ApiRequest, caller: _Caller) -> ApiResponse:
+        """Publish a node agent's warning on the pod that it names, or else on its own pod."""
+        if not caller.node:
+            raise PermissionDenied("only node agents may report problems")
+        try:
+            problem = msgspec.json.decode(request.body, type=Problem)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            return text_response(f"invalid problem: {error}", status=400)
+        placement: Placement | None = caller.placement
+        if problem.pod is not None:
+            placement = self._workloads.cached(PodId(Key(problem.pod.namespace, problem.pod.name), problem.pod.uid))
+        if placement is None or placement.pod.spec.node_name != caller.node:
+            raise NotFound(f"there is no pod {problem.pod} on this node")
+        self._context.events.warn(POD, placement.pod, problem.reason, problem.message)
+        return json_response(None)
+
+    async def _enrollment_of(self, placement: Placement) -> Enrollment:
+        workload = placement.workload
+        return Enrollment() if workload is None else Enrollment(workload, await self._tokens.secret(workload))
+
+
+def _is_pod_name(key: Key) -> bool:
+    """Return False for names that would make the pod's URL that of something else."""
+    return all(part.strip(".") and "/" not in part and "%" not in part for part in key)

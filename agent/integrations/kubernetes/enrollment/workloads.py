@@ -1,0 +1,105 @@
+"""The placements of all pods, which follow the controller's caches."""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from weakref import WeakValueDictionary
+
+import trio
+
+from agent.integrations.kubernetes.context import Context
+from agent.integrations.kubernetes.informer import ObjectT, Pending
+from mesh.kubernetes.enrollment.grants import PodId
+from mesh.kubernetes.enrollment.index import Change, WorkloadIndex
+from mesh.kubernetes.enrollment.placement import Placement
+from mesh.kubernetes.kinds import NAMESPACE, POD, SERVICE, Key
+from mesh.kubernetes.objects import Object, Pod
+
+REPORT_AGAIN_S = 600.0  # `Events` drops the repetitions that come too early
+
+
+def pod_id(pod: Pod) -> PodId:
+    """Return the name and the UID of a pod."""
+    return PodId(pod.key, pod.metadata.uid)
+
+
+class Workloads:
+    """The index of one replica. `changed` receives each pod whose placement has changed, or that is gone."""
+
+    def __init__(self, context: Context) -> None:
+        self.index = WorkloadIndex(context.config)
+        self.changed = Pending[PodId]()
+        self._context = context
+        self._events: WeakValueDictionary[Key | str, trio.Event] = WeakValueDictionary()
+        self._is_reporting = False
+
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """Keep the index equal to the caches while the block runs."""
+        context, index = self._context, self.index
+        with (
+            context.namespaces.listening(self._listener(lambda key, one: index.set_namespace(key.name, one))),
+            context.services.listening(self._listener(index.set_service)),
+            context.pods.listening(self._listener(index.set_pod)),
+        ):
+            yield
+
+    def cached(self, pod: PodId) -> Placement | None:
+        """Return a pod's placement, or None if the cache does not have that pod."""
+        found = self.index.placements.get(pod.key)
+        return found if found is not None and found.pod.metadata.uid == pod.uid else None
+
+    async def read(self, key: Key) -> Placement | None:
+        """Return a placement for which the pod and its namespace are read from the API server, or None without one."""
+        pod = await self._context.kube.get(POD, key, Pod)
+        if pod is None:
+            return None
+        return self.index.place(pod, await self._context.kube.get(NAMESPACE, Key("", key.namespace), Object))
+
+    def next_change(self, scope: Key | str) -> trio.Event:
+        """Return an event that is set at the next change of the pod with this key, or of a pod on this node."""
+        return self._events.setdefault(scope, trio.Event())
+
+    def wake(self, pod: Pod) -> None:
+        """Wake the requests that wait for a change of this pod."""
+        for scope in (pod.key, pod.spec.node_name):
+            if (event := self._events.pop(scope, None)) is not None:
+                event.set()
+
+    async def report_problems(self) -> None:
+        """Create an event for each problem until cancelled."""
+        self._is_reporting = True
+        try:
+            while True:
+                for placement in self.index.placements.values():
+                    self._report(placement)
+                await trio.sleep(REPORT_AGAIN_S)
+        finally:
+            self._is_reporting = False
+
+    def _listener(
+        self, store: Callable[[Key, ObjectT | None], Iterable[Change]]
+    ) -> Callable[[ObjectT | None, ObjectT | None], None]:
+        def listener(before: ObjectT | None, after: ObjectT | None) -> None:
+            named = after or before
+            assert named is not None
+            for change in store(named.key, after):
+                self._receive(change)
+
+        return listener
+
+    def _receive(self, change: Change) -> None:
+        for placement in filter(None, change):
+            if placement.mode is not None:
+                self.changed.add(pod_id(placement.pod))
+            if placement.mode is not None or change.after is None:
+                self.wake(placement.pod)
+        if self._is_reporting and change.after is not None:
+            self._report(change.after)
+
+    def _report(self, placement: Placement) -> None:
+        pod, context = placement.pod, self._context
+        for reason, message, name in placement.problems:
+            if not name:
+                context.events.warn(POD, pod, reason, message)
+            elif (service := context.services.objects.get(Key(pod.metadata.namespace, name))) is not None:
+                context.events.warn(SERVICE, service, reason, message)

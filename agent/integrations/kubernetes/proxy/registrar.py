@@ -1,0 +1,188 @@
+"""Reconciliation of the agent's registrations and checks with the pods that it should serve."""
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, NoReturn
+from urllib.parse import quote
+
+import msgspec
+import trio
+
+from agent.common.http.api_client import AgentClient, AgentError
+from agent.system.backoff import Backoff
+from mesh.errors import MeshError
+from mesh.kubernetes.registration import Instance, readiness_check_id
+from mesh.model.kubernetes_services import STILL_SERVING
+
+_LOG = logging.getLogger("mesh.kubernetes")
+
+POLL_S_MIN: Final = 0.01  # right after a change, when a pod's start is waiting
+POLL_S_MAX: Final = 2.0
+POLL_SHARE: Final = 0.1  # the pause between two rounds, as a share of the time since the last change
+AGENT_START_S: Final = 0.5
+RETRY_S_MIN, RETRY_S_MAX = 0.1, 10.0
+CALLS_MAX: Final = 16
+UNSERVED_S: Final = 5.0  # a restarted agent needs a moment to find its workers, which serve meanwhile
+
+_Health = tuple[str, str]  # a check's status and output
+_READY: Final = "passing", "The pod is ready"
+_NOT_READY: Final = "critical", "The pod is not ready, or is terminating"
+_Step = Callable[[], Awaitable[None]]
+
+
+class _Status(msgspec.Struct, frozen=True, rename="pascal"):
+    service_id: str
+    serving: bool
+    available: bool
+    problems: tuple[str, ...]
+
+
+@dataclass
+class _Progress:
+    """The state of one instance in the agent, as far as this process has set it."""
+
+    registered: tuple[object, str] | None = None  # the body and the token
+    health: _Health | None = None
+    unserved_since: float = math.inf
+    error: str = ""
+    backoff: Backoff = field(default_factory=lambda: Backoff(RETRY_S_MIN, RETRY_S_MAX))
+    retry_at: float = 0.0
+
+
+class Registrar:
+    """The task that registers instances. An instance that fails is retried alone, and delays no other."""
+
+    def __init__(self, agent: AgentClient) -> None:
+        self.has_agent = trio.Event()  # set once the agent responds, which is after it has its certificate
+        self._agent = agent
+        self._wanted: Mapping[str, Instance] = {}
+        self._is_complete = False
+        self._progress: dict[str, _Progress] = {}
+        self._status: dict[str, _Status] = {}
+        self._changed = trio.Event()
+        self._changed_at = trio.current_time()
+        self._round_over = trio.Event()
+        self._limiter = trio.CapacityLimiter(CALLS_MAX)
+
+    def want(self, instances: Mapping[str, Instance], *, is_complete: bool) -> None:
+        """Set the instances by service ID. Other proxies are deregistered only if the list `is_complete`."""
+        if (instances, is_complete) == (self._wanted, self._is_complete):
+            return
+        self._wanted, self._is_complete = instances, is_complete
+        self._changed_at = trio.current_time()
+        self._changed.set()
+
+    def obstacles(self, uid: str = "", *, in_catalog: bool = False) -> dict[str, str]:
+        """Return why each instance of a pod, or of all pods, is not served yet. Served ones are omitted.
+
+        With `in_catalog`, an instance of a ready pod must also be available to callers.
+        """
+        own = (one for one in self._wanted.values() if uid in ("", one.uid))
+        return {one.service_id: reason for one in own if (reason := self._why_not_ready(one, in_catalog=in_catalog))}
+
+    async def wait_served(self, uid: str) -> None:
+        """Wait until all proxies of a pod have their listeners. Those of a ready pod must also be in the catalog."""
+        while self.obstacles(uid, in_catalog=True):
+            await self._round_over.wait()
+
+    def _why_not_ready(self, instance: Instance, *, in_catalog: bool = False) -> str:
+        progress, status = self._progress.get(instance.service_id), self._status.get(instance.service_id)
+        if progress is None or progress.registered is None or status is None:
+            return (progress.error if progress else "") or "it is not registered yet"
+        if not status.serving:
+            return "; ".join(status.problems) or "its proxy is starting"
+        return "it is not in the catalog yet" if in_catalog and instance.is_ready and not status.available else ""
+
+    async def run(self) -> NoReturn:
+        """Reconcile after each change, and every few seconds."""
+        while True:
+            self._changed = trio.Event()
+            try:
+                rows = await self._agent.get("/v1/agent/proxy/status", list[_Status])
+            except MeshError as error:
+                _LOG.debug("%s", error)  # the agent is starting
+            else:
+                self.has_agent.set()
+                if await self._reconcile({row.service_id: row for row in rows}):
+                    continue
+            since_s = trio.current_time() - self._changed_at if self.has_agent.is_set() else AGENT_START_S
+            with trio.move_on_after(min(POLL_S_MAX, max(POLL_S_MIN, since_s * POLL_SHARE))):
+                await self._changed.wait()
+
+    async def _reconcile(self, status: dict[str, _Status]) -> bool:
+        """Do one round, and return True if it called the agent. Additions come first, so callers have an endpoint."""
+        self._status, now = status, trio.current_time()
+        known = self._wanted.keys() | status.keys()
+        self._progress = {key: self._progress.get(key) or _Progress() for key in known}
+        self._round_over.set()
+        self._round_over = trio.Event()
+        additions: dict[str, _Step] = {}
+        removals: dict[str, _Step] = {}
+        for key, progress in self._progress.items():
+            instance = self._wanted.get(key)
+            if progress.retry_at > now:
+                continue
+            if instance is None:
+                if self._is_complete:
+                    removals[key] = partial(self._deregister, key)
+            elif key not in status or progress.registered != (instance.body, instance.token):
+                additions[key] = partial(self._register, instance)
+            elif (health := self._health(instance, progress, now)) not in (None, progress.health):
+                assert health is not None
+                (additions if health == _READY else removals)[key] = partial(self._report, instance, health)
+        await self._run_steps(additions.items())
+        await self._run_steps(removals.items())
+        return bool(additions or removals)
+
+    def _health(self, instance: Instance, progress: _Progress, now: float) -> _Health | None:
+        """Return the state that the instance's check should have, or None to leave it as it is."""
+        obstacle = self._why_not_ready(instance)
+        progress.unserved_since = min(progress.unserved_since, now) if obstacle else math.inf
+        if now >= progress.unserved_since + UNSERVED_S:
+            return "critical", f"The pod's proxy does not serve: {obstacle}"
+        if not instance.is_ready:
+            return ("critical", STILL_SERVING) if instance.is_last_resort and not obstacle else _NOT_READY
+        return None if obstacle else _READY
+
+    async def _run_steps(self, steps: Iterable[tuple[str, _Step]]) -> None:
+        async with trio.open_nursery() as nursery:
+            for key, step in steps:
+                nursery.start_soon(self._attempt, key, step)
+
+    async def _attempt(self, key: str, step: _Step) -> None:
+        progress = self._progress[key]
+        try:
+            async with self._limiter:
+                await step()
+        except MeshError as error:
+            if str(error) != progress.error:
+                _LOG.warning("instance %s: %s; retrying", key, error)
+            progress.error, progress.retry_at = str(error), trio.current_time() + progress.backoff.fail()
+        else:
+            progress.error = ""
+            progress.backoff.reset()
+            self._changed_at = trio.current_time()
+
+    async def _register(self, instance: Instance) -> None:
+        progress = self._progress[instance.service_id]
+        body = instance.body | {"Token": instance.token}  # a gateway then gets no second token, which outlives its pod
+        try:
+            await self._agent.call("PUT", "/v1/agent/service/register", body, token=instance.token)
+        except AgentError:
+            if instance.service_id in self._status and not instance.is_ready and progress.health != _NOT_READY:
+                await self._report(instance, _NOT_READY)  # its previous registration must not keep receiving calls
+            raise
+        progress.registered, progress.health = (instance.body, instance.token), None
+        _LOG.info("registered %s", instance.service_id)
+
+    async def _report(self, instance: Instance, health: _Health) -> None:
+        path = f"/v1/agent/check/update/{quote(readiness_check_id(instance.service_id), safe='')}"
+        await self._agent.call("PUT", path, {"Status": health[0], "Output": health[1]}, token=instance.token)
+        self._progress[instance.service_id].health = health
+
+    async def _deregister(self, service_id: str) -> None:
+        await self._agent.call("PUT", f"/v1/agent/service/deregister/{quote(service_id, safe='')}")
+        _LOG.info("deregistered %s", service_id)

@@ -1,0 +1,75 @@
+"""A cache of the Secrets and ConfigMaps that resources refer to. Of all others, it reads only the names."""
+
+import logging
+from collections.abc import Callable, Set
+from typing import Final
+
+import msgspec
+import trio
+
+from agent.integrations.kubernetes.client import ApiError, KubeClient
+from agent.integrations.kubernetes.informer import Informer
+from mesh.errors import Unreachable
+from mesh.kubernetes.kinds import Json
+from mesh.kubernetes.objects import Object
+from mesh.kubernetes.resources.cluster import Origin
+from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, wanted_credential
+from mesh.kubernetes.resources.wanted import Wanted, resource_entry
+
+FIRST_LIST_S: Final = 5.0  # how long a gateway waits for its Secret, before it is stored without
+
+_LOG = logging.getLogger("mesh.kubernetes")
+
+
+class Credentials:
+    """The referenced objects. A kind is watched from its first reference on, by a task in `nursery`."""
+
+    def __init__(self, client: KubeClient, nursery: trio.Nursery, changed: Callable[[], None]) -> None:
+        self._client = client
+        self._nursery = nursery
+        self._changed = changed
+        self._names: dict[str, Informer[Object]] = {}
+        self._referenced: Set[Origin] = frozenset()
+        self._read: dict[Origin, tuple[Object, Wanted | None]] = {}
+
+    async def wanted(self, referenced: Set[Origin]) -> list[Wanted]:
+        """Return the entries for those of the objects that exist. One that cannot be read keeps its entry."""
+        self._referenced = referenced
+        self._read = {origin: one for origin, one in self._read.items() if origin in referenced}
+        for kind in {one.kind for one in referenced} - self._names.keys():
+            self._names[kind] = Informer(self._client, CREDENTIAL_KINDS[kind], Object, only_names=True)
+            self._nursery.start_soon(self._follow, self._names[kind])
+            with trio.move_on_after(FIRST_LIST_S):
+                await self._names[kind].synced.wait()
+        found: list[Wanted | None] = []
+        is_reachable = True
+        for origin in sorted(referenced):
+            names = self._names[origin.kind]
+            named = names.objects.get(origin.key)
+            if named is None and names.synced.is_set():
+                self._read.pop(origin, None)
+                continue
+            if named and is_reachable and (origin not in self._read or self._read[origin][0] != named):
+                is_reachable = await self._fetch(origin, named)
+            found.append(
+                self._read[origin][1] if origin in self._read else Wanted(origin, Object(), resource_entry(origin))
+            )
+        return [one for one in found if one is not None]
+
+    async def _fetch(self, origin: Origin, named: Object) -> bool:
+        """Read an object's contents. Return False if the API server is unreachable."""
+        try:
+            content = await self._client.get(CREDENTIAL_KINDS[origin.kind], origin.key, Json)
+        except (ApiError, Unreachable, msgspec.DecodeError) as error:
+            _LOG.warning("cannot read %s: %s", origin, error)
+            return not isinstance(error, Unreachable)
+        self._read[origin] = named, wanted_credential(origin, named, content) if content else None
+        return True
+
+    async def _follow(self, names: Informer[Object]) -> None:
+        def note(before: Object | None, after: Object | None) -> None:
+            if (one := after or before) and Origin(names.kind.name, one.key) in self._referenced:
+                self._changed()
+
+        with names.listening(note):
+            await names.run()

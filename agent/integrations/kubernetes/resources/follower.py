@@ -1,0 +1,207 @@
+"""The loop that makes Mesh's resources equal to a cluster's. Each pass compares everything, so no change is lost."""
+
+import logging
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+import trio
+
+from agent.common.http.api_client import AgentError
+from agent.integrations.kubernetes.context import Context
+from agent.integrations.kubernetes.informer import Pending
+from agent.integrations.kubernetes.resources.credentials import Credentials
+from agent.integrations.kubernetes.resources.custom import CustomResources
+from agent.integrations.kubernetes.resources.status_writer import StatusWriter
+from mesh.errors import Unreachable
+from mesh.kubernetes.kinds import NAMESPACE, Key
+from mesh.kubernetes.objects import Object, Service
+from mesh.kubernetes.resources.cluster import Cluster, Origin
+from mesh.kubernetes.resources.conditions import Report
+from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, credentials_in
+from mesh.kubernetes.resources.gateway_api import GatewayObjects
+from mesh.kubernetes.resources.kinds import FOLLOWED
+from mesh.kubernetes.resources.ledger import ORIGIN_KEY, Change, Ledger, Result, Stored
+from mesh.kubernetes.resources.selection import select, settled_kinds
+from mesh.kubernetes.resources.status import Statuses
+from mesh.kubernetes.resources.unsupported import UNSUPPORTED, unsupported_objects
+from mesh.kubernetes.resources.wanted import Wanted
+from mesh.kubernetes.sync.to_mesh import is_synced
+from mesh.resources.istio.binding import ISTIO_GATEWAY
+
+FIRST_LISTS_S: Final = 10.0  # the first pass waits this long for all kinds, because resources depend on each other
+COALESCE_S: Final = 0.05
+MESH_CHANGES_S: Final = 1.0  # between reads of all entries, while others write many of them
+RETRY_S: Final = 2.0
+# The status of gateways has no blocking query. It is read at growing intervals after each change.
+POLL_FIRST_S: Final = 0.25
+POLL_LAST_S: Final = 10.0
+
+_AGENT_ERRORS: Final = (AgentError, Unreachable, msgspec.DecodeError)
+_LOG = logging.getLogger("mesh.kubernetes")
+
+
+async def follow_resources(context: Context) -> None:
+    """Store the cluster's custom resources in Mesh and write their status, until cancelled."""
+    async with trio.open_nursery() as nursery:
+        await _Follower(context, nursery).run()
+
+
+def _relevant_fields(service: Service) -> object:
+    """Return the parts of a Service on which routes and their status depend."""
+    return service.spec, service.metadata.annotations
+
+
+class _Follower:
+    def __init__(self, context: Context, nursery: trio.Nursery) -> None:
+        self._context = context
+        self._nursery = nursery
+        self._path = f"/v1/owners/kubernetes/{quote(context.config.cluster_name, safe='')}"
+        self._due = Pending[None]()
+        kinds = [kind for kind in FOLLOWED.values() if kind.api in context.config.apis]
+        self._ignored = FOLLOWED.keys() - {kind.name for kind in kinds}
+        self._custom = CustomResources(context.kube, kinds, self._wake)
+        others = (kind for kind in UNSUPPORTED.values() if kind.api in context.config.apis)
+        self._unsupported = CustomResources(context.kube, others, self._wake)
+        self._credentials = Credentials(context.kube, nursery, self._wake)
+        self._writer = StatusWriter(context.kube, self._custom.served)
+        self._ledger = Ledger()
+        self._is_ledger_stale = True
+        self._reports: Mapping[Origin, Report] = {}
+        self._poll_s = POLL_FIRST_S
+        self._poll_at = 0.0
+
+    def _wake(self) -> None:
+        self._due.add(None)
+
+    def _poll_soon(self) -> None:
+        self._poll_s, self._poll_at = POLL_FIRST_S, 0.0
+
+    async def run(self) -> None:
+        def note_namespace(_before: Object | None, _after: Object | None) -> None:
+            self._wake()
+
+        def note_service(before: Service | None, after: Service | None) -> None:
+            if before is None or after is None or _relevant_fields(before) != _relevant_fields(after):
+                self._wake()
+
+        for task in (
+            self._custom.run,
+            self._unsupported.run,
+            self._writer.run,
+            self._watch_mesh,
+            self._watch_exposures,
+        ):
+            self._nursery.start_soon(task)
+        with trio.move_on_after(FIRST_LISTS_S):
+            await self._custom.synced.wait()
+        with self._context.namespaces.listening(note_namespace), self._context.services.listening(note_service):
+            while True:
+                try:
+                    await self._pass()
+                except _AGENT_ERRORS as error:
+                    _LOG.warning("cannot store the custom resources in Mesh: %s", error)
+                    self._poll_at = trio.current_time() + RETRY_S
+                    await trio.sleep(RETRY_S)
+                with trio.move_on_at(self._poll_at):
+                    await self._due.take()
+                await trio.sleep(COALESCE_S)
+
+    async def _watch_mesh(self) -> None:
+        """Notice changes in Mesh: they can end a conflict, or undo the controller's work."""
+        index = 0
+        while True:
+            try:
+                _stored, index = await self._context.agent.wait(self._path, msgspec.Raw, index)
+            except _AGENT_ERRORS:
+                index = 0  # the pass reports the error
+                await trio.sleep(RETRY_S)
+            if index != self._ledger.index:
+                self._is_ledger_stale = True
+                self._wake()
+            await trio.sleep(MESH_CHANGES_S)
+
+    async def _watch_exposures(self) -> None:
+        while True:
+            await self._context.exposures.changed.take()
+            self._poll_soon()
+            self._wake()
+
+    async def _pass(self) -> None:
+        context, began_at = self._context, trio.current_time()
+        resources = {**{name: {} for name in self._ignored}, **self._custom.known()}
+        cluster = Cluster(
+            context.config.namespace,
+            resources,
+            context.namespaces.objects,
+            dict(context.services.objects),
+            context.config.gateways.shares_istio_ingress,
+            lambda service: context.config.sync.to_mesh and is_synced(service, context.config),
+        )
+        own = GatewayObjects(cluster)
+        wanted = select(cluster, own)
+        context.backends.replace(own.backends())
+        for name, resource, message in unsupported_objects(self._unsupported.known(), own, context.backends.keys):
+            context.events.warn(
+                self._unsupported.served(name) or UNSUPPORTED[name].latest, resource, "Unsupported", message
+            )
+        busy_s = trio.current_time() - began_at
+        wanted = [*await self._credentials.wanted(credentials_in(wanted, cluster)), *wanted]
+        await self._read_ledger()
+        if batch := self._ledger.next_batch(wanted, settled_kinds(cluster)):
+            await self._send(batch, wanted)
+            await self._read_ledger()
+            self._wake()
+        if trio.current_time() >= self._poll_at:
+            await self._read_reports(has_gateways=bool(own.gateways or cluster.of(ISTIO_GATEWAY)))
+        began_at = trio.current_time()
+        outcomes = {one.origin: self._ledger.outcome(one) for one in wanted}
+        for one in wanted:
+            if (outcome := outcomes[one.origin]) and outcome.rejection:
+                self._warn(one, *outcome.rejection)
+        statuses = Statuses(cluster, own, outcomes, self._reports, context.exposures.of)
+        self._writer.replace(statuses.changed(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")))
+        if not batch:  # each status that is written causes a pass, and those must leave time for other tasks
+            await trio.sleep(2 * (busy_s + trio.current_time() - began_at))
+
+    async def _read_ledger(self) -> None:
+        if not self._is_ledger_stale:
+            return
+        self._is_ledger_stale = False  # before the read, so that a change during it is not lost
+        try:
+            self._ledger.receive_stored(*await self._context.agent.wait(self._path, list[Stored], 0))
+        except _AGENT_ERRORS:
+            self._is_ledger_stale = True
+            raise
+        self._poll_soon()
+
+    async def _send(self, batch: Sequence[Change], wanted: Sequence[Wanted]) -> None:
+        try:
+            results = msgspec.json.decode(await self._context.agent.call("PUT", self._path, batch), type=list[Result])
+        finally:
+            self._is_ledger_stale = True
+        by_origin = {str(one.origin): one for one in wanted}
+        for change, result in zip(batch, results, strict=True):
+            self._ledger.receive_result(change, result)
+            if change.manifest is None and result.message:
+                _LOG.warning("cannot delete %s %s yet: %s", change.kind, change.name, result.message)
+            elif result.notes and (one := by_origin[change.meta[ORIGIN_KEY]]).origin.kind in FOLLOWED:
+                self._warn(one, "AppliedWithNotes", "; ".join(result.notes))
+
+    async def _read_reports(self, *, has_gateways: bool) -> None:
+        interval_s = self._poll_s if has_gateways else POLL_LAST_S
+        self._poll_s, self._poll_at = min(2 * interval_s, POLL_LAST_S), trio.current_time() + interval_s
+        try:
+            found = await self._context.agent.get("/v1/gateways", list[Report]) if has_gateways else []
+        except _AGENT_ERRORS:
+            self._is_ledger_stale = True  # so that no status comes from the former reports
+            raise
+        self._reports = {Origin(one.kind, Key(one.namespace, one.name)): one for one in found}
+
+    def _warn(self, wanted: Wanted, reason: str, message: str) -> None:
+        name = wanted.origin.kind
+        kind = self._custom.served(name) if name in FOLLOWED else CREDENTIAL_KINDS.get(name, NAMESPACE)
+        if kind:
+            self._context.events.warn(kind, wanted.subject, reason, message)

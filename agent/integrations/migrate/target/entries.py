@@ -1,0 +1,107 @@
+"""Writing of config entries, each after the entries that it depends on."""
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+from typing import Final, TypeVar
+
+from agent.common.definitions.access_faults import DENYING_EXTENSIONS
+from agent.common.definitions.config_entry import checked_config_entry, config_entry
+from agent.common.parsing.notices import collect_warnings
+from agent.common.parsing.strict_json import MalformedJson
+from agent.integrations.migrate.cluster import Cluster
+from agent.integrations.migrate.source import read_entries
+from agent.integrations.migrate.target.common import Policy, rejection
+from mesh.errors import InvalidRequest, Refused
+from mesh.migrate.consul.items import Body, Item, Result
+from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.private_keys import same_contents
+from mesh.model.replication import is_replicable
+from mesh.state.validation import intentions_of
+from mesh.traffic.fields import LenientTable
+
+T = TypeVar("T")
+
+_ORDER: Final = (
+    "mesh", "proxy-defaults", "service-defaults", "jwt-provider", SERVICE_INTENTIONS, "service-resolver",
+    "service-splitter", "service-router", "inline-certificate", "file-system-certificate", "api-gateway",
+)  # fmt: skip
+
+
+def entry_rank(name: str) -> int:
+    """Return the position of an entry, named `kind/name`, in the order of writes."""
+    kind = name.partition("/")[0]
+    return _ORDER.index(kind) if kind in _ORDER else len(_ORDER)
+
+
+def restricts_calls(item: Item) -> bool:
+    """Return whether the item is a config entry without which Mesh may allow calls that Consul denies."""
+    body = LenientTable(item.body)
+    return item.kind == "entry" and (
+        item.name.startswith(f"{SERVICE_INTENTIONS}/")
+        or (bool(item.problem) and item.name.startswith("service-defaults/"))  # its fields are unknown
+        or body.text("MutualTLSMode") == "strict"
+        or body.table("TransparentProxy").flag("MeshDestinationsOnly")
+        or any(one.text("Name") in DENYING_EXTENSIONS for one in body.tables("EnvoyExtensions"))
+    )
+
+
+def with_retries(things: list[T], attempt: Callable[[T], Result]) -> Iterator[Result]:
+    """Attempt each thing, and retry the rejected ones while others succeed, because entries refer to each other."""
+    while things:
+        failed = []
+        for thing in things:
+            result = attempt(thing)
+            if result.outcome == "rejected":
+                failed.append((thing, result))
+            else:
+                yield result
+        if len(failed) == len(things):
+            yield from (result for _, result in failed)
+            return
+        things = [thing for thing, _ in failed]
+
+
+def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Iterator[Result]:
+    """Write config entries. A dry run validates each on its own, and not against the others.
+
+    In a secondary datacenter, an entry that replicates is only compared. A write would override the primary's entry,
+    and hide its later changes.
+    """
+
+    @cache
+    def primary() -> str:
+        status = mesh.get("/v1/operator/replication", Body, {"brief": ""})
+        return str(status["PrimaryDatacenter"]) if status["Enabled"] else ""
+
+    @cache
+    def stored(kind: str) -> dict[str, Item]:
+        return {item.name.lower(): item for item in read_entries(mesh, kind)}
+
+    def write(item: Item) -> Result:
+        try:
+            with collect_warnings(lenient=False) as notices:
+                entry = checked_config_entry(item.body)
+            old = stored(entry.kind).get(item.name.lower())
+            outcome = policy.outcome(exists=old is not None, is_same=old is not None and _is_same(entry, old))
+        except (MalformedJson, InvalidRequest, Refused) as error:
+            return Result(item.name, "rejected", str(error))
+        if outcome != "unchanged" and is_replicable(entry) and primary():
+            override = "" if old is None else ", and delete any local override"
+            reason = f"this datacenter replicates it from {primary()}: import or mirror it there first{override}"
+            return Result(item.name, "rejected", reason)
+        cas = {"cas": 0 if old is None else old.index}
+        if policy.writes(outcome) and (reason := rejection(mesh, "PUT", "/v1/config", item.body, cas)):
+            return Result(item.name, "rejected", reason)
+        notes = "; ".join(filter(None, (item.note, *notices)))
+        return Result(item.name, outcome, notes if outcome in ("created", "updated") else "")
+
+    return with_retries(sorted(items, key=lambda item: entry_rank(item.name)), write)
+
+
+def _is_same(entry: ConfigEntry, stored: Item) -> bool:
+    with collect_warnings(lenient=True):  # an earlier release may have stored it
+        old = config_entry(stored.body)
+    if entry.kind != SERVICE_INTENTIONS:
+        return same_contents(entry, old)
+    new_rules, old_rules = ({rule.source: rule for rule in intentions_of(one)} for one in (entry, old))
+    return (new_rules, entry.meta) == (old_rules, old.meta)

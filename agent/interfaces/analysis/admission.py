@@ -1,0 +1,169 @@
+"""The decision of a destination's sidecar on a request, made with the configuration that is rendered for it."""
+
+from collections.abc import Container, Sequence
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.interfaces.analysis.decision_text import decision_reason
+from agent.interfaces.analysis.filters import config_of, connection_verdict, final_notes, run_filters
+from agent.system.net.addresses import LOOPBACK
+from mesh.authz import Verdict
+from mesh.effective.config import EffectiveConfig
+from mesh.errors import ProtocolError
+from mesh.http.head import RequestHead
+from mesh.http.path import PathRedirect, normalize_path
+from mesh.jwt.callers import Identified
+from mesh.jwt.rules import KeySource, Provider
+from mesh.model.ca import CaRoots
+from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
+from mesh.model.intention import Intention
+from mesh.model.remotes import RemoteCluster
+from mesh.names import ServiceRef
+from mesh.proxyconfig.inbound import inbound_listener, token_issuers, unverifiable_ports, with_tokens
+from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
+from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
+from mesh.proxyconfig.proxy_defaults import with_defaults
+
+BY_DEFAULT = "the default policy (no intention matches)"
+_ANY_PORT = 65535  # in place of a port that the catalog does not have: rendering needs one
+
+
+class Admission(msgspec.Struct, frozen=True):
+    """A sidecar's decision on an inbound request. Status 200 means that the request is forwarded.
+
+    `by` is the short name of the deciding rule or check. `reason` explains the decision as a clause.
+    """
+
+    status: int
+    by: str
+    reason: str = ""
+
+    def with_remark(self, remark: str) -> "Admission":
+        """Return the decision with a remark in parentheses, unless that is empty."""
+        if not remark:
+            return self
+        return Admission(self.status, f"{self.by} ({remark})", f"{self.reason} ({remark})")
+
+
+class InboundSidecar:
+    """The inbound listener of one sidecar of `service`, for the port `port_name` or else the default port.
+
+    `registered` is the sidecar's catalog entry, or None for a sidecar without labels and settings.
+    """
+
+    def __init__(
+        self,
+        service: str,
+        registered: Service | None,
+        *,
+        config: EffectiveConfig,
+        intentions: Sequence[Intention],
+        default_allow: bool,
+        port_name: str = "",
+        remotes: tuple[RemoteCluster, ...] = (),
+    ) -> None:
+        if registered is None or registered.kind == TERMINATING_KIND:  # that gateway applies the service's settings
+            registered = Service(service, service, port=_ANY_PORT)
+        self._service, self._port_name = service, port_name
+        self._proxy = with_defaults(registered.proxy or Proxy(service), config)
+        self._inputs = SidecarInputs(
+            host=HostInputs("", LOOPBACK, default_allow),
+            service=replace(registered, proxy=self._proxy),
+            application_port=_ANY_PORT,
+            roots=CaRoots(),
+            certificate_chain_pem="",
+            private_key_pem="",
+            intentions=tuple(intentions),
+            config=config,
+            upstreams={},
+            remotes=remotes,
+        )
+        self._rendered = self._render(self._inputs)
+
+    def _render(self, inputs: SidecarInputs) -> "_Rendered | None":
+        inbound = inbound_listener(inputs, self._proxy, [])
+        if inbound is None:
+            return None
+        issuers = token_issuers(inputs, inbound, [])
+        ports = with_tokens(inputs, self._proxy, inbound, issuers, []).ports
+        listener = next((one for one in ports if one.port_name == self._port_name), ports[0])
+        config = config_of(listener, self._service, ext_authz=inputs.workload.ext_authz)
+        assert config.authorization is not None
+        return _Rendered(config, config.authorization, issuers)
+
+    @property
+    def protocol(self) -> str:
+        """`http` if the listener reads requests, otherwise `tcp`."""
+        return self._rendered.listener.protocol if self._rendered else "tcp"
+
+    async def decide(
+        self, caller: ServiceRef, head: RequestHead, fetchable: Container[KeySource] = ()
+    ) -> tuple[Admission, str]:
+        """Return the decision, and the path and query that the application receives, if the listener forwards HTTP.
+
+        If the request has a JWT, keys are fetched, but only from `fetchable`: a caller must not choose the URLs and
+        files that the agent opens.
+        """
+        rendered = self._rendered
+        if rendered is None:
+            reason = f"the sidecar of {self._service} has no inbound listener"
+            return Admission(503, reason, reason), ""
+        if rendered.listener.protocol != "http":
+            return self._decide_connection(caller, rendered), ""
+        head = head.copy()
+        try:
+            head.path = normalize_path(head.path, rendered.listener.http.path_policy)
+        except ProtocolError as error:
+            return Admission(400, f"path normalization: {error}", f"path normalization failed ({error})"), ""
+        except PathRedirect as redirect:
+            effect = f"redirects to {redirect.path.decode()}"
+            return Admission(307, f"path normalization, which {effect}", f"path normalization {effect}"), ""
+        decision = await self._decide_request(caller, head, rendered, fetchable)
+        return decision, head.target.decode(errors="replace") if decision.status == 200 else ""
+
+    def _decide_connection(self, caller: ServiceRef, rendered: "_Rendered") -> Admission:
+        inputs, listener = self._inputs, rendered.listener
+        verdict = connection_verdict(rendered.rules, caller)
+        default_port = self._proxy.local_service_port or _ANY_PORT
+        unverifiable = unverifiable_ports(inputs.config, inputs.workload, self._proxy, default_port)
+        if not verdict.allowed and listener.port_name in unverifiable:
+            reason = f"a RequestAuthentication selects {self._service}, but its protocol is not HTTP"
+            return Admission(403, "a RequestAuthentication, which needs protocol http", reason)
+        return self._describe_verdict(verdict, caller)
+
+    async def _decide_request(
+        self, caller: ServiceRef, head: RequestHead, rendered: "_Rendered", fetchable: Container[KeySource]
+    ) -> Admission:
+        call, failures = await run_filters(rendered.rules, caller, head, rendered.issuers, fetchable)
+        rejection, problem = jwt_outcome(call.jwt, failures)
+        if rejection is not None:
+            return rejection
+        assert call.verdict is not None
+        decision = self._describe_verdict(call.verdict, caller)
+        notes = (*call.notes, *final_notes(rendered.rules, None, head))
+        return decision.with_remark("; ".join(notes) if decision.status == 200 else problem)
+
+    def _describe_verdict(self, verdict: Verdict, caller: ServiceRef) -> Admission:
+        by = verdict.rule or BY_DEFAULT
+        reason = decision_reason(verdict, caller.name, self._service, self._inputs.intentions)
+        if verdict.audit_denied:
+            return Admission(200, f"audit mode, which only reports the denial by {by}", reason)
+        return Admission(200 if verdict.allowed else 403, by, reason)
+
+
+class _Rendered(NamedTuple):
+    """The listener of one port, its rules, and its sidecar's JWT issuers."""
+
+    listener: ListenerConfig
+    rules: AuthorizationConfig
+    issuers: tuple[Provider, ...]
+
+
+def jwt_outcome(jwt: Identified | None, failures: Sequence[str]) -> tuple[Admission | None, str]:
+    """Return the rejection of a request's JWTs, if any, and otherwise why one was ignored."""
+    if jwt is None or jwt.refusal is None:
+        return None, "; ".join(filter(None, (jwt.problem if jwt else "", *failures)))
+    details = "; ".join((str(jwt.refusal), *failures))
+    return Admission(jwt.refusal.status, f"JWT validation: {details}", f"JWT validation failed ({details})"), ""

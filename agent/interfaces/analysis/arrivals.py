@@ -1,0 +1,169 @@
+"""The authorization of an explained request at each instance that can receive it."""
+
+from collections.abc import Container, Iterable, Sequence
+from typing import NamedTuple
+
+from agent.cluster.state.backend import Backend
+from agent.host.sidecars.registered import intentions_of
+from agent.interfaces.analysis.admission import Admission, InboundSidecar
+from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.route_choice import Share
+from mesh.effective.config import EffectiveConfig
+from mesh.errors import PermissionDenied
+from mesh.http.head import RequestHead
+from mesh.jwt.rules import KeySource
+from mesh.model.check import ServiceHealth
+from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.destinations import remote_label
+from mesh.model.intention import WILDCARD, Intention
+from mesh.model.query import ListIntentions, ReadOptions
+from mesh.model.remotes import Origin
+from mesh.names import ServiceRef, fold
+from mesh.proxy.sidecar_config import VIA
+from mesh.proxyconfig.endpoints import endpoint_id
+from mesh.resources.names import labels_of
+from mesh.state import validation
+
+ARRIVALS_MAX = 16  # the distinct sidecars and requests that one explanation authorizes; each may fetch JWT keys
+UNKNOWN_STATUS = 0  # of a decision that the token may not see, or that is beyond ARRIVALS_MAX
+_LOCAL = Origin()
+
+
+class Arrival(NamedTuple):
+    """A sidecar's protocol and decision, and the path that its application receives in an HTTP request."""
+
+    protocol: str
+    admission: Admission
+    path: str = ""
+
+
+class Intentions:
+    """The intentions that a token may read, as if the proposed config entries were stored."""
+
+    def __init__(self, backend: Backend, proposed: Iterable[ConfigEntry]) -> None:
+        self._backend = backend
+        self._proposed = {
+            fold(one.name): validation.intentions_of(one) for one in proposed if one.kind == SERVICE_INTENTIONS
+        }
+        self._stored: dict[str, tuple[Intention, ...] | None] = {}
+
+    async def of(self, service: str) -> tuple[Intention, ...] | None:
+        """Return the intentions whose destination matches a service, or None if the token may not read them."""
+        if service not in self._stored:
+            try:
+                self._stored[service] = (await self._backend.read(intentions_of(service), ReadOptions())).value
+            except PermissionDenied:
+                self._stored[service] = None
+        stored = self._stored[service]
+        if stored is None:
+            return None
+        proposed = (one for name in dict.fromkeys((fold(service), WILDCARD)) for one in self._proposed.get(name, ()))
+        return (*proposed, *(one for one in stored if fold(one.destination) not in self._proposed))
+
+    async def all(self) -> tuple[Intention, ...] | None:
+        """Return all intentions, or None if ACLs hide some."""
+        stored = await self._backend.read(ListIntentions(), ReadOptions())
+        kept = (one for one in stored.value if fold(one.destination) not in self._proposed)
+        return None if stored.meta.is_less else (*kept, *(one for some in self._proposed.values() for one in some))
+
+
+def hidden_decision(service: str) -> Admission:
+    """Return the placeholder for a decision that the token may not see."""
+    reason = f"the token lacks intention:read on {service}"
+    return Admission(UNKNOWN_STATUS, reason, reason)
+
+
+class Arrivals:
+    """The decisions on one caller's request. `from_http` is true if the caller's sidecar proxies it as HTTP."""
+
+    def __init__(
+        self,
+        caller: ServiceRef,
+        located: Located,
+        config: EffectiveConfig,
+        intentions: Intentions,
+        *,
+        default_allow: bool,
+        from_http: bool,
+        fetchable: Container[KeySource],
+    ) -> None:
+        self.caller, self._located, self._config, self._intentions = caller, located, config, intentions
+        self._default_allow, self.from_http, self._fetchable = default_allow, from_http, fetchable
+        self._budget = ARRIVALS_MAX
+
+    def in_cluster(
+        self, located: Located, config: EffectiveConfig, intentions: Intentions, *, default_allow: bool
+    ) -> "Arrivals":
+        """Return the decisions on the same request in another cluster. That cluster adds no sources of JWT keys."""
+        return Arrivals(
+            self.caller,
+            located,
+            config,
+            intentions,
+            default_allow=default_allow,
+            from_http=self.from_http,
+            fetchable=self._fetchable,
+        )
+
+    async def at_instances(self, share: Share, services: Iterable[str], origin: Origin = _LOCAL) -> dict[str, Arrival]:
+        """Return the decisions by endpoint ID, for the target's endpoints among the instances of these services.
+
+        `origin` is the caller's name for the cluster of these instances.
+        """
+        instances = ((name, row) for name in services for row in self._located.instances[name])
+        rows = {remote_label(endpoint_id(row), origin): (name, row) for name, row in instances}
+        by_settings: dict[object, Arrival] = {}
+        found = {}
+        for endpoint in sorted(share.target.endpoints, key=lambda one: (not one.healthy, one.priority)):
+            found_row = rows.get(endpoint.id.partition(VIA)[0] if origin else endpoint.id)
+            if found_row is None:
+                continue
+            service, row = found_row
+            key = service, _settings(service, row)
+            if key not in by_settings and self._budget:
+                self._budget -= 1
+                by_settings[key] = await self.at(service, row, share.head, share.target.port_name)
+            if key in by_settings:
+                found[endpoint.id] = by_settings[key]
+        return found
+
+    async def at(self, service: str, row: ServiceHealth | None, head: RequestHead, port_name: str = "") -> Arrival:
+        """Return the decision of one sidecar. `row` is None if none is registered, or if the token may read none."""
+        intentions = await self._intentions.of(service)
+        sidecar = InboundSidecar(
+            service,
+            row.service if row else None,
+            config=self._config,
+            intentions=intentions or (),
+            default_allow=self._default_allow,
+            port_name=port_name,
+            remotes=self._located.remotes.clusters,
+        )
+        if intentions is None:
+            return Arrival(sidecar.protocol, hidden_decision(service))
+        admission, path = await sidecar.decide(self.caller, head, self._fetchable)
+        if admission.status == 403 and self.from_http and sidecar.protocol != "http":
+            admission = Admission(503, admission.by, admission.reason).with_remark("the connection is closed")
+        policies = self._config.policies
+        if not row and service in self._located.filtered and (policies.policies or policies.authentications):
+            admission = admission.with_remark(
+                "the token cannot read the service's instances, so resources that select it by label may be missing"
+            )
+        return Arrival(sidecar.protocol, admission, path)
+
+
+def strictest_decision(arrivals: Sequence[tuple[str, Arrival]]) -> Arrival:
+    """Return the first denial among decisions by endpoint ID. It names its instance if others allow the request."""
+    denials = [(name, one) for name, one in arrivals if one.admission.status != 200]
+    denials.sort(key=lambda pair: pair[1].admission.status == UNKNOWN_STATUS)
+    name, first = (denials or arrivals)[0]
+    if len(denials) in (0, len(arrivals)):
+        return first
+    return first._replace(admission=first.admission.with_remark(f"at {name}; other instances allow it"))
+
+
+def _settings(service: str, row: ServiceHealth) -> object:
+    """Return the parts of a sidecar's registration that its decisions depend on."""
+    own, proxy = row.service, row.service.proxy
+    ports = (proxy.local_service_port, proxy.local_service_ports, str(proxy.config.get("protocol"))) if proxy else ()
+    return labels_of(service, own.meta, own.tags).pairs, ports

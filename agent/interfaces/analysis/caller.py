@@ -1,0 +1,52 @@
+"""The caller that `mesh explain` is asked about: a service, or its instances in one namespace."""
+
+from typing import NamedTuple
+
+from agent.interfaces.analysis.located import Located
+from mesh.model.check import ServiceHealth
+from mesh.model.workload_identity import declared_identity
+from mesh.names import ServiceRef, fold, qualified_name
+from mesh.resources.names import Labels, is_qualified, labels_of, meta_namespace
+
+
+class Caller(NamedTuple):
+    """A calling service and its instances. The explanation is for the first instance, whose identity is `identity`.
+
+    `namespace` is the one whose resources route its requests. `remark` is set if other instances have other identities.
+    """
+
+    service: str
+    namespace: str
+    identity: ServiceRef
+    instances: tuple[ServiceHealth, ...]
+    remark: str = ""
+
+    @property
+    def labels(self) -> Labels:
+        """The first instance's labels, which routes can match."""
+        if not self.instances:
+            return labels_of(self.service, {})
+        own = self.instances[0].service
+        return labels_of(self.service, own.meta, own.tags)
+
+
+async def find_caller(text: str, located: Located) -> Caller:
+    """Resolve `SERVICE` or `SERVICE.NAMESPACE`. A service whose own name has a dot takes precedence."""
+    service, namespace = text, ""
+    await located.read((text,))
+    name, _dot, suffix = text.rpartition(".")
+    if name and suffix and not located.instances[text]:
+        qualified = qualified_name(name, suffix)
+        await located.read((name, qualified))
+        is_in_namespace = any(meta_namespace((row.service.meta,)) == suffix for row in located.instances[name])
+        if not is_in_namespace and is_qualified(qualified, located.homes):
+            service, namespace = qualified, suffix
+        elif located.instances[name]:
+            service, namespace = name, suffix
+    rows = tuple(row for row in located.instances[service] if namespace in ("", meta_namespace((row.service.meta,))))
+    if not rows:
+        return Caller(service, namespace or meta_namespace(()), ServiceRef(fold(service), fold(namespace)), ())
+    first, *others = (declared_identity(service, row.service.meta) for row in rows)
+    namespace = meta_namespace((rows[0].service.meta,))
+    remark = f"for {rows[0].service.service_id} in {namespace}; other instances of {service} have other identities"
+    return Caller(service, namespace, first, rows, remark if any(one != first for one in others) else "")

@@ -1,0 +1,66 @@
+"""Checks of the callers that an AuthorizationPolicy names, against the sidecars in the catalog."""
+
+from collections.abc import Iterable, Iterator
+
+from msgspec.structs import replace
+
+from agent.interfaces.analysis.workloads import Workloads
+from mesh.authz.policy_rules import PolicyRule
+from mesh.authz.principals import Principal
+from mesh.model.intention import WILDCARD
+from mesh.model.workload_identity import DEFAULT_NAMESPACE, account_of, declared_identity
+from mesh.names import ServiceRef
+
+
+class KnownCallers:
+    """The identities that sidecars declare, indexed by the names under which a principal can refer to them."""
+
+    def __init__(self, workloads: Workloads) -> None:
+        self._services = workloads.names
+        self._by_name: dict[str, set[ServiceRef]] = {}
+        self._on_older_agents: dict[str, ServiceRef] = {}  # by node and service
+        for workload in workloads.all:
+            caller = declared_identity(workload.service, workload.labels)
+            if caller.namespace == DEFAULT_NAMESPACE and not caller.service_account:
+                caller = replace(caller, namespace="")  # labels have this value also if none is declared
+            elif workload.release != "current":
+                self._on_older_agents[f"{workload.node} ({workload.service})"] = caller
+            for name in (caller.name, account_of(caller)):
+                self._by_name.setdefault(name, set()).add(caller)
+
+    def services(self, principal: Principal) -> set[str]:
+        """Return the services that a principal with one name matches. A service without a sidecar counts by name."""
+        callers = self._by_name.get(principal.name)
+        if callers is None:
+            return {principal.name} & self._services
+        return {one.name for one in callers if principal.matches(one, if_unknown=False)}
+
+    def unmatched(self, rules: Iterable[PolicyRule]) -> set[str]:
+        """Return the principals in the rules that name one caller and match none, as `namespace/name`."""
+        named = (one for rule in rules for negated in (False, True) for one in rule.named_callers(negated=negated))
+        return {f"{one.namespace}/{one.name}".removeprefix("*/") for one in named if not self.services(one)}
+
+    def declaring(self, names: Iterable[str]) -> set[str]:
+        """Return those of the names under which some sidecar declares a namespace or a service account."""
+        return {name for name in names if any(one.namespace for one in self._by_name.get(name, ()))}
+
+    def without_namespace(self, rules: Iterable[PolicyRule]) -> set[str]:
+        """Return the sidecars whose agents are too old to obtain the declared namespace, if that changes a match."""
+        principals = set(_principals(rules)) if self._on_older_agents else set()
+        return {
+            host
+            for host, caller in self._on_older_agents.items()
+            for one in principals
+            if one.matches(caller, if_unknown=False) != one.matches(ServiceRef(caller.name), if_unknown=False)
+        }
+
+
+def matched_by_name(rules: Iterable[PolicyRule]) -> set[str]:
+    """Return the services that a policy from before namespaces still keeps out by name."""
+    return {name for rule in rules for one in rule.callers for name in (*one.named, *one.excluded)} - {WILDCARD}
+
+
+def _principals(rules: Iterable[PolicyRule]) -> Iterator[Principal]:
+    for rule in rules:
+        for one in (*rule.when_caller, *(one for callers in rule.callers for one in callers.principals)):
+            yield from one.values

@@ -1,0 +1,570 @@
+"""The checks of `mesh check` that evaluate an agent's API responses."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+
+from agent.common.parsing.error_texts import Cause, cause_of, failing_check_in, name_in
+from agent.interfaces.analysis.checks.finding import Finding, Level, config_finding
+from agent.interfaces.analysis.traffic_metrics import Traffic
+from mesh.model import check
+from mesh.names import fold
+
+FILES_FEW: Final = 8192  # each connection uses a file descriptor, and a sidecar has thousands
+DISK_SHARE_LOW, DISK_SHARE_LAST = 0.1, 0.02
+DISK_LOW, DISK_LAST = 2 * 2**30, 200 * 2**20  # bytes; a large disk can be nearly full and still have enough space
+MEMORY_SHARE_LOW: Final = 0.05
+ROOT_DAYS_LOW: Final = 30
+GIVEN_DAYS_LOW: Final = 30  # for certificate files that an operator replaces manually
+RENEWED_DAYS_LOW: Final = 10  # an agent renews its certificate 12 days before it expires
+NAMES_MAX: Final = 10
+_ALIVE, _FAILED = 1, 4
+_ENVOY_TOKEN_FIX: Final = "restart Envoy with a token that has service:write on its service; in Nomad, restart the job"
+_REGISTRATION_FIX: Final = "correct the registration; `mesh proxy-config listeners` shows the active listeners"
+_PROXY_FIXES: Final = {
+    Cause.PORT_IN_USE: (
+        "stop the program that uses the port (see `ss -ltnp`), or register the service with another port"
+    ),
+    Cause.ENVOY_REJECTED: "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy",
+    Cause.ENVOY_DENIED: _ENVOY_TOKEN_FIX,
+    Cause.NO_ENVOY: "",  # see `_envoy_fix`
+    Cause.SEVERAL_ENVOYS: (
+        "give each Envoy a registration of its own; `mesh proxy-config envoy` lists the connected ones"
+    ),
+    Cause.CERTIFICATE_DENIED: (
+        "grant the permission to the service's token, correct its metadata, or finish upgrading the servers"
+    ),
+    Cause.REMOTE_UPSTREAM: "see the hop that fails: mesh explain -from SERVICE -to ",
+    Cause.NO_VIRTUAL_IP: (
+        "call the others through upstreams with a local_bind_port, or have peers export fewer services"
+    ),
+    Cause.STARTING: (
+        "a sidecar starts within seconds; if this lasts, look for the cause in the agent's log: mesh monitor"
+    ),
+}
+
+
+class AgentSelf(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/agent/self."""
+
+    debug_config: dict[str, Any]
+    stats: dict[str, dict[str, str]]
+
+
+class Usage(msgspec.Struct, frozen=True):
+    """Disk or memory usage."""
+
+    total: int
+    free: int
+    path: str = ""
+    inodes_total: int = msgspec.field(name="inodesTotal", default=0)
+    inodes_free: int = msgspec.field(name="inodesFree", default=0)
+    available: int = 0
+
+
+class HostResponse(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/agent/host."""
+
+    memory: Usage | None
+    disk: Usage | None
+
+
+class Member(msgspec.Struct, rename="pascal", frozen=True):
+    """An item of /v1/agent/members."""
+
+    name: str
+    status: int
+    tags: dict[str, str]
+
+
+class Server(msgspec.Struct, rename="pascal", frozen=True):
+    """A server in the autopilot health response."""
+
+    name: str
+    healthy: bool
+    voter: bool
+    serf_status: str
+    read_replica: bool = False
+
+
+class Health(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/operator/autopilot/health."""
+
+    failure_tolerance: int
+    servers: tuple[Server, ...]
+
+
+class Certified(msgspec.Struct, rename="pascal", frozen=True):
+    """An agent's certificate status in /v1/operator/tls."""
+
+    node: str
+    status: str
+    speaks: str
+
+
+class AgentsTls(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/operator/tls."""
+
+    required: bool
+    gossip_encrypted: bool
+    members: tuple[Certified, ...]
+    guards_servers: bool = msgspec.field(name="ServersByToken", default=True)
+    revoked: tuple[str, ...] = ()
+
+
+class Mode(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/acl/mode."""
+
+    mode: str
+    default_policy: str = "deny"
+
+
+class Replication(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/acl/replication."""
+
+    enabled: bool
+    source_datacenter: str
+    last_success: datetime
+    last_error: datetime
+    last_error_message: str = ""
+
+
+class Root(msgspec.Struct, rename="pascal", frozen=True):
+    """A root certificate of the service CA."""
+
+    active: bool
+    not_after: datetime
+    issuer_chain: tuple[str, ...] = ()
+
+
+class Roots(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/connect/ca/roots."""
+
+    roots: tuple[Root, ...] | None
+
+
+class Service(msgspec.Struct, rename="pascal", frozen=True):
+    """A service's health in /v1/mesh/overview."""
+
+    name: str
+    critical: int
+    instances: int
+    why: str
+    in_mesh: bool = True
+    failing_check: str | None = None  # agents before 0.4.0 send neither
+    failing_node: str = ""
+
+
+class Overview(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/mesh/overview."""
+
+    services: tuple[Service, ...]
+
+
+class CatalogNode(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/catalog/node/:node, with the services by ID."""
+
+    services: dict[str, Any] | None = None
+
+
+class Problem(msgspec.Struct, rename="pascal", frozen=True):
+    """A problem with a proxy's configuration."""
+
+    proxy_id: str
+    reason: str
+    service: str = ""
+
+
+class Envoy(msgspec.Struct, rename="pascal", frozen=True):
+    """An external proxy."""
+
+    proxy_id: str
+    approximations: tuple[str, ...]
+
+
+class Proxies(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/agent/proxy/config."""
+
+    problems: tuple[Problem, ...]
+    envoys: tuple[Envoy, ...] = ()
+
+
+class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
+    """One row of /v1/resources/analysis."""
+
+    code: str
+    subject: str
+    text: str
+    advice: str
+
+
+def check_agent(own: AgentSelf) -> Iterator[Finding]:
+    """Check the agent's latest reload, clock offset, open-file limit and gossip health."""
+    if error := own.stats.get("reload", {}).get("last_error"):
+        text = f"the latest reload failed, so the agent still uses its earlier configuration: {error}"
+        yield Finding("agent", "reload", "failure", text, "correct the configuration, and run `mesh reload`")
+    runtime = own.stats.get("runtime", {})
+    behind_s = float(runtime.get("clock_behind_s", 0))
+    if behind_s:
+        side = "behind" if behind_s > 0 else "ahead of"
+        text = f"this host's clock is {abs(behind_s):.0f} s {side} the servers' clock"
+        yield Finding("agent", "clock", "failure", text, "timedatectl set-ntp true")
+    else:
+        yield Finding("agent", "clock", "well", "in sync with the servers")
+    yield files_finding("agent", int(runtime.get("files_max", FILES_FEW)))
+    score = int(own.stats.get("serf_lan", {}).get("health_score", 0))
+    if score:
+        text = f"gossip probes time out (health score {score}): the agent is overloaded, or 8301/udp is blocked"
+        yield Finding("agent", "gossip", "warning", text, "open port 8301, tcp and udp, between all hosts")
+    else:
+        yield Finding("agent", "gossip", "well", "healthy")
+
+
+def files_finding(group: str, limit: int) -> Finding:
+    text = f"the limit is {limit} (files and connections)"
+    if limit >= FILES_FEW:
+        return Finding(group, "files", "well", text)
+    return Finding(group, "files", "warning", text, "set LimitNOFILE=65536 in the agent's systemd unit and restart it")
+
+
+def check_host(answer: HostResponse) -> Iterator[Finding]:
+    """Check the free disk space and memory on the agent's host."""
+    if answer.disk is not None:
+        yield check_disk("agent", answer.disk)
+    if answer.memory is not None and answer.memory.total:
+        share = answer.memory.available / answer.memory.total
+        level: Level = "warning" if share < MEMORY_SHARE_LOW else "well"
+        fix = "find the processes that use the most memory: ps aux --sort=-rss" if level != "well" else ""
+        yield Finding("agent", "memory", level, f"{share:.0%} available", fix)
+
+
+def check_disk(group: str, disk: Usage) -> Finding:
+    """Check free space and inodes. A server stops when it cannot write to its disk."""
+    free, text = disk.free / max(1, disk.total), f"{disk.path}: {disk.free / 2**30:.1f} GiB free"
+    if disk.inodes_total and disk.inodes_free / disk.inodes_total < DISK_SHARE_LAST:
+        return Finding(group, "disk", "failure", f"{disk.path}: almost no free inodes", f"df -i {disk.path}")
+    if (free < DISK_SHARE_LAST and disk.free < DISK_LOW) or disk.free < DISK_LAST:
+        return Finding(group, "disk", "failure", text, f"free up space: du -xh {disk.path} | sort -h | tail")
+    if (free < DISK_SHARE_LOW and disk.free < 5 * DISK_LOW) or disk.free < DISK_LOW:
+        return Finding(group, "disk", "warning", text, f"free up space: du -xh {disk.path} | sort -h | tail")
+    return Finding(group, "disk", "well", text)
+
+
+def check_leader(leader: str) -> Finding:
+    """Check that the cluster has a leader. `leader` is the response of /v1/status/leader."""
+    if leader:
+        return Finding("cluster", "leader", "well", leader)
+    text = "no leader, so writes fail: a majority of the servers is not running, or an election is in progress"
+    return Finding(
+        "cluster",
+        "leader",
+        "failure",
+        text,
+        "start the missing servers; a new cluster needs -bootstrap-expect",
+    )
+
+
+def check_servers(health: Health, *, is_for_trying: bool) -> Iterator[Finding]:
+    """Check server health and failure tolerance.
+
+    `is_for_trying` is true for an agent in -dev mode, where a failure tolerance of zero is not a problem.
+    """
+    ill = [server for server in health.servers if not server.healthy and (server.voter or not server.read_replica)]
+    if ill:
+        yield _check_unhealthy(ill, health.failure_tolerance)
+    yield from _check_replicas([server for server in health.servers if server.read_replica])
+    voters = sum(server.voter for server in health.servers)
+    if health.failure_tolerance or is_for_trying:
+        yield Finding("cluster", "losses", "well", f"{health.failure_tolerance} of {voters} servers can fail")
+    else:
+        text = f"0, so the cluster loses quorum if one more server fails (voters: {voters})"
+        fix = "run three servers: mesh agent -server" if voters < 3 else "restore the unhealthy servers"
+        yield Finding("cluster", "losses", "warning", text, fix)
+
+
+def _check_unhealthy(servers: Sequence[Server], tolerance: int) -> Finding:
+    down = [one.name for one in servers if one.serf_status != "alive"]
+    lagging = [one.name for one in servers if one.serf_status == "alive"]
+    texts, fixes = [], []
+    if down:
+        texts.append(f"{list_names(down)}: down")
+        fixes.append(f"start the agent on {list_names(down)}, or replace the server")
+    if lagging:
+        texts.append(f"{list_names(lagging)}: running, but unreachable for the leader or too far behind it")
+        fixes.append(f"open the server port (8300) of {list_names(lagging)}, and check the load and disk there")
+    text = "; ".join((*texts, f"the failure tolerance is now {tolerance or 'zero'}"))
+    return Finding("cluster", "servers", "failure", text, "; ".join(fixes))
+
+
+def _check_replicas(replicas: Sequence[Server]) -> Iterator[Finding]:
+    if voting := [server.name for server in replicas if server.voter]:
+        text = f"{list_names(voting)}: configured as a read replica, but still needed as a voter"
+        yield Finding("cluster", "replicas", "warning", text, "start or add voting servers, or remove read_replica")
+    elif ill := [server.name for server in replicas if not server.healthy]:
+        text = f"{list_names(ill)}: down, or too far behind the leader; the quorum is not affected"
+        yield Finding("cluster", "replicas", "warning", text, "read the logs of these read replicas")
+    elif replicas:
+        yield Finding("cluster", "replicas", "well", f"{len(replicas)} healthy")
+
+
+def check_members(members: Sequence[Member]) -> Iterator[Finding]:
+    """Check for wrong clocks, failed members and mixed versions."""
+    if clocks := [text for member in members if member.status == _ALIVE and (text := _wrong_clock(member))]:
+        text = f"the clock differs from the cluster's time on {list_names(sorted(clocks))}"
+        yield Finding("cluster", "clocks", "warning", text, "on each of these hosts: timedatectl set-ntp true")
+    lost = sorted(member.name for member in members if member.status == _FAILED)
+    if lost:
+        fix = f"restart the agent, or remove it permanently: mesh force-leave {lost[0]}"
+        yield Finding("cluster", "members", "warning", f"{len(lost)} failed: {list_names(lost)}", fix)
+    else:
+        yield Finding("cluster", "members", "well", f"{sum(one.status == _ALIVE for one in members)} alive")
+    versions = Counter(one.tags.get("mesh") or one.tags.get("build", "") for one in members if one.status == _ALIVE)
+    if len(versions) > 1:
+        text = ", ".join(f"{count} on {version}" for version, count in sorted(versions.items()))
+        yield Finding("cluster", "versions", "warning", text, "upgrade the older agents, servers first")
+    else:
+        yield Finding("cluster", "versions", "well", "".join(versions))
+
+
+def _wrong_clock(member: Member) -> str:
+    behind = member.tags.get("clock", "")
+    return behind and f"{member.name} ({behind.lstrip('-')} s {'ahead' if behind.startswith('-') else 'behind'})"
+
+
+def check_agents_tls(tls: AgentsTls) -> Iterator[Finding]:
+    """Check that agents need a certificate to join and that gossip is encrypted."""
+    waiting = [one.node for one in tls.members if one.status == "alive" and one.speaks != "certified"]
+    if tls.required and tls.gossip_encrypted and not tls.guards_servers:
+        text = "certificates are required, but the gossip key is enough to add a server, which receives every secret"
+        yield Finding("access", "machines", "warning", text, "mesh secure")
+    elif tls.required:
+        yield Finding("access", "machines", "well", "certificates are required")
+    elif waiting:
+        text = (
+            f"any host can join or query the servers, and these agents have no certificate yet: {list_names(waiting)}"
+        )
+        yield Finding("access", "machines", "warning", text, "upgrade these agents, then run: mesh secure")
+    else:
+        text = "not required: anyone who can reach port 8300 of a server can read and change all data"
+        yield Finding("access", "machines", "warning", text, "mesh secure")
+    if tls.gossip_encrypted:
+        yield Finding("access", "gossip", "well", "encrypted")
+    else:
+        text = "not encrypted: anyone who can reach port 8301 can join as a member"
+        yield Finding("access", "gossip", "warning", text, "set `encrypt` on all agents to a key from: mesh keygen")
+
+
+def check_revoked(tls: AgentsTls) -> Iterator[Finding]:
+    """Report revoked nodes that are still live members. Servers reject them, but they have the gossip key."""
+    running = sorted({one.node for one in tls.members if one.status == "alive"} & set(tls.revoked))
+    if running:
+        text = f"{list_names(running)}: still running, with the gossip key and the certificates of its services"
+        fix = (
+            f"disconnect the host, then run `mesh force-leave {running[0]}` and `mesh tls renew-secrets`; to readmit "
+            "it, remove its agent-identity.json and restart it with a join token"
+        )
+        yield Finding("access", "revoked", "warning", text, fix)
+
+
+def check_acl_mode(answer: Mode) -> Finding:
+    """Check that ACLs are enforced with a default policy of deny."""
+    if answer.mode == "deny" and answer.default_policy == "allow":
+        text = "requests need no token, because the default policy is allow"
+        return Finding("access", "callers", "warning", text, "mesh acl mode -default-policy=deny")
+    if answer.mode == "deny":
+        return Finding("access", "callers", "well", "enforced; requests need a token")
+    if answer.mode == "warn":
+        text = "in warn mode and NOT enforced"
+        return Finding("access", "callers", "warning", text, "mesh acl suggest, then: mesh acl mode deny")
+    text = "off: anyone who can reach port 8500 of an agent has full access"
+    return Finding("access", "callers", "warning", text, "mesh acl mode warn")
+
+
+def check_replication(answer: Replication) -> Iterator[Finding]:
+    """Check that ACL replication from the primary datacenter works, if it is enabled."""
+    if not answer.enabled:
+        return
+    if answer.last_error > answer.last_success:
+        text = f"replication from {answer.source_datacenter} fails, so tokens may be stale: {answer.last_error_message}"
+        yield Finding("access", "tokens", "warning", text, "check that its servers are reachable: mesh members -wan")
+    else:
+        yield Finding("access", "tokens", "well", f"tokens are replicated from {answer.source_datacenter}")
+
+
+def check_calls(own: AgentSelf) -> Finding:
+    """Return a warning if the queried agent allows calls that match no intention, and an OK finding otherwise."""
+    if own.debug_config.get("DefaultIntentionPolicy") == "deny":
+        return Finding("access", "services", "well", "calls between services are denied by default")
+    text = "calls between services are allowed unless an intention denies them"
+    return Finding("access", "services", "warning", text, 'set default_intention_policy = "deny" on the servers')
+
+
+def check_policies(rows: Sequence[Analyzed]) -> Iterator[Finding]:
+    """Report every problem that `mesh analyze` finds."""
+    found = [config_finding(one.code, one.subject, one.text, one.advice) for one in rows]
+    yield from found
+    if not any(one.group == "access" for one in found):
+        yield Finding("access", "policies", "well", "no problem found")
+
+
+def check_roots(answer: Roots, now: datetime) -> Finding:
+    """Check that the service CA has an active root that does not expire soon."""
+    active = next((root for root in answer.roots or () if root.active), None)
+    if active is None:
+        text = "there is no CA yet, so services cannot get certificates"
+        return Finding(
+            "certificates", "services", "failure", text, "look for the cause in the leader's log: mesh monitor"
+        )
+    if active.issuer_chain:
+        fix = "have your CA sign a new request from `mesh connect ca csr`, then run `mesh connect ca import`"
+        return _expiry_finding("services", "the intermediate CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
+    fix = "run `mesh tls renew-secrets`, or configure a new root of your own"
+    return _expiry_finding("services", "the root CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
+
+
+def check_own_certificate(own: AgentSelf, now: datetime) -> Iterator[Finding]:
+    """Check the expiry of the agent's certificate, if it has one."""
+    shown = own.stats.get("certificate", {})
+    if "not_after" in shown:
+        days_low, fix = RENEWED_DAYS_LOW, "find out why renewal fails: mesh monitor"
+        if shown.get("is_given") == "true":
+            days_low, fix = GIVEN_DAYS_LOW, "replace the files of tls.internal_rpc, then run: mesh reload"
+        yield _expiry_finding(
+            "agent", "the agent's certificate", datetime.fromisoformat(shown["not_after"]), now, days_low, fix
+        )
+
+
+def check_https(ends: datetime, now: datetime) -> Finding:
+    """Check the expiry of the HTTPS API's certificate."""
+    fix = "replace the files of tls.https, then run: mesh reload"
+    return _expiry_finding("https", "the API's certificate", ends, now, GIVEN_DAYS_LOW, fix)
+
+
+def _expiry_finding(name: str, what: str, ends: datetime, now: datetime, days_low: int, fix: str) -> Finding:
+    days = (ends - now).days
+    if days >= days_low:
+        return Finding("certificates", name, "well", f"{what} is valid for {days} days")
+    if days < 0:
+        return Finding("certificates", name, "failure", f"{what} has expired", fix)
+    return Finding("certificates", name, "warning", f"{what} expires in {days} days", fix)
+
+
+def check_services(overview: Overview, local: Sequence[Problem] = (), node: str = "") -> Iterator[Finding]:
+    """Report a failure if all instances of a service are critical, and a warning if some are.
+
+    `local` has the problems of the proxies on this `node`, which may be the cause.
+    """
+    stopped = {fold(one.service): one for one in local if cause_of(one.reason, (Cause.NO_ENVOY,))}
+    for service in overview.services:
+        if service.critical:
+            level: Level = "failure" if service.critical >= service.instances else "warning"
+            is_older = service.failing_check is None
+            name, host = failing_check_in(service.why) if is_older else (service.failing_check, service.failing_node)
+            fix = _health_fix(service, name, host)
+            if (problem := stopped.get(fold(service.name))) and (name, host) == (check.SIDECAR_LISTENING_NAME, node):
+                fix = f"no Envoy is connected for the external proxy {problem.proxy_id}: {_envoy_fix(problem)}"
+            text, down = service.why or f"{service.critical} critical", host if name == check.SERF_HEALTH_NAME else ""
+            yield Finding("services", service.name, level, text, fix, failed_node=down)
+    if not any(service.critical for service in overview.services):
+        yield Finding("services", "health", "well", f"{len(overview.services)} services, no instance is critical")
+
+
+def _envoy_fix(problem: Problem) -> str:
+    return (
+        f"start its Envoy, or run `mesh connect envoy -proxy-id {problem.proxy_id}`; for the built-in proxy, add "
+        '-release, or register it with Proxy.Config.owner = "worker" if it was registered as external'
+    )
+
+
+def _health_fix(service: Service, check_name: str | None, node: str) -> str:
+    if check_name == check.ENVOY_DENIED_NAME:
+        return _ENVOY_TOKEN_FIX
+    if check_name in (check.NODE_MAINTENANCE_NAME, check.SERVICE_MAINTENANCE_NAME):
+        flag = "" if check_name == check.NODE_MAINTENANCE_NAME else " -service=ID"
+        return f"when the work is done, run on that node: mesh maint -disable{flag}"
+    if check_name == check.SIDECAR_LISTENING_NAME:
+        return (
+            "run `mesh check` on that node; an external sidecar needs a running Envoy, and any sidecar listens only if "
+            "its service has a port, so deregister a client-only service and register it with the sidecar check "
+            f'`alias_service = "{service.name}"`'
+        )
+    if check_name == check.SERF_HEALTH_NAME:
+        return f"start the agent on {node}, or remove the node: mesh force-leave {node}"
+    return f"fix the cause of the failing check; see all checks: mesh watch -type=checks -service={service.name}"
+
+
+def with_node_outages(found: Sequence[Finding]) -> list[Finding]:
+    """Return the findings, with the warning about failed members raised to a failure if services are down with them.
+
+    The cause is then ranked before its effects.
+    """
+    lost = [(one.name, one.failed_node) for one in found if one.level == "failure" and one.failed_node]
+    if not lost:
+        return list(found)
+    node = Counter(node for _, node in lost).most_common(1)[0][0]
+    effect = f"as a result, these services have no healthy instance: {list_names([name for name, _ in lost])}"
+    fix = f"start the host {node} and its agent, or remove the node permanently: mesh force-leave {node}"
+    return [
+        one._replace(level="failure", text=f"{one.text}; {effect}", mend=fix)
+        if (one.group, one.name, one.level) == ("cluster", "members", "warning")
+        else one
+        for one in found
+    ]
+
+
+def check_catalog(node: CatalogNode | None, local: Iterable[str]) -> Iterator[Finding]:
+    """Report the services that are registered with the agent but missing from the catalog.
+
+    `local` holds the IDs of the agent's services. `node` is the agent's catalog entry, or None if ACLs hide it.
+    """
+    if node is None:
+        return
+    listed = set(map(fold, node.services or ()))
+    if missing := sorted(one for one in local if fold(one) not in listed):
+        text = f"{list_names(missing)}: registered on this agent but not in the catalog, so callers cannot find them"
+        fix = "the agent's log has the reason; if the token is expired or deleted, register again with a valid one"
+        yield Finding("services", "catalog", "warning", text, fix)
+
+
+def check_proxies(proxies: Proxies) -> Iterator[Finding]:
+    """Report the agent's sidecars and gateways that do not run as they were registered."""
+    for problem in proxies.problems:
+        cause = cause_of(problem.reason, _PROXY_FIXES)
+        fix = _PROXY_FIXES[cause] if cause else _REGISTRATION_FIX
+        if cause is Cause.NO_ENVOY:
+            fix = _envoy_fix(problem)
+        elif cause is Cause.REMOTE_UPSTREAM:
+            fix += name_in(problem.reason, cause)
+        # Every call through a listener without its port fails. Envoy keeps a previous version with outdated rules.
+        is_down = cause in (Cause.PORT_IN_USE, Cause.ENVOY_REJECTED, Cause.ENVOY_DENIED)
+        yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
+    for envoy in proxies.envoys:
+        for text in envoy.approximations:
+            fix = "if the difference matters, use the built-in proxy, or change the setting that needs this feature"
+            yield Finding("services", envoy.proxy_id, "warning", f"approximated in Envoy: {text}", fix)
+
+
+def check_not_listening(traffic: Traffic, overview: Overview) -> Iterator[Finding]:
+    """Yield a finding for each service instance whose sidecar cannot connect to its local application.
+
+    Skip services that have a critical instance, because the health check finding already reports them.
+    """
+    known = {fold(one.name): one for one in overview.services}
+    called = {fold(one.name) for one in traffic.services}
+    lost = Counter(fold(one.service) for one in traffic.silent)
+    for one in traffic.silent:
+        name = fold(one.service)
+        service = known.get(name)
+        if service is not None and not service.critical:
+            level: Level = "failure" if name in called and lost[name] >= service.instances else "warning"
+            fix = "start the application, or register the port that it listens on; harmless if nothing calls it"
+            yield Finding("services", service.name, level, str(one), fix)
+
+
+def list_names(names: Sequence[str]) -> str:
+    """Return the first ten names separated by commas, followed by "and N more" if there are more."""
+    more = len(names) - NAMES_MAX
+    return ", ".join(names[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

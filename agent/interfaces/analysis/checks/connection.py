@@ -1,0 +1,176 @@
+"""Findings of `mesh check` about an agent's connection to its cluster: joining, the leader and subscriptions."""
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from agent.cluster.gossip.servers import CLUSTER_TAG, REPLICA_TAG, SERVER_ROLE, SUBSCRIPTIONS_TAG
+from agent.common.parsing.error_texts import Cause, cause_of
+from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, check_leader, list_names
+from agent.interfaces.analysis.checks.finding import Finding
+
+_ALIVE, _FAILED = 1, 4
+_REASONS_MAX: Final = 3  # of a join, which has one for each address
+# The description of a failed join and its fix, by its cause.
+_JOIN_CAUSES: Final = {
+    Cause.GOSSIP_KEY: (
+        "its gossip key differs from the cluster's",
+        "set `encrypt` to the key that `mesh keyring -list` shows on a member, delete serf/*.keyring in this agent's "
+        "data directory, and restart it",
+    ),
+    Cause.WRONG_DATACENTER: (
+        "it is configured for another datacenter",
+        "set `datacenter` to that of the cluster and restart the agent; servers of two datacenters use retry_join_wan",
+    ),
+    Cause.WAN_PORT: (
+        "retry_join has a WAN port",
+        "use the LAN gossip port (8301) in retry_join, and restart the agent",
+    ),
+    None: (
+        "no agent responds at its join addresses",
+        "start the agents there and open their gossip port (8301, TCP and UDP), or correct retry_join and restart",
+    ),
+}
+
+
+class Gauge(msgspec.Struct, rename="pascal", frozen=True):
+    """A gauge in /v1/agent/metrics."""
+
+    name: str
+    value: float
+
+
+class Metrics(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/agent/metrics."""
+
+    gauges: tuple[Gauge, ...]
+
+
+def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: str | None) -> Iterator[Finding]:
+    """Check that the agent has joined a cluster that has a leader, and name the cause if not.
+
+    `leader` is "" if the cluster has no leader, and None if no server responded. `own` is None and `members` is empty
+    if the token may not read them.
+    """
+    yield from _check_identities(own, members)
+    servers = [one for one in members if one.tags.get("role") == SERVER_ROLE]
+    error = own.stats.get("join", {}).get("last_error", "") if own else ""
+    # A single server that works is only at fault if it is configured to join others.
+    is_meant_to_join = not leader or bool(own and own.debug_config.get("RetryJoinLAN"))
+    if error and is_meant_to_join and len(members) <= 1:
+        yield _check_join(error, has_leader=bool(leader))
+        if not leader:
+            yield Finding("cluster", "leader", "failure", "no leader is known", "make this agent join its cluster")
+            return
+    if leader is None:
+        yield _check_no_server(servers, is_alone=len(members) == 1, is_known=bool(members))
+    elif leader or not servers:
+        yield check_leader(leader)
+    else:
+        text, fix = _why_no_leader([one for one in servers if one.tags.get(REPLICA_TAG) != "1"])
+        yield Finding("cluster", "leader", "failure", f"no leader, so writes fail: {text}", fix)
+
+
+def check_datacenter_name(members: Sequence[Member], wan_members: Sequence[Member]) -> Iterator[Finding]:
+    """Check that no other cluster in the WAN pool has this datacenter's name."""
+    datacenters = {one.tags.get("dc") for one in members}
+    clusters = {"", *(one.tags.get(CLUSTER_TAG, "") for one in members)}
+    namesakes = [one for one in wan_members if one.status == _ALIVE and one.tags.get("dc") in datacenters]
+    if others := sorted(one.name for one in namesakes if one.tags.get(CLUSTER_TAG, "") not in clusters):
+        text = f"another cluster has this datacenter's name, so remote calls may fail: {list_names(others)}"
+        fix = "stop the servers of one of the two clusters, and create it again with its own `datacenter`"
+        yield Finding("cluster", "datacenter", "failure", text, fix)
+
+
+def _check_identities(own: AgentSelf | None, members: Sequence[Member]) -> Iterator[Finding]:
+    if own and own.stats.get("join", {}).get("name_taken") == "true":
+        text = "this agent is not a member, because another node has its name"
+        yield Finding("cluster", "name", "failure", text, "restart this agent with a unique node_name")
+    by_id: dict[str, list[str]] = {}
+    for one in members:
+        if one.status == _ALIVE and one.tags.get("id"):
+            by_id.setdefault(one.tags["id"], []).append(one.name)
+    for names in by_id.values():
+        if len(names) > 1:
+            text = f"{list_names(sorted(names))} have the same node ID, as after cloning a disk"
+            fix = "delete node-id in the data directory of each clone, and restart its agent"
+            yield Finding("cluster", "node ID", "failure", text, fix)
+
+
+def _check_join(error: str, *, has_leader: bool) -> Finding:
+    cause, fix = _JOIN_CAUSES[cause_of(error, filter(None, _JOIN_CAUSES))]
+    text = f"this agent cannot join, because {cause} ({'; '.join(error.split('; ')[:_REASONS_MAX])})"
+    if has_leader:
+        text += "; it leads a cluster of its own"
+        fix += "; if it is the only server, remove retry_join"
+    return Finding("cluster", "join", "warning" if has_leader else "failure", text, fix)
+
+
+def _check_no_server(servers: Sequence[Member], *, is_alone: bool, is_known: bool) -> Finding:
+    alive, failed = _names(servers, _ALIVE), _names(servers, _FAILED)
+    if alive:
+        ports = ", ".join(sorted({one.tags.get("port", "8300") for one in servers}))
+        text = f"{list_names(alive)}: alive in gossip, but this agent gets no response on the server port ({ports})"
+        fix = (
+            f"open port {ports} from this host to the servers; if the cluster requires certificates, restart this "
+            "agent with a join token"
+        )
+    elif failed:
+        text = f"all servers are down or unreachable from this host: {list_names(failed)}"
+        fix = f"start the agent on {list_names(failed)}; if it runs, open ports 8300 and 8301 to it"
+    elif is_alone:
+        text = "this client agent has not joined a cluster, so it knows no server"
+        fix = "set retry_join to the servers' addresses, or run: mesh join ADDRESS"
+    else:
+        text = "the gossip pool has no server" if is_known else "this agent cannot reach any server"
+        fix = "start the servers, and check that retry_join lists them"
+    return Finding("cluster", "leader", "failure", text, fix)
+
+
+def _why_no_leader(servers: Sequence[Member]) -> tuple[str, str]:
+    """Return the cause and the fix for a cluster without a leader, given its servers other than read replicas."""
+    alive, failed = _names(servers, _ALIVE), _names(servers, _FAILED)
+    if not any(one.tags.get(CLUSTER_TAG) for one in servers) and not failed:  # no server has Raft state yet
+        expected = {one.name: one.tags["expect"] for one in servers if one.status == _ALIVE and "expect" in one.tags}
+        if not expected:
+            return "no server sets bootstrap_expect", "restart the servers with -bootstrap-expect=NUMBER_OF_SERVERS"
+        if len(set(expected.values())) > 1:
+            values = list_names([f"{count} on {name}" for name, count in sorted(expected.items())])
+            return f"bootstrap_expect differs: {values}", "restart the servers with the same bootstrap_expect"
+        count = next(iter(expected.values()))
+        if count.isdecimal() and len(expected) < int(count):
+            text = f"bootstrap_expect is {count}, but only {len(expected)} joined: {list_names(sorted(expected))}"
+            return text, f"start the other servers with -bootstrap-expect={count} and a -retry-join to these"
+    if failed and len(failed) >= len(alive):
+        text = f"quorum is lost, because {len(failed)} of {len(failed) + len(alive)} servers are down"
+        return f"{text}: {list_names(failed)}", f"start the agent on {list_names(failed)}, or restore a backup"
+    text = f"the running servers ({list_names(alive)}) have not elected one"
+    return text, "an election takes seconds; if this lasts, open port 8300 between the servers and start missing ones"
+
+
+def _names(members: Sequence[Member], status: int) -> list[str]:
+    return sorted(one.name for one in members if one.status == status)
+
+
+def has_subscriptions(own: AgentSelf, members: Sequence[Member]) -> bool:
+    """Return True if the agent is a client, and all live servers offer subscriptions."""
+    servers = [one for one in members if one.tags.get("role") == SERVER_ROLE and one.status == _ALIVE]
+    is_client = own.stats.get("consul", {}).get("server") == "false"
+    return is_client and bool(servers) and all(one.tags.get(SUBSCRIPTIONS_TAG) == "1" for one in servers)
+
+
+def check_subscriptions(metrics: Metrics) -> Iterator[Finding]:
+    """Check that a client agent's subscription stream is current. Yield nothing for an agent that has none."""
+    for gauge in metrics.gauges:
+        if not gauge.name.endswith(".subscriptions.current"):  # the host name may follow the prefix
+            continue
+        if gauge.value:
+            yield Finding("agent", "subscriptions", "well", "the stream from the servers is current")
+        else:
+            text = "the stream from the servers is down or stale, so sidecars and DNS on this host may miss changes"
+            fix = (
+                "it reconnects within seconds; if this lasts, check that port 8300 of the servers accepts new "
+                "connections from this host (firewall, limits.rpc_max_conns_per_client)"
+            )
+            yield Finding("agent", "subscriptions", "warning", text, fix)

@@ -1,0 +1,365 @@
+"""Checks whether accepted resources take effect, for `mesh apply`, `get`, `analyze` and `check`."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
+from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
+from agent.interfaces.analysis.checks.callers import KnownCallers, matched_by_name
+from agent.interfaces.analysis.checks.envoy import envoy_notes, has_conditions
+from agent.interfaces.analysis.checks.ext_authz import asks_provider, unasked_providers
+from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
+from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
+from agent.interfaces.analysis.checks.upgrades import (
+    ignored_addresses,
+    limits_addresses,
+    pending_limits,
+    upgrade_problems,
+)
+from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
+from mesh.effective.compiler import ConfigCompiler
+from mesh.effective.config import EffectiveConfig
+from mesh.errors import ConfigError, Refused
+from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.intention import WILDCARD, Intention
+from mesh.model.query import ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
+from mesh.names import fold
+from mesh.resources.document import UNREADABLE, Document, document_of
+from mesh.resources.istio.admission import has_mesh_wide_selector
+from mesh.resources.istio.authorization import AccessPolicy, stored_policy
+from mesh.resources.istio.authorization_manifest import DRY_RUN, has_newer_forms, is_enforced_dry_run
+from mesh.resources.istio.authorization_older import older_spec
+from mesh.resources.istio.egress import denying_intention
+from mesh.resources.kinds import KINDS
+from mesh.resources.mesh_wide import WorkloadPolicies, fails_closed, workload_policies
+from mesh.resources.names import ROOT_NAMESPACE
+from mesh.resources.schema import path_of, validate_schema
+from mesh.resources.token_providers import tests_jwt_claims
+from mesh.resources.translate import translate
+from mesh.resources.validity import SECURITY_KINDS, SELECTING_KINDS, dropped_fields
+from mesh.state.validation import intentions_of
+from mesh.traffic.effective import Entries, is_http_like
+from mesh.traffic.graph import by_name
+
+DEFAULTS_KINDS = ("service-defaults", "proxy-defaults")  # the config entries that declare protocols
+_OTHER_KINDS = ("rate-limit", "api-gateway")  # they have notices, and `stored_entries` does not read them
+_Sources = Mapping[str, set[str]]  # by destination; all names are folded
+_SCHEMAS = {kind.name: kind.spec for kind in KINDS}
+
+
+class PolicyChecks:
+    """The checks of one datacenter. They use only what the caller's token may read."""
+
+    def __init__(self, members: Callable[[], MemberTags], *, default_allow: DefaultAllow = True) -> None:
+        self._default_allow = default_allow
+        self._members = members
+        self._compiler = ConfigCompiler()  # caches the compiled resources between calls
+
+    async def of_resources(
+        self, backend: Backend, resources: Iterable[ConfigEntry], proposed: Iterable[ConfigEntry], options: ReadOptions
+    ) -> tuple[Finding, ...]:
+        """Check the resources that have a selector, conditions or limits, as if the proposed entries were stored."""
+        resources = tuple(resources)
+        conditional = list(filter(has_conditions, resources))
+        checked = [one for one in resources if one.kind == RESOURCE and one.name.split("/")[0] in SELECTING_KINDS]
+        if not (checked or conditional or any(limits_addresses(one) or asks_provider(one) for one in resources)):
+            return ()
+        proposed = tuple(proposed)
+        stored, workloads = await self._read(backend, proposed, options)
+        sources = await self._sources(backend, proposed, options)
+        notes = (note for one in conditional for note in envoy_notes(one, workloads))
+        members = self._members()
+        ignored = chain(
+            ignored_addresses(resources, workloads, members), unasked_providers(resources, workloads, members)
+        )
+        return await offload(
+            stored, lambda: (*_check_resources(checked, workloads, sources), *notes, *ignored), rows=len(workloads.all)
+        )
+
+    async def of_all(self, backend: Backend, proposed: Iterable[ConfigEntry] = ()) -> tuple[Finding, ...]:
+        """Check every resource and intention, as if the proposed entries were stored."""
+        proposed = tuple(proposed)
+        stored, workloads = await self._read(backend, proposed, ReadOptions())
+        intentions = (await backend.read(ListIntentions(), ReadOptions())).value
+        sources = await self._sources(backend, proposed, ReadOptions())
+        resources, members = [entry for entry in stored.values() if entry.kind == RESOURCE], self._members()
+        others = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in _OTHER_KINDS]
+        entries = by_name(entry for result in others for entry in result.value) | dict(stored)
+        return await offload(
+            stored,
+            lambda: (
+                *_check_resources(resources, workloads, sources),
+                *_check_intentions(intentions, workloads),
+                *pending_limits(stored, workloads, members),
+                *ignored_addresses(stored.values(), workloads, members),
+                *unasked_providers(stored.values(), workloads, members),
+                *ignored_settings(entries.values(), workloads.proxies),
+            ),
+            rows=len(workloads.all),
+        )
+
+    async def caused_by(self, backend: Backend, proposed: Sequence[ConfigEntry]) -> tuple[Finding, ...]:
+        """Return the findings about stored resources that proposed protocols would add."""
+        defaults = [entry for entry in proposed if entry.kind in DEFAULTS_KINDS]
+        if not defaults:
+            return ()
+        resources = (await backend.read(ListConfigEntries(RESOURCE), ReadOptions())).value
+        named = {entry.name for entry in proposed if entry.kind == RESOURCE}
+        others = [entry for entry in resources if entry.name not in named]
+        before = set(await self.of_resources(backend, others, (), ReadOptions()))
+        after = await self.of_resources(backend, others, proposed, ReadOptions())
+        return tuple(one for one in after if one not in before)
+
+    async def _sources(
+        self, backend: Backend, proposed: Iterable[ConfigEntry], options: ReadOptions
+    ) -> _Sources | None:
+        """Return the sources of intentions, or None if calls need no intention or ACLs hide some intentions."""
+        if await is_allowed_by_default(self._default_allow):
+            return None
+        stored = await backend.read(ListIntentions(), options)
+        if stored.meta.is_less:
+            return None
+        rules = list(stored.value)
+        for entry in proposed:
+            with suppress(Refused):  # an apply rejects the invalid entry
+                rules += intentions_of(entry) if entry.kind == SERVICE_INTENTIONS else ()
+        sources: dict[str, set[str]] = {}
+        for rule in rules:
+            sources.setdefault(fold(rule.destination), set()).add(fold(rule.source))
+        return sources
+
+    async def _read(
+        self, backend: Backend, proposed: Iterable[ConfigEntry], options: ReadOptions
+    ) -> tuple[Entries, Workloads]:
+        stored = await stored_entries(backend, options)
+        stored |= proposed_entries(proposed, stored)
+        nodes, members = await backend.read(ListNodeHealth(), options), self._members()
+        rows = sum(len(row.services) for row in nodes.value)
+        located = Located(backend)
+        await located.read_remotes(replace(options, min_index=0))
+        is_federated = any(one.origin.datacenter for one in located.remotes.clusters)
+        build = partial(Workloads, nodes, members, stored, self._compiler, is_federated=is_federated)
+        return stored, await offload(stored, build, rows=rows)
+
+
+def _check_resources(
+    resources: Iterable[ConfigEntry], workloads: Workloads, sources: _Sources | None
+) -> Iterator[Finding]:
+    callers = KnownCallers(workloads)
+    for document in map(document_of, resources):
+        subject = document.key.replace("/", " ", 1)
+        problem = _rejection(document)
+        if problem:
+            found = [("invalid-resource", problem, "correct it and apply it again")]
+            if document.kind in SECURITY_KINDS and not document.dry_run:
+                with suppress(ConfigError):  # the selector may be the invalid part
+                    found += _older_agents(workloads.selected_by(document), "may not fail closed")
+        else:
+            found = (
+                list(_check_valid_resource(document, workloads, callers, sources))
+                if document.kind in SELECTING_KINDS
+                else []
+            )
+            found += upgrade_problems(document)
+        yield from (config_finding(code, subject, text, advice) for code, text, advice in found)
+
+
+_Problem = tuple[str, str, str]  # code, text and advice
+
+
+def _rejection(document: Document) -> str:
+    """Return why `mesh apply` would reject a stored resource, and what sidecars do instead; empty if it is valid."""
+    reason = _fault(document)
+    if not reason:
+        return ""
+    effect = "it is not enforced as written"
+    if fails_closed(document):
+        is_mtls = document.kind == "PeerAuthentication"
+        effect = f"the services that it selects {'require mTLS' if is_mtls else 'deny every call'}"
+    elif document.kind == "AuthorizationPolicy":
+        policy, problem = stored_policy(document)
+        if problem:
+            effect = _closed_effect(policy)
+    return f"it is invalid ({reason}), so {'its dry run is wrong' if document.dry_run else effect}"
+
+
+def _closed_effect(policy: AccessPolicy) -> str:
+    if policy.action == "allow":
+        return "only its valid parts allow calls" if policy.rules else "it allows nothing"
+    if all(rule.callers or any(rule.value_lists()) for rule in policy.rules):
+        return "its invalid conditions match every call"
+    return "the services that it selects deny every call"
+
+
+def _fault(document: Document) -> str:
+    if UNREADABLE in document.notes:
+        return UNREADABLE
+    schema = _SCHEMAS.get(document.kind)
+    for fault in validate_schema(schema, document.spec).faults if schema is not None else ():
+        return f"{path_of(('spec', *fault.keys))}: {fault.text}"
+    try:
+        translate(document)
+    except ConfigError as error:
+        return str(error)
+    dropped = dropped_fields(document) if document.kind in (*SECURITY_KINDS, "Sidecar") else ()
+    return f"-warn-only dropped {dropped[0]}" if dropped else ""
+
+
+def _check_valid_resource(
+    document: Document, workloads: Workloads, callers: KnownCallers, sources: _Sources | None
+) -> Iterator[_Problem]:
+    own = workload_policies((document,))
+    selected = workloads.selected_by(document)
+    if any(policy.action == "deny" and not policy.rules for policy in own.policies):
+        yield "no-rules", "it is a DENY policy without rules, so it denies nothing", "add rules, or delete it"
+    if own.policies and is_enforced_dry_run(document):
+        text = f"it is enforced, because the release that stored it ignored {DRY_RUN}"
+        yield "dry-run-enforced", text, "apply it again, with the annotation or without"
+    if has_mesh_wide_selector(document):
+        text = f"an earlier release stored it, so its selector reaches every namespace; in Istio, only {ROOT_NAMESPACE}"
+        yield "changed-meaning", text, "apply a copy in each namespace that needs it, then delete this one"
+    if workloads.is_complete:
+        yield from _unmatched_selectors(document, selected, workloads)
+        yield from _check_callers(own, callers, is_federated=workloads.is_federated)
+        if sources is not None:
+            yield from _without_intention(own, selected, callers, sources)
+    elif document.kind in SECURITY_KINDS:
+        text = "its effect was not fully checked, because the token cannot read all services and nodes"
+        yield "not-checked", text, "use a token with service:read and node:read on every name"
+    if document.kind in SECURITY_KINDS:
+        yield from _check_protocols(own, selected, workloads)
+    if document.kind != "Telemetry" and not document.dry_run and not any(one.provider for one in own.policies):
+        yield from _check_older_agents(document, selected, workloads)
+
+
+def _unmatched_selectors(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
+    """Find the selector and the targets of a resource that match no sidecar."""
+    labels, targets = workloads.scope(document)
+    missing = sorted(targets - {fold(one.service) for one in selected})
+    if missing or (labels and not selected):
+        wanted = [f"{name}={value}" for name, value in labels.items()]
+        if missing:
+            wanted.insert(0, f"the name {list_names(missing, ' or ')}")
+        advice = "correct the selector or the namespace, or register these labels as metadata or as tags name=value"
+        yield "no-workload", f"no service with a sidecar has {', '.join(wanted)}", advice
+
+
+def _check_callers(own: WorkloadPolicies, callers: KnownCallers, *, is_federated: bool) -> Iterator[_Problem]:
+    """Find the principals that match no caller, and the callers that are not matched by their namespace."""
+    rules = [rule for policy in own.policies for rule in policy.rules]
+    if not is_federated and (unknown := callers.unmatched(rules)):  # a caller may exist only in another datacenter
+        text = f"no service has the identity {list_names(unknown, ' or ')}, so that principal matches no caller"
+        yield "unknown-principal", text, "correct it, or set the service's metadata `namespace` and `service-account`"
+    if by_name := callers.declaring(matched_by_name(rules)):
+        text = f"it keeps out {list_names(by_name)} in every namespace, as it did in the release that stored it"
+        yield "namespace-ignored", text, "check the namespaces in its principals, and apply it again"
+    if hosts := callers.without_namespace(rules):
+        text = f"the older agent on {list_names(hosts)} obtains no namespace, so that caller counts as declaring none"
+        yield "older-agent", text, "upgrade the agent"
+
+
+def _without_intention(
+    own: WorkloadPolicies, selected: Sequence[Workload], known: KnownCallers, sources: _Sources
+) -> Iterator[_Problem]:
+    """Find the calls that an ALLOW policy admits, but that default deny rejects because no intention matches them."""
+    rules = [rule for policy in own.policies if policy.action == "allow" for rule in policy.rules]
+    principals = [one for rule in rules for one in rule.named_callers(negated=False)]
+    named = {name for one in principals for name in known.services(one) or (one.name,)}
+    for service in sorted({fold(one.service) for one in selected if not one.is_gateway}) if rules else ():
+        covered = sources.get(service, set()) | sources.get(WILDCARD, set())
+        missing = set() if WILDCARD in covered else named - covered
+        if missing or not covered:
+            callers = list_names(missing) or "any service"
+            text = f"the default intention policy is deny, and no intention lets {callers} call {service}"
+            advice = f"a call needs an intention too: mesh intention create {min(missing, default='SOURCE')} {service}"
+            yield "no-intention", text, advice
+            return
+
+
+def _check_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
+    """Find the selected services on which a resource cannot inspect requests, or does so only by assumption."""
+    alone = EffectiveConfig(policies=own)
+    by_port = {one.port: one for one in selected}  # the resource compiles alike for all that share a port
+    ports = {port for port, one in by_port.items() if alone.workload(one.service, one.labels).inspects_requests(port)}
+    inspected = [one for one in selected if one.port in ports]
+    if assumed := {one.service for one in inspected if not one.protocol}:
+        text = f"no protocol is declared for {list_names(assumed)}: sidecars assume http and reject other traffic"
+        yield "protocol-assumed", text, "set Protocol in the service-defaults of each service"
+    opaque = [one for one in inspected if one.protocol and not is_http_like(one.protocol)]
+    if own.authentications:
+        by_name = {one.name for one in opaque if one.is_tcp_by_name}
+        with_http = {one.service for one in inspected if one.port_name and is_http_like(one.protocol or "http")}
+        opaque = [one for one in opaque if not (one.is_never_http and one.service in with_http)]
+        closed = {one.name for one in opaque if alone.workload(one.service, one.labels).must_verify_tokens}
+        effect = "sidecars cannot verify JWTs and deny every connection"
+        if skipped := by_name - closed:
+            text = f"no JWT is verified for {list_names(skipped)}, only because the port is named tcp"
+            advice = (
+                "state each port's protocol, http or tcp: in Kubernetes with appProtocol, and otherwise with Protocol"
+            )
+            yield "jwt-skipped", text, advice
+    else:
+        closed, effect = {one.name for one in opaque}, "its HTTP conditions cannot be checked and fail closed"
+    if closed:
+        text = f"the protocol of {list_names(closed)} is not http, so {effect}"
+        yield "needs-http", text, "set Protocol to http in the service-defaults, or narrow the selector"
+    first = next(iter(inspected), None)
+    rules = alone.workload(first.service, first.labels).rules((), port=first.port, default_allow=True) if first else ()
+    if tests_jwt_claims(rules):
+        settings = workloads.config.workload
+        if lacking := {one.service for one in inspected if not settings(one.service, one.labels).token_providers}:
+            named = list_names(lacking)
+            text = f"it tests JWT claims, but no RequestAuthentication selects {named}, so no request has claims"
+            yield "no-request-authentication", text, "apply a RequestAuthentication with the same selector"
+
+
+def _check_older_agents(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
+    if document.kind != "AuthorizationPolicy" or not has_newer_forms(document):
+        is_stricter = document.kind == "AuthorizationPolicy" and older_spec(document.spec) is not None
+        stricter = "cannot read all of its conditions on callers, and denies the calls that depend on them"
+        return _older_agents(selected, stricter if is_stricter else "may not enforce it as written")
+    # Such an agent keeps only the selector of the policy, so targetRefs no longer limit it within the namespace.
+    reached = workloads.selected_by(replace(document, spec={"selector": document.spec.get("selector")}))
+    affected = [*selected, *(one for one in reached if one.release == "earlier")]
+    return _older_agents(affected, "cannot read it: it admits what other ALLOW policies admit, and denies the rest")
+
+
+def _older_agents(selected: Sequence[Workload], earlier_effect: str) -> Iterator[_Problem]:
+    effects: Mapping[str, str] = {"first": "ignores it", "earlier": earlier_effect}
+    for release, effect in effects.items():
+        if hosts := {f"{one.node} ({one.service})" for one in selected if one.release == release}:
+            yield "older-agent", f"the older agent on {list_names(hosts)} {effect}", "upgrade the agent"
+
+
+def _check_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Iterator[Finding]:
+    everything = workloads.config.policies
+    opaque = {
+        (fold(one.service), fold(one.name))
+        for one in workloads.all
+        if not is_http_like(one.protocol)
+        and (one.protocol or not workloads.config.workload(one.service, one.labels).inspects_requests(one.port))
+    }
+    for rule in intentions:
+        named = (name for service, name in opaque if fold(rule.destination) in (WILDCARD, service))
+        if rule.permissions and (closed := set(named)):
+            text = f"the protocol of {list_names(closed)} is not http, so its permissions or JWT deny every connection"
+            advice = "set Protocol to http in the service-defaults, and no other protocol in the registration"
+            yield config_finding("needs-http", f"{rule.source} => {rule.destination}", text, advice)
+    hosts = set(map(fold, chain.from_iterable(one.names for one in everything.outside)))
+    external = [rule for rule in intentions if fold(rule.destination) in hosts]
+    ignoring: dict[str, set[str]] = {}
+    for one in workloads.all if external else ():
+        for outside in everything.outside if one.release != "current" else ():
+            if denying := denying_intention(outside, one.service, external):
+                subject = f"{denying.source} => {denying.destination}"
+                ignoring.setdefault(subject, set()).add(f"{one.node} ({one.service})")
+    for subject, nodes in ignoring.items():
+        yield config_finding(
+            "older-agent", subject, f"the older agent on {list_names(nodes)} ignores it", "upgrade the agent"
+        )

@@ -1,0 +1,75 @@
+"""Findings of `mesh check` about agents and proxies anywhere in the datacenter that get no updates."""
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+import msgspec
+
+from agent.interfaces.analysis.checks.cluster import list_names
+from agent.interfaces.analysis.checks.finding import Finding, Level
+from mesh.model.duration import format_duration
+
+LASTING_S: Final = 60.0  # a restart or a reconnect takes less
+# The problem and its fix, by state. `of_members` reports agents that are down.
+_FAULTS: Final[dict[str, tuple[Level, str, str]]] = {
+    "denied": ("failure", "Envoy's ACL token is denied", "restart each Envoy with a valid token"),
+    "rejected": ("failure", "the latest configuration was rejected", "run `mesh check` on that host for the reason"),
+    "disconnected": ("warning", "Envoy has no xDS stream", "start Envoy, or look in its log for why it cannot connect"),
+    "pending": ("warning", "the configuration has not arrived", "run `mesh check` on that host for the reason"),
+}
+
+
+class Proxy(msgspec.Struct, rename="pascal", frozen=True):
+    """A proxy in /v1/mesh/proxies."""
+
+    node: str
+    proxy_id: str
+    service: str
+    owner: str
+    envoy_versions: tuple[str, ...]
+    state: str
+    age_seconds: float | None
+
+
+class StaleAgent(msgspec.Struct, rename="pascal", frozen=True):
+    """A stale agent in /v1/mesh/proxies."""
+
+    node: str
+    age_seconds: float
+
+
+class ProxyList(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/mesh/proxies."""
+
+    proxies: tuple[Proxy, ...]
+    stale_agents: tuple[StaleAgent, ...]
+    untracked_agents: tuple[str, ...] = ()
+
+
+def age_text(age_s: float | None) -> str:
+    """Format an age in whole seconds, or as "-" if it is unknown."""
+    return "-" if age_s is None else format_duration(round(age_s))
+
+
+def check_updates(found: ProxyList, own_node: str = "", revoked: Collection[str] = ()) -> Iterator[Finding]:
+    """Report stale agents, and the proxies that are behind their agents.
+
+    The proxies on `own_node` have other findings. So do the `revoked` nodes, which must get no updates.
+    """
+    agents = (one for one in found.stale_agents if one.node not in revoked)
+    if stale := sorted(agents, key=lambda one: -one.age_seconds):
+        names = list_names([f"{one.node} ({age_text(one.age_seconds)})" for one in stale])
+        text = f"{names}: alive in gossip, but no updates arrive there, so sidecars and DNS miss changes, even a deny"
+        fix = f"open the servers' port 8300 to {stale[0].node}; if it is open, run `mesh check` on that host"
+        yield Finding("cluster", "updates", "failure" if stale[0].age_seconds >= LASTING_S else "warning", text, fix)
+    elif found.untracked_agents:
+        names = list_names(list(found.untracked_agents))
+        text = f"not checked for {names}: that needs 0.4.0 on all servers, and 0.3.0 or later on the agent"
+        yield Finding("cluster", "updates", "unknown", text, "finish the upgrade")
+    else:
+        yield Finding("cluster", "updates", "well", "no agent is stale")
+    for state, (level, problem, fix) in _FAULTS.items():
+        behind = [one for one in found.proxies if one.state == state and one.node not in (own_node, *revoked)]
+        if lasting := [one for one in behind if level == "failure" or (one.age_seconds or 0.0) >= LASTING_S]:
+            names = list_names([f"{one.proxy_id} on {one.node} ({age_text(one.age_seconds)})" for one in lasting])
+            yield Finding("services", "proxies", level, f"{names}: out of date, because {problem}", fix)

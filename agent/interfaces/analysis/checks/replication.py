@@ -1,0 +1,78 @@
+"""Findings of `mesh check` about the replication of config entries from the primary datacenter."""
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from agent.interfaces.analysis.checks.cluster import NAMES_MAX
+from agent.interfaces.analysis.checks.finding import Finding, Level
+from mesh.errors import format_count
+
+LAG_S_FAILING: Final = 60.0  # longer than an election or a restart takes
+
+
+class Restriction(msgspec.Struct, rename="pascal", frozen=True):
+    """A hidden restriction in /v1/operator/replication."""
+
+    text: str
+
+
+class EntryReplication(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/operator/replication."""
+
+    datacenter: str
+    primary_datacenter: str
+    enabled: bool
+    disabled: bool = False
+    lag_seconds: float = 0.0
+    last_error_message: str = ""
+    default_intention_policy: str = ""
+    primary_default_intention_policy: str = ""
+    overrides: tuple[object, ...] = ()
+    hidden_restrictions: tuple[Restriction, ...] = ()
+    paused: str = ""
+
+
+def check_entry_replication(status: EntryReplication) -> Iterator[Finding]:
+    """Check that a secondary datacenter follows the primary, and report the primary's denies that it overrides."""
+    primary = status.primary_datacenter
+    if status.paused:
+        text = f"no deny or revocation arrives from {primary}: {status.paused}"
+        fix = "review the changes with `mesh replication resume -dry-run`, or make this datacenter the primary"
+        yield Finding("cluster", "replication", "failure", text, fix)
+    elif primary or status.enabled:
+        yield _check_progress(status)
+    if hidden := status.hidden_restrictions:
+        fix = f"if this is not intended, delete the local entry; then the one of {primary or 'the primary'} applies"
+        yield from (Finding("access", "override", "warning", one.text, fix) for one in hidden[:NAMES_MAX])
+        if len(hidden) > NAMES_MAX:
+            text = f"local entries hide {len(hidden) - NAMES_MAX} more restrictions of the primary"
+            yield Finding("access", "override", "warning", text, "list them: mesh replication status")
+    if (status.primary_default_intention_policy, status.default_intention_policy) == ("deny", "allow"):
+        text = f"the default intention policy is not replicated: it is deny in {primary} and allow here"
+        yield Finding(
+            "access", "default policy", "warning", text, 'set default_intention_policy = "deny" on the servers'
+        )
+
+
+def _check_progress(status: EntryReplication) -> Finding:
+    primary = status.primary_datacenter
+    level: Level = "warning"
+    if not primary:
+        text = "the leader has no primary_datacenter, so the replicated config entries and intentions are not updated"
+        fix = "set it on all servers, or keep the entries as local ones: mesh replication disable"
+    elif status.disabled:
+        level, text, fix = "well", f"turned off: config entries and intentions of {primary} do not apply here", ""
+    elif not status.enabled:
+        text = f"config entries and intentions of the primary, {primary}, do not apply in {status.datacenter}"
+        fix = "see what would change and turn on replication: mesh replication enable"
+    elif status.lag_seconds or status.last_error_message:
+        level = "failure" if status.lag_seconds >= LAG_S_FAILING else "warning"
+        cause = status.last_error_message or "it has not responded"
+        text = f"config entries and intentions from {primary} lag by {status.lag_seconds:.0f} s: {cause}"
+        fix = "correct that cause; `mesh members -wan` shows whether its servers are reachable"
+    else:
+        overrides = format_count(len(status.overrides), "local override")
+        level, text, fix = "well", f"config entries and intentions follow {primary} without lag; {overrides}", ""
+    return Finding("cluster", "replication", level, text, fix)

@@ -1,0 +1,104 @@
+"""Findings of `mesh check` about Raft membership, scheduled backups and overload protection."""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Final
+
+import msgspec
+
+from agent.cluster.gossip.servers import SERVER_ROLE
+from agent.interfaces.analysis.checks.cluster import Health, Member, list_names
+from agent.interfaces.analysis.checks.finding import Finding
+
+OVERDUE_S: Final = 600.0  # beyond two intervals; allows for a slow backup and for clock offsets
+CALLERS_MAX: Final = 5  # per agent
+_ALIVE: Final = 1
+
+
+class ServerBackups(msgspec.Struct, rename="pascal", frozen=True):
+    """An item of /v1/operator/backups."""
+
+    node: str
+    leader: bool
+    query_error: str
+    path: str
+    interval_seconds: float
+    last_file: str
+    last_success: datetime
+    last_error_message: str
+
+
+class ThrottledRead(msgspec.Struct, rename="pascal", frozen=True):
+    """A throttled caller in /v1/operator/overload."""
+
+    accessor: str = msgspec.field(name="AccessorID")
+    node: str
+    address: str
+    query: str
+    count: int
+    seconds_ago: float
+
+
+class AgentOverload(msgspec.Struct, rename="pascal", frozen=True):
+    """An item of /v1/operator/overload."""
+
+    node: str
+    query_error: str
+    mode: str
+    throttled: tuple[ThrottledRead, ...]
+
+
+def check_raft_membership(health: Health, members: Sequence[Member]) -> Iterator[Finding]:
+    """Report servers that are alive in gossip, but that the leader has not added to Raft."""
+    alive = {one.name for one in members if one.status == _ALIVE and one.tags.get("role") == SERVER_ROLE}
+    if missing := sorted(alive - {server.name for server in health.servers}):
+        text = f"{list_names(missing)}: running as a server, but the leader has not added it to Raft"
+        fix = f"search the leader's log for `not added`; if it gives no reason, restart the agent on {missing[0]}"
+        yield Finding("cluster", "raft", "warning", text, fix)
+
+
+def check_overload(agents: Sequence[AgentOverload]) -> Iterator[Finding]:
+    """Name the callers and queries that overload protection throttled in the last five minutes."""
+    for agent in agents:
+        if agent.query_error:
+            yield Finding("cluster", "overload", "unknown", f"not checked on {agent.node}: {agent.query_error}")
+        action = "rejected" if agent.mode == "enforcing" else "would have rejected"
+        for read in agent.throttled[:CALLERS_MAX]:
+            token = f"token accessor {read.accessor}" if read.accessor else "no token"
+            caller = f"{read.address or 'a caller'} at agent {read.node or 'unknown'} with {token}"
+            text = (
+                f"{agent.node} {action} {read.count} costly reads of {read.query} from {caller}, the latest "
+                f"{read.seconds_ago:.0f} s ago"
+            )
+            fix = "make that caller read less: a blocking query (?index=), a narrower query, or a longer interval"
+            yield Finding("cluster", "overload", "warning", text, fix)
+    if not any(agent.throttled or agent.query_error for agent in agents):
+        yield Finding("cluster", "overload", "well", "no caller was throttled in the last five minutes")
+
+
+def check_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[Finding]:
+    """Check that scheduled backups succeed and would continue under another leader. Yield nothing if none are set."""
+    scheduled = [one for one in servers if one.path]
+    if not scheduled:
+        return
+    for server in scheduled:
+        fix = f"check the free space and permissions of {server.path} on {server.node}"
+        if server.last_error_message:
+            text = f"scheduled backups fail on {server.node}: {server.last_error_message}"
+            yield Finding("cluster", "backups", "failure" if server.leader else "warning", text, fix)
+        elif server.leader and not server.last_file:
+            yield Finding("cluster", "backups", "warning", f"{server.node} has not finished its first backup", fix)
+        elif server.leader:
+            age_s = max(0.0, (now - server.last_success).total_seconds())
+            text = f"the latest is {server.path}/{server.last_file} on {server.node}, {age_s / 60:.0f} min old"
+            if age_s > 2 * server.interval_seconds + OVERDUE_S:
+                yield Finding("cluster", "backups", "failure", f"overdue: {text}", fix)
+            else:
+                yield Finding("cluster", "backups", "well", text)
+    if others := [one for one in servers if not one.path and not one.query_error]:
+        text = f"not scheduled on {list_names([one.node for one in others])}: backups stop while such a server leads"
+        fix = "set snapshot_agent.local_storage.path on all servers and restart them"
+        yield Finding("cluster", "backups", "failure" if any(one.leader for one in others) else "warning", text, fix)
+    for server in servers:
+        if server.query_error:
+            yield Finding("cluster", "backups", "unknown", f"not checked on {server.node}: {server.query_error}")

@@ -1,0 +1,255 @@
+"""Findings of `mesh check` about calls between services that fail or are denied."""
+
+import difflib
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Final
+
+import msgspec
+
+from agent.interfaces.analysis.checks.cluster import Analyzed, Overview, Service, list_names
+from agent.interfaces.analysis.checks.finding import Finding, Level
+from agent.interfaces.analysis.traffic_metrics import FAILURES_MIN, WARNING_SHARE, EdgeRow, FailingHop, Traffic
+from mesh.errors import format_count
+from mesh.model.destinations import is_local, split_label
+from mesh.names import fold
+
+OUTAGE_SHARE: Final = 0.5  # of a service's calls; fewer failed calls are a warning
+SAMPLED_MAX: Final = 3  # services whose live calls are sampled, which takes seconds for each
+RECOVERED_CALLS_MIN: Final = 5
+BLOCKED_AGE_MAX: Final = timedelta(minutes=10)
+_GRPC_FAILURES: Final = frozenset({"2", "4", "13", "14", "15"})  # the statuses that the metrics count as failed
+_OVERFLOW: Final = (
+    "its circuit breaker is open, because a caller has reached its limit of connections or requests (1024 by default)",
+    "raise Limits.MaxConnections or Limits.MaxConcurrentRequests in the UpstreamConfig of the service-defaults of "
+    "{caller}; see the limits on its host: mesh proxy-config targets -service {caller}",
+)
+_NOT_HTTP: Final = (
+    "its protocol is HTTP, but its callers send something else, such as a database protocol or TLS",
+    'set Protocol = "tcp" in the service-defaults of {name}',
+)
+# The cause and the fix, by the direction of the sidecar that set the response flag and by that flag.
+_CAUSES: Final = {
+    ("outbound", "FI"): ("fault injection aborts them", "remove the fault from the route that `{explain}` shows"),
+    ("outbound", "UO"): _OVERFLOW,
+    ("outbound", "UT"): ("they time out", "speed up {name}, or raise the timeout that `{explain}` shows"),
+    ("outbound", "UH"): (
+        "its callers have no healthy endpoint for it",
+        "look for ejected endpoints on a caller's host: mesh proxy-config endpoints -service {caller}",
+    ),
+    ("outbound", "UF"): (
+        "its callers cannot connect to {endpoint}",
+        "open that port in the firewall, and check the address that {name} is registered with",
+    ),
+    ("inbound", "UPE"): (
+        "the application does not speak the protocol that is configured for it",
+        "correct Protocol in the service-defaults of {name}",
+    ),
+    ("inbound", "UC"): (
+        "the application closes connections without a response",
+        "read the application's log, and check Protocol in the service-defaults of {name}",
+    ),
+    ("inbound", "UT"): ("the application exceeds its sidecar's timeout", "speed up {name}, or raise that timeout"),
+}
+
+
+class Call(msgspec.Struct, rename="pascal", frozen=True):
+    """A line of /v1/mesh/tap. `direction` is empty if the line is a notice."""
+
+    direction: str = ""
+    status: int = 0
+    flags: str = ""
+    endpoint: str = ""
+    grpc_status: str = ""
+
+    @property
+    def has_failed(self) -> bool:
+        """True for a server error, and for a TCP connection that has a response flag."""
+        return self.status >= 500 or self.grpc_status in _GRPC_FAILURES or (not self.status and bool(self.flags))
+
+
+Sample = Callable[[Mapping[str, str]], Sequence[Call]]
+FindHop = Callable[[str, str], FailingHop | None]
+FindGateways = Callable[[str], Sequence[str]]
+
+
+def check_traffic(
+    traffic: Traffic,
+    overview: Overview,
+    analysis: Sequence[Analyzed],
+    sample: Sample,
+    find_hop: FindHop = lambda *_: None,
+    find_gateways: FindGateways = lambda _: (),
+) -> Iterator[Finding]:
+    """Report the services whose calls fail or are denied, and name the cause where it is known.
+
+    `analysis` is the response of /v1/resources/analysis. `sample` returns live calls that match a tap filter.
+    `find_hop` returns the hop that fails between a caller and a service in another cluster. `find_gateways`
+    returns the terminating gateways of a service.
+    """
+    found = [*_check_failing(traffic, overview, analysis, sample, find_hop, find_gateways), *_check_denied(traffic)]
+    yield from found
+    if traffic.missing:
+        yield Finding("services", "traffic", "unknown", f"no traffic metrics from {list_names(traffic.missing)}")
+    elif not found and not any(one.level == "failing" for one in traffic.services):
+        calls = sum(one.requests for one in traffic.services)
+        yield Finding("services", "traffic", "well", f"{format_count(calls, 'call')} in the last {traffic.window_s} s")
+
+
+def _check_failing(
+    traffic: Traffic,
+    overview: Overview,
+    analysis: Sequence[Analyzed],
+    sample: Sample,
+    find_hop: FindHop,
+    find_gateways: FindGateways,
+) -> Iterator[Finding]:
+    known = {fold(one.name): one for one in overview.services}
+    # Other findings have the cause for these.
+    explained = {fold(one.service) for one in traffic.silent}
+    explained |= {name for name, one in known.items() if 0 < one.instances <= one.critical}
+    edges: dict[str, list[EdgeRow]] = {}
+    for edge in traffic.edges:
+        if edge.source:  # a gateway's failures are reported for its backends, or as its status conditions
+            edges.setdefault(fold(edge.destination), []).append(edge)
+    counts = {name: (sum(e.failed for e in rows), sum(e.requests for e in rows)) for name, rows in edges.items()}
+    failing = [name for name, (failed, total) in counts.items() if failed >= max(FAILURES_MIN, WARNING_SHARE * total)]
+    # A service that calls a failing service probably fails for that reason, so it comes later.
+    dependent = {fold(edge.source) for name in failing for edge in edges[name] if edge.failed}
+    reported = sorted(set(failing) - explained, key=lambda name: (name in dependent, -counts[name][0], name))
+    for number, key in enumerate(reported):
+        (failed, total), name = counts[key], edges[key][0].destination
+        callers = sorted({edge.source for edge in edges[key] if edge.failed and edge.source}) or ["CALLER"]
+        level: Level = "failure" if failed >= OUTAGE_SHARE * total else "warning"
+        text = f"{failed} of {total} calls failed in the last {traffic.window_s} s (from {list_names(callers)})"
+        tap: Sample = sample if number < SAMPLED_MAX else lambda _: ()
+        calls = tap({"direction": "outbound", "target": name})
+        if level == "failure" and len(calls) >= RECOVERED_CALLS_MIN and not any(one.has_failed for one in calls):
+            fix = f"confirm that it has recovered: mesh stat {name}"
+            yield Finding("services", name, "warning", f"{text}, but the latest {len(calls)} succeeded", fix)
+            continue
+        # Calls that reach no endpoint count for the local service, also if a failover was to take them.
+        hop = find_hop(callers[0], name) if number < SAMPLED_MAX and is_local(callers[0]) else None
+        if hop is not None:
+            text = f"{text}: {hop.service} fails at the hop `{hop.hop}`: {hop.text}"
+            yield Finding("services", name, level, text, hop.fix)
+            continue
+        if origin := split_label(name)[1]:
+            fix = f"see the path: mesh explain -from {callers[0]} -to {name}; then run `mesh check` in the {origin}"
+            yield Finding("services", name, level, text, fix)
+            continue
+        cause, fix = (
+            _configured_cause(name, callers, known, analysis, calls, find_gateways)
+            or _counted_cause(name, edges[key], failed)
+            or _live_cause(name, callers[0], calls, tap)
+        )
+        yield Finding("services", name, level, f"{text}: {cause}" if cause else text, fix)
+
+
+def _configured_cause(
+    name: str,
+    callers: Sequence[str],
+    known: Mapping[str, Service],
+    analysis: Sequence[Analyzed],
+    calls: Sequence[Call],
+    find_gateways: FindGateways,
+) -> tuple[str, str] | None:
+    """Return the cause and the fix if the catalog or the routing rules leave a service's calls without an endpoint."""
+    service = known.get(fold(name))
+    empty = next((one for one in analysis if one.code == "no-instance" and fold(one.subject) == fold(name)), None)
+    if (service is None or not service.in_mesh) and (gateways := find_gateways(name)):
+        if any((one := known.get(fold(gateway))) and one.critical < one.instances for gateway in gateways):
+            return None
+        fix = f"start it with `mesh gateway {gateways[0]}`, or correct what its health check reports"
+        return f"its terminating gateway {list_names(gateways)} has no healthy instance", fix
+    # Some services are called without a sidecar, such as those of Kubernetes that are outside the mesh.
+    if service is not None and not service.in_mesh and not any(one.endpoint for one in calls):
+        fix = f"register {name} with `connect {{ sidecar_service {{}} }}`"
+        return f"{name} has no sidecar, so it is not in the mesh", fix
+    if empty is not None:
+        return empty.text, empty.advice
+    if service is None and "." not in name:  # external hosts are not in the catalog
+        close = difflib.get_close_matches(fold(name), known, n=1)
+        hint = f" (did you mean {known[close[0]].name}?)" if close else ""
+        fix = f"correct the upstream in the registration of {list_names(callers)}, or register {name}"
+        return f"no service named {name} is registered{hint}", fix
+    return None
+
+
+def _counted_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[str, str] | None:
+    """Return the cause and the fix if the metrics attribute at least half of the `failed` calls to one cause."""
+    for (cause, fix), counts in (
+        (_NOT_HTTP, [(edge.not_http, edge.source) for edge in edges]),
+        (_OVERFLOW, [(edge.overflowed, edge.source) for edge in edges]),
+    ):
+        if 2 * sum(count for count, _ in counts) >= failed:
+            return cause, fix.format(name=name, caller=max(counts)[1])
+    return None
+
+
+def _live_cause(name: str, caller: str, calls: Sequence[Call], sample: Sample) -> tuple[str, str]:
+    """Return the cause and the fix that the response flags of live calls indicate. The cause is "" if unknown."""
+    failed = [one for one in calls if one.has_failed]
+    # The response came from the destination's sidecar or application, or the target is a subset with another name.
+    if not _flagged_calls(failed):
+        failed = [one for one in sample({"direction": "inbound", "service": name}) if one.has_failed]
+    if flagged := _flagged_calls(failed):
+        key = Counter(key for key, _ in flagged).most_common(1)[0][0]
+        endpoint = next(call.endpoint for one, call in flagged if one == key) or "its sidecar"
+        words = {"name": name, "caller": caller, "endpoint": endpoint}
+        cause, fix = (part.format(**words, explain=f"mesh explain -from {caller} -to {name}") for part in _CAUSES[key])
+        return cause, fix
+    if plain := Counter(
+        f"gRPC status {one.grpc_status}" if one.grpc_status else one.status for one in failed if not one.flags
+    ):
+        fix = f"read its log; see the calls: mesh tap -everywhere -direction inbound -service {name}"
+        return f"the application responds with {plain.most_common(1)[0][0]}", fix
+    return "", f"see the calls' status and response flags: mesh tap -everywhere -direction outbound -service {caller}"
+
+
+def _flagged_calls(calls: Sequence[Call]) -> list[tuple[tuple[str, str], Call]]:
+    pairs = (((call.direction, flag), call) for call in calls for flag in call.flags.split(","))
+    return [(key, call) for key, call in pairs if key in _CAUSES]
+
+
+def _check_denied(traffic: Traffic) -> Iterator[Finding]:
+    """Report denied calls. They are warnings, because a denial may be intended."""
+    for edge in sorted(traffic.edges, key=lambda one: -one.denied):
+        if edge.denied < FAILURES_MIN:
+            return
+        source, name = edge.source, edge.destination
+        text = f"{edge.denied} of {edge.requests} calls from {source or 'callers without a sidecar'} were denied"
+        fix = f"if they should be allowed, change the rule that this shows: mesh explain -from {source} -to {name}"
+        if not source:
+            fix = f"give these callers a sidecar, or allow them in an AuthorizationPolicy for {name}"
+        yield Finding("services", name, "warning", f"{text} by an intention or policy", fix)
+
+
+class ExternalCalls(msgspec.Struct, rename="pascal", frozen=True):
+    """A row of /v1/mesh/egress."""
+
+    service: str
+    host: str
+    port: int
+    outcome: str
+    last_at: datetime
+
+
+class ObservedEgress(msgspec.Struct, rename="pascal", frozen=True):
+    """The response of /v1/mesh/egress."""
+
+    hosts: tuple[ExternalCalls, ...]
+
+
+def check_egress(observed: ObservedEgress, now: datetime) -> Iterator[Finding]:
+    """Report the services whose connections were recently closed because no ServiceEntry lists their host."""
+    last_listed = {(one.service, one.host, one.port): one.last_at for one in observed.hosts if one.outcome == "listed"}
+    blocked: dict[str, set[str]] = {}
+    for one in observed.hosts:
+        is_recent = one.outcome == "blocked" and now - one.last_at < BLOCKED_AGE_MAX
+        if is_recent and last_listed.get((one.service, one.host, one.port), one.last_at) <= one.last_at:
+            blocked.setdefault(one.service, set()).add(f"{one.host}:{one.port}")
+    for service, hosts in sorted(blocked.items()):
+        text = f"its connections to {list_names(sorted(hosts))} were blocked, because no ServiceEntry lists the host"
+        yield Finding("services", service, "warning", text, "to allow them, review and apply `mesh egress -suggest`")

@@ -1,0 +1,549 @@
+"""The explanation of one request for `mesh explain`: its route, its destinations and its authorization."""
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
+from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.analysis.admission import Admission
+from agent.interfaces.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest_decision
+from agent.interfaces.analysis.caller import Caller, find_caller
+from agent.interfaces.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
+from agent.interfaces.analysis.filters import config_of
+from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.remote_calls import RemoteCalls
+from agent.interfaces.analysis.remote_hops import RemotePath
+from agent.interfaces.analysis.route_choice import (
+    ListenerRoutes,
+    LocalResponse,
+    RouteChoice,
+    Share,
+    SkippedRule,
+    header_values,
+)
+from agent.system.net.addresses import LOOPBACK
+from mesh.effective.compiler import ConfigCompiler
+from mesh.effective.config import EffectiveConfig
+from mesh.errors import ConfigError, InvalidRequest, ProtocolError
+from mesh.http.head import RequestHead
+from mesh.http.path import normalize_path
+from mesh.model.catalog import EDGE_KINDS, Proxy, Service, Upstream
+from mesh.model.check import ServiceHealth
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.destinations import implied_upstream, is_label_of, is_local, query_in, split_label, upstream_label
+from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace
+from mesh.names import ServiceRef, fold, qualified_name
+from mesh.proxy.sidecar_config import EndpointConfig
+from mesh.proxy.target_report import EndpointReport, TargetReport, circuit_breaker_state
+from mesh.proxyconfig.endpoints import locality_of
+from mesh.proxyconfig.external import ExternalHost, egress_of
+from mesh.proxyconfig.external_listeners import ExternalListeners
+from mesh.proxyconfig.listener import ListenerConfig
+from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_services
+from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
+from mesh.resources.key_sources import key_sources
+from mesh.traffic.chain import Chain, ChainTarget, followed_services, imported_services
+from mesh.traffic.effective import Entries, is_http_like
+from mesh.traffic.external_hosts import display_name, is_external
+from mesh.traffic.ports import Port, without_port
+from mesh.traffic.remote_chains import RemoteInputs, destination_chain
+from mesh.traffic.service_resources import parse_target
+
+GatherTowards = Callable[[str], Awaitable[EdgesGathered]]
+
+
+class ExplainedRequest(msgspec.Struct, frozen=True):
+    """A request that one service sends to another."""
+
+    caller: str
+    service: str
+    method: str = "GET"
+    path: str = "/"
+    headers: tuple[tuple[str, str], ...] = ()
+    port: str = ""  # the name or number of the service's port
+    server_name: str = ""  # the SNI of a TLS connection
+    url: str = ""  # of a request from outside the mesh; it replaces `service` and `path`, and `caller` is its gateway
+    client: str = ""  # the IP address from which that request comes
+
+    @property
+    def head(self) -> RequestHead:
+        """The request with a normalized path. Raises InvalidRequest for a path that sidecars reject."""
+        head = self.sent
+        try:
+            head.path = normalize_path(head.path)
+        except ProtocolError as error:
+            raise InvalidRequest(f"sidecars reject the path {self.path.partition('?')[0]!r}: {error}") from None
+        return head
+
+    @property
+    def sent(self) -> RequestHead:
+        """The request as the caller sends it."""
+        path, mark, query = self.path.encode().partition(b"?")
+        headers = tuple((name.lower().encode(), value.encode()) for name, value in self.headers)
+        authority = next((value for name, value in headers if name == b"host"), self.service.encode())
+        others = tuple(pair for pair in headers if pair[0] != b"host")
+        return RequestHead(self.method.upper().encode(), path, query if mark else None, authority, others)
+
+
+class Instance(msgspec.Struct, frozen=True, rename="pascal"):
+    """An endpoint of a target, with its state in the caller's sidecars and the decision of its own sidecar."""
+
+    instance: str
+    address: str
+    state: str  # healthy, unhealthy, external (of a ServiceEntry), ejected, probation or shut
+    hosts: tuple[str, ...] = ()  # whose sidecars avoid the instance
+    reason: str = ""  # for an ejection
+    circuit_breaker: str = ""  # `open` for the state `shut`, `half-open` for `probation`
+    priority: int = 0  # above 0 for failover
+    protocol: str = ""  # of its sidecar's listener
+    status: int = UNKNOWN_STATUS
+    path: str = ""  # as its application receives it
+
+
+class ForwardedRequest(msgspec.Struct, frozen=True, rename="pascal"):
+    """A request after a route's rewrites and header edits, without the headers that sidecars add to all requests."""
+
+    path: str
+    host: str
+    headers: dict[str, str]
+
+
+class Destination(msgspec.Struct, frozen=True, rename="pascal"):
+    """A target with its share of the forwarded traffic. `request` is None for a TCP connection."""
+
+    target: str
+    percent: float
+    instances: tuple[Instance, ...]
+    request: ForwardedRequest | None = None
+
+
+class GatewayCall(NamedTuple):
+    """A request that a sidecar sends to a gateway. `caller` is None without mTLS, and `server_name` "" without TLS."""
+
+    gateway: str
+    port: int
+    server_name: str
+    head: RequestHead
+    caller: ServiceRef | None
+
+
+class Explanation(msgspec.Struct, frozen=True):
+    """The route, destinations and authorization of a request."""
+
+    protocol: str
+    listeners: tuple[str, ...]  # of the caller's sidecars, by host
+    said_by: tuple[str, ...]  # the resources and config entries that define the routes
+    passed: tuple[SkippedRule, ...]
+    rule: str  # empty if none matches
+    action: str
+    extras: tuple[str, ...]
+    destinations: tuple[Destination, ...]
+    admission: Admission
+    port: Port = Port()
+    other_ports: tuple[str, ...] = ()
+    responses: tuple[LocalResponse, ...] = ()
+    caller: str = ""  # the service's name, without a namespace
+    problems: tuple[str, ...] = ()  # failed status conditions on the way through a gateway
+    service: str = ""  # the label of the called service
+    remote_paths: tuple[RemotePath, ...] = ()
+    gateway_calls: tuple[GatewayCall, ...] = ()  # `admission` lacks the decisions of these gateways
+
+
+async def explain(
+    backend: Backend,
+    asked: ExplainedRequest,
+    proposed: Iterable[ConfigEntry],
+    *,
+    datacenter: str,
+    default_allow: bool,
+    gather: GatherTowards,
+) -> Explanation:
+    """Explain a request as if the proposed entries were stored. The result contains only what `backend` may read.
+
+    `gather` collects the sidecars' reports about a service. Raise InvalidRequest if the service has no valid chain.
+    """
+    applied = await stored_entries(backend)
+    new = proposed_entries(proposed, applied)
+    located, intentions = Located(backend), Intentions(backend, new.values())
+    caller = await find_caller(asked.caller, located)
+    label = await _called_label(asked.service, caller, located, applied, datacenter)
+    remote = RemoteCalls(backend, located, datacenter)
+    await remote.begin(label)
+    config, chain = await _compile(label, applied | new, caller, located, remote.inputs, datacenter)
+    asked = replace(asked, caller=caller.service, service=chain.service if query_in(label) else split_label(label)[0])
+    services, imported = followed_services(chain), imported_services(chain)
+    await remote.read(imported)
+    # A sidecar knows only the instances of the chain's targets: after a redirect, not those of the service itself.
+    followed = {name: located.instances[name] for name in (*services, *imported)}
+    calls = await calls_to(intentions, (chain,), (name for name in services if are_unmeshed(followed[name])))
+    here = _caller_settings(caller, config, calls, located, datacenter, default_allow=default_allow)
+    await located.read_registered(registered_services(for_caller(chain, caller.labels)))
+    called = CalledPort(label, asked.port, caller.instances, UpstreamInputs(chain, followed, located.registered), here)
+    listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
+    is_known = bool(imported) or not is_local(label)
+    is_known = is_known or any(located.instances[name] for name in (label, *(() if chain.service_ports else services)))
+    if not is_known and (host := _external_host(label, called, here)) is not None:
+        _config, chain = await _compile(host.label, applied | new, caller, located, remote.inputs, datacenter)
+        calls = await calls_to(intentions, (chain,), (host.name, *host.outside.names))
+        await located.read_registered(registered_services(for_caller(chain, caller.labels), is_of_host=True))
+        here = _caller_settings(caller, config, calls, located, datacenter, default_allow=default_allow)
+        inputs = UpstreamInputs(chain, located.instances, located.registered)
+        sources = ("a ServiceEntry", *map(str, config.service(host.label).sources))
+        return replace(
+            _explain_external(asked, caller, host, here, inputs, calls), listeners=listeners, said_by=sources
+        )
+
+    is_http = is_http_like(called.protocol)
+    listener = config_of(called.listener, caller.service, caller.labels.pairs)
+    choice = await offload(applied | new, partial(_choose_route, asked, listener, called))
+    arrivals = Arrivals(
+        caller.identity,
+        located,
+        config,
+        intentions,
+        default_allow=default_allow,
+        from_http=is_http,
+        fetchable=await offload(applied, partial(key_sources, applied)),
+    )
+    targets = {display_name(one.name): (one, called.render) for one in (chain.target, *chain.targets)}
+    reports = await reports_of(choice, asked.caller, located, gather)
+    destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, targets)
+    direct = direct_admission(choice.shares, calls)
+    onward = tuple(_gateway_calls(choice, caller, located.registered, "" if is_http else asked.server_name))
+    if onward and not decided:
+        direct = direct or Admission(200, "the caller's proxy", "the caller's proxy sends it to a gateway")
+    if not decided:  # no instance receives the request: report what the service's sidecars would decide
+        head = choice.shares[0].head if choice.shares else asked.head
+        row = next(iter(located.instances.get(asked.service, ())), None)
+        decided = [("", await arrivals.at(asked.service, row, head))]
+    arrival = strictest_decision(decided)
+    admission = direct or arrival.admission
+    return Explanation(
+        called.protocol if is_http or listener.router.all_tcp_routes else arrival.protocol or called.protocol,
+        listeners,
+        () if split_label(label)[1].peer or query_in(label) else tuple(map(str, config.service(asked.service).sources)),
+        choice.skipped,
+        choice.rule,
+        choice.action,
+        choice.extras,
+        destinations,
+        admission.with_remark(caller.remark) if caller.remark else admission,
+        called.port,
+        called.other_names,
+        choice.responses,
+        caller.service,
+        service=label,
+        remote_paths=paths,
+        gateway_calls=onward,
+    )
+
+
+def _gateway_calls(
+    choice: RouteChoice, caller: Caller, registered: Mapping[str, Sequence[ServiceHealth]], relayed_name: str
+) -> Iterator[GatewayCall]:
+    """Yield the calls to a route's targets that are gateways. `relayed_name` is the SNI of the application's TLS."""
+    for target, _percent, head in choice.shares:
+        if target.endpoints and any(row.service.kind in EDGE_KINDS for row in registered.get(target.service, ())):
+            own_name = (target.tls.server_name or target.service) if target.tls else relayed_name
+            name, identity = (own_name, None) if target.plain else (target.sni, caller.identity)
+            yield GatewayCall(target.service, target.endpoints[0].port, name, head, identity)
+
+
+async def _called_label(text: str, caller: Caller, located: Located, applied: Entries, datacenter: str) -> str:
+    """Return the label of the called service. A name means a remote service if the caller declares only that one."""
+    if not is_local(text):
+        name, origin = split_label(text)
+        if not (name and (origin or query_in(text))):
+            raise InvalidRequest(f"{text!r} is not a service; write api, api@dc2, api@peer=east or query=NAME")
+        return name if origin.datacenter == datacenter else text
+    named = (await find_caller(text, located)).service
+    qualified = qualified_name(*text.rpartition(".")[::2])
+    is_unknown = named == text and not located.instances[named]
+    if named == qualified or (is_unknown and declared_namespace(applied.get((DECLARING_KIND, fold(qualified))))):
+        named = qualified
+        await located.read((qualified,))
+    elif named != text:
+        raise InvalidRequest(f"sidecars call a service by its name alone: explain a call to {named}")
+    proxies = [row.service.proxy for row in caller.instances if row.service.proxy]
+    declared = {upstream_label(one, datacenter) for proxy in proxies for one in proxy.upstreams}
+    same_name = [label for label in declared if is_label_of(label, named)]
+    is_transparent = any(proxy.mode == "transparent" for proxy in proxies)
+    return same_name[0] if len(same_name) == 1 and not is_local(same_name[0]) and not is_transparent else named
+
+
+def _caller_settings(
+    caller: Caller, config: EffectiveConfig, calls: Calls, located: Located, datacenter: str, *, default_allow: bool
+) -> CallerContext:
+    """Return the settings of the caller's first sidecar."""
+    own = Service(caller.service, caller.service, meta=dict(caller.labels), proxy=Proxy(caller.service))
+    mode = locality = ""
+    for row in caller.instances[:1]:
+        own, locality = replace(row.service, proxy=own.proxy), locality_of(row.node.meta)
+        mode = with_defaults(row.service.proxy, config).mesh_gateway_mode if row.service.proxy else ""
+    egress = egress_of(own, config, calls.intentions, default_allow=default_allow)
+    defaults = config.entries.get(("service-defaults", fold(caller.service)))
+    return CallerContext(datacenter, "", defaults, egress, located.remotes, mode, locality)
+
+
+class CalledPort:
+    """One port of the service `label`. `wanted` is its name or number, or empty if the caller's upstreams decide."""
+
+    def __init__(
+        self, label: str, wanted: str, callers: Iterable[ServiceHealth], facts: UpstreamInputs, here: CallerContext
+    ) -> None:
+        assert facts.chain is not None
+        self._label, self._chain, self._inputs, self._here = label, facts.chain, facts, here
+        upstream = self._upstream(wanted, callers)
+        self.render = render = self._render(upstream)
+        self.port = render.declared_port()
+        self.exists = not render.ports.lacks(self.port)
+        self.other_names = tuple(name for name in render.ports.own.names if name != self.port.name)
+        self.protocol = render.protocol(self.port, is_declared=True)
+        self.listener = render.listener("", upstream.local_bind_port)
+
+    def _upstream(self, wanted: str, callers: Iterable[ServiceHealth]) -> Upstream:
+        """Return the caller's upstream for the port, which may have settings of its own, or else a plain one."""
+        upstreams = (one for row in callers if row.service.proxy for one in row.service.proxy.upstreams)
+        declared = [one for one in upstreams if self.is_destination_of(one)]
+        plain = implied_upstream(self._label)
+        if not wanted:
+            return min(declared, key=lambda one: not self._port_of(one).is_default, default=plain)
+        if wanted.isdecimal() and wanted not in self._render(plain).ports.own.names:
+            plain = replace(plain, config={"service_port": int(wanted)})
+        else:
+            plain = replace(plain, destination_port=wanted)
+        return next((one for one in declared if self._port_of(one) == self._port_of(plain)), plain)
+
+    def _port_of(self, upstream: Upstream) -> Port:
+        return self._render(upstream).declared_port()
+
+    def _render(self, upstream: Upstream) -> UpstreamRender:
+        return UpstreamRender(upstream, self._inputs, self._chain, self._here, [])
+
+    def is_destination_of(self, upstream: Upstream) -> bool:
+        """Return True if an upstream leads to this service, in its cluster."""
+        return fold(upstream_label(upstream, self._here.datacenter)) == fold(self._label)
+
+    def is_called_by(self, upstream: Upstream) -> bool:
+        """Return True if an upstream for this service leads to this port."""
+        return _identity(self._port_of(upstream)) == _identity(self.port)
+
+
+def _identity(port: Port) -> object:
+    return port.name or port.is_implicit or port.numbers
+
+
+def _external_host(name: str, called: CalledPort, here: CallerContext) -> ExternalHost | None:
+    """Return the port of a ServiceEntry host that a name stands for."""
+    assert here.egress is not None
+    number, ports = next(iter(called.port.numbers), 0), here.egress.ports(here.egress.upstream_label(name))
+    return None if called.port.name else next((one for one in ports if number in (0, one.outside.port)), None)
+
+
+async def reports_of(choice: RouteChoice, caller: str, located: Located, gather: GatherTowards) -> list[TargetReport]:
+    """Return the reports of the caller's sidecars about a route's targets."""
+    names = {
+        parse_target(without_port(target.name))[0].name if target.spans_clusters else target.service
+        for target in (share.target for share in choice.shares)
+        if not target.plain
+    }
+    reports: list[TargetReport] = []
+    for name in sorted(names - {""}):
+        reports += _reports_of_caller((await gather(name)).reports, caller, located)
+    return reports
+
+
+async def destinations_of(
+    choice: RouteChoice,
+    services: Sequence[str],
+    arrivals: Arrivals,
+    reports: Sequence[TargetReport],
+    remote: RemoteCalls,
+    targets: Mapping[str, tuple[ChainTarget, UpstreamRender]],
+) -> tuple[tuple[Destination, ...], list[tuple[str, Arrival]], tuple[RemotePath, ...]]:
+    """Return a route's destinations, the decisions of the sidecars that would get the request, and the remote paths.
+
+    `services` are the local ones. `targets` has the chain's targets by name, each with its renderer.
+    """
+    destinations, decided, paths = [], list[tuple[str, Arrival]](), list[RemotePath]()
+    for share in choice.shares:
+        by_endpoint = {} if share.target.plain else await arrivals.at_instances(share, services)
+        preferred = _preferred_endpoints(share)
+        decided += [(one.id, by_endpoint[one.id]) for one in preferred if one.id in by_endpoint]
+        if share.target.spans_clusters:
+            target, render = targets[without_port(share.target.name)]
+            there = await remote.of_share(share, target, render, arrivals, _unreachable_hosts(share, reports))
+            by_endpoint |= there.by_endpoint
+            paths += there.paths
+            called = {one.imported for one in preferred if one.healthy}
+            decided += [pair for pair in there.by_label.items() if pair[0] in (called or {share.target.imported})]
+        instances, sent = (
+            tuple(_instances(share, by_endpoint, reports)),
+            _forwarded_request(share) if arrivals.from_http else None,
+        )
+        destinations.append(Destination(share.target.name, share.percent, instances, sent))
+    return tuple(destinations), decided, tuple(dict.fromkeys(paths))
+
+
+async def _compile(
+    label: str, entries: Entries, caller: Caller, located: Located, inputs: RemoteInputs, datacenter: str
+) -> tuple[EffectiveConfig, Chain]:
+    """Compile a service's chain for the caller, and read the instances of all local services in it.
+
+    The namespaces of those instances decide which resources apply, so this repeats until the chain has no new service.
+    """
+    compiler = ConfigCompiler()
+    service, origin = split_label(label)
+    await located.read(() if is_external(service) or origin.peer or query_in(label) else (service,))
+    while True:
+        config = await offload(entries, partial(compiler.compile, entries, located.homes))
+        config = config.seen_from(caller.namespace)
+        try:
+            chain = destination_chain(label, config, inputs, datacenter=datacenter)
+        except ConfigError as error:
+            raise InvalidRequest(str(error)) from None
+        if not chain.service:
+            raise InvalidRequest(f"no prepared query has the name or ID {query_in(label)!r}")
+        if not await located.read((*followed_services(chain), *other_spellings(chain))):
+            return config, chain
+
+
+def _choose_route(request: ExplainedRequest, listener: ListenerConfig, called: CalledPort) -> RouteChoice:
+    sidecar = ListenerRoutes(listener)
+    head = request.head
+    try:
+        if is_http_like(called.protocol):
+            choice = sidecar.route_request(head)
+        else:
+            choice = sidecar.route_connection(request.server_name, request.sent)
+    except ConfigError as error:
+        raise InvalidRequest(str(error)) from None
+    if not called.exists:
+        return choice._replace(action=f"fail, because no instance has the port {called.port.label}")
+    return choice
+
+
+def _explain_external(
+    request: ExplainedRequest,
+    caller: Caller,
+    host: ExternalHost,
+    here: CallerContext,
+    inputs: UpstreamInputs,
+    calls: Calls,
+) -> Explanation:
+    """Explain a call to a ServiceEntry host, which the caller's own sidecar routes and authorizes."""
+    assert here.egress is not None
+    renderer = ExternalListeners(here, {fold(host.label): inputs}, [])
+    rendered = renderer.listener(host, Upstream(host.name), "", host.outside.port)
+    listener = config_of(rendered, request.caller, here.egress.labels.pairs)
+    sidecar, is_http = ListenerRoutes(listener), listener.protocol == "http"
+    if is_http:
+        choice = sidecar.route_request(request.head)
+    else:
+        choice = sidecar.route_connection(request.server_name or host.name, request.sent)
+    relayed_name = "" if is_http else request.server_name or (host.name if host.outside.protocol == "tls" else "")
+    admitted = host_admission(here.egress, host, listener, request.head)
+    routed = direct_admission(choice.shares, calls)
+    if admitted.status == 200 and routed is not None and routed.status != 200:
+        admitted = routed
+    destinations = tuple(
+        Destination(
+            share.target.name,
+            share.percent,
+            tuple(replace(one, status=admitted.status) for one in _instances(share, {}, ())),
+            _forwarded_request(share) if is_http else None,
+        )
+        for share in choice.shares
+    )
+    return Explanation(
+        listener.protocol,
+        (),
+        (),
+        choice.skipped,
+        choice.rule,
+        choice.action,
+        choice.extras,
+        destinations,
+        admitted,
+        responses=choice.responses,
+        caller=request.caller,
+        gateway_calls=tuple(_gateway_calls(choice, caller, inputs.registered, relayed_name)),
+    )
+
+
+def _listeners(
+    label: str, callers: Iterable[ServiceHealth], config: EffectiveConfig, called: CalledPort
+) -> Iterator[str]:
+    """Yield the node and address of each listener at which the caller reaches the service's port."""
+    for row in callers:
+        if row.service.proxy is None:
+            continue
+        proxy = with_defaults(row.service.proxy, config)
+        declared = [one for one in proxy.upstreams if called.is_destination_of(one) and called.is_called_by(one)]
+        yield from (f"{row.node.node} {one.local_bind_address or LOOPBACK}:{one.local_bind_port}" for one in declared)
+        if not declared and proxy.mode == "transparent" and (is_local(label) or split_label(label)[1].peer):
+            yield f"{row.node.node} at its virtual address"
+
+
+def _reports_of_caller(reports: Iterable[TargetReport], caller: str, located: Located) -> Iterator[TargetReport]:
+    """Yield the reports of the caller's sidecars, without those on nodes that ACLs hide."""
+    nodes = {row.node.node for row in located.instances[caller]}
+    for report in reports:
+        is_visible = caller not in located.filtered or report.worker.partition(" ")[0] in nodes
+        if is_visible and fold(report.caller) == fold(caller):
+            yield report
+
+
+def _preferred_endpoints(share: Share) -> list[EndpointConfig]:
+    """Return the endpoints that are not on standby for failover, or left behind by one to another cluster."""
+    endpoints = share.target.endpoints
+    active = min((one.priority for one in endpoints if one.healthy), default=0)
+    least = active if share.target.spans_clusters else 0
+    return [one for one in endpoints if least <= one.priority <= active]
+
+
+def _unreachable_hosts(share: Share, reports: Sequence[TargetReport]) -> dict[str, set[str]]:
+    """Return the hosts whose sidecars cannot connect to an endpoint of the target, by endpoint ID."""
+    found: dict[str, set[str]] = {}
+    for report in reports:
+        for one in report.passed_over if report.target == share.target.name else ():
+            if one.state == "unreachable":
+                found.setdefault(one.endpoint, set()).add(report.worker.partition(" ")[0])
+    return found
+
+
+def _forwarded_request(share: Share) -> ForwardedRequest:
+    head = share.head
+    path, host = (part.decode(errors="replace") for part in (head.target, head.authority))
+    return ForwardedRequest(path, host, header_values(head.headers))
+
+
+def _instances(share: Share, arrivals: Mapping[str, Arrival], reports: Sequence[TargetReport]) -> Iterator[Instance]:
+    """Yield the target's endpoints, each with its state and its sidecar's decision."""
+    avoided: dict[str, list[tuple[str, EndpointReport]]] = {}
+    for report in reports:
+        for one in report.passed_over if report.target == share.target.name else ():
+            avoided.setdefault(one.endpoint, []).append((report.worker.partition(" ")[0], one))
+    if dynamic := share.target.dynamic:
+        yield Instance(dynamic.host, f"{dynamic.host}:{dynamic.port}", "external")
+    for endpoint in share.target.endpoints:
+        state = "unhealthy" if not endpoint.healthy else "external" if share.target.plain else "healthy"
+        instance = Instance(endpoint.id, f"{endpoint.address}:{endpoint.port}", state, priority=endpoint.priority)
+        if endpoint.healthy and endpoint.id in avoided:
+            first = avoided[endpoint.id][0][1]
+            instance = replace(
+                instance,
+                state=first.state,
+                hosts=tuple(sorted({host for host, _report in avoided[endpoint.id]})),
+                reason=first.ejection,
+                circuit_breaker=circuit_breaker_state(first.state),
+            )
+        if arrival := arrivals.get(endpoint.id):
+            instance = replace(instance, protocol=arrival.protocol, status=arrival.admission.status, path=arrival.path)
+        yield instance

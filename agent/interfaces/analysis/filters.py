@@ -1,0 +1,101 @@
+"""The inputs with which `mesh explain` runs the filters of a listener or a route (`mesh.filters.chain`)."""
+
+import time
+from collections.abc import Container, Iterable, Sequence
+from typing import NamedTuple
+
+from agent.cluster.jwks.fetch import fetch_keys
+from mesh.authz import Policy, Verdict
+from mesh.errors import Unreachable
+from mesh.filters.access import ExplainedAccess, tested_claims
+from mesh.filters.base import Call
+from mesh.filters.chain import explain_filters, final_filters, listener_filters
+from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.http.head import RequestHead
+from mesh.jwt.callers import Callers
+from mesh.jwt.rules import KeySource, Provider
+from mesh.names import ServiceRef
+from mesh.proxy.resources import Listener
+from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig, listener_config
+from mesh.resources.token_providers import with_keys
+from mesh.traffic.route import Rule
+
+
+class AnyConnection(NamedTuple):
+    """A connection of which only the caller is known."""
+
+    caller: ServiceRef
+    peer: str = ""
+    server_name: str = ""
+    remote_address: str = ""
+    local_address: str = ""
+    peer_uri_san: str = ""
+
+
+def config_of(
+    listener: Listener, service: str, labels: Iterable[tuple[str, str]] = (), ext_authz: Iterable[ExtAuthzProvider] = ()
+) -> ListenerConfig:
+    """Return a rendered listener as a sidecar of `service` serves it."""
+    metadata, providers = tuple(sorted(labels)), tuple(ext_authz)
+    sidecar = SidecarConfig("", service, "", "", "", "", "", (), service_metadata=metadata, ext_authz=providers)
+    return listener_config(sidecar, listener)
+
+
+def connection_verdict(config: AuthorizationConfig, caller: ServiceRef) -> Verdict:
+    """Return the decision of a TCP listener."""
+    policy = Policy(
+        config.rules, default_allow=config.default_allow, service=config.service, http=False, audit=config.audit
+    )
+    return policy.connection(caller)
+
+
+async def run_filters(
+    config: AuthorizationConfig,
+    caller: ServiceRef,
+    head: RequestHead,
+    issuers: Sequence[Provider],
+    fetchable: Container[KeySource],
+) -> tuple[Call, list[str]]:
+    """Pass a request through a listener's filters. Also return a message for each key that could not be fetched."""
+    access, call = ExplainedAccess(time.time()), Call(AnyConnection(caller), head, 0.0)
+    access.ext_authz = config.ext_authz
+    access.compile_policy(config)
+    access.jwt, failures = await jwt_verifier(head, tested_claims(config), issuers, fetchable)
+    explain_filters(listener_filters(access, None, None), call)
+    return call, failures
+
+
+def final_notes(config: AuthorizationConfig, rule: Rule | None, head: RequestHead) -> tuple[str, ...]:
+    """Return the conditions under which a request passes the final filters of a listener and of its rule."""
+    access, call = ExplainedAccess(0.0), Call(AnyConnection(ServiceRef("")), head, 0.0)
+    access.ext_authz = config.ext_authz
+    explain_filters(final_filters(access, rule, None), call)
+    return call.notes
+
+
+async def jwt_verifier(
+    head: RequestHead, claims: frozenset[str], issuers: Sequence[Provider], fetchable: Container[KeySource]
+) -> tuple[Callers | None, list[str]]:
+    """Return a verifier with the issuers' keys, or None if the request has no JWT, and the failures to fetch them."""
+    if not Callers(with_keys(issuers, lambda _source: ""), claims).has_tokens(head):
+        return None, []
+    keys, failures = await _fetch_keys(issuers, fetchable)
+    return Callers(with_keys(issuers, lambda source: keys.get(source, "")), claims), failures
+
+
+async def _fetch_keys(
+    issuers: Iterable[Provider], fetchable: Container[KeySource]
+) -> tuple[dict[KeySource, str], list[str]]:
+    """Return the issuers' keys by source, and a message for each source that could not be fetched."""
+    keys: dict[KeySource, str] = {}
+    failures: list[str] = []
+    for source in dict.fromkeys(one.source for one in issuers if one.source is not None):
+        if source not in fetchable:
+            failures.append(f"the keys at {source} are not fetched until the resource is applied")
+            continue
+        try:
+            keys[source] = await fetch_keys(source)
+        except Unreachable as error:
+            failures.append(str(error))
+    return keys, failures

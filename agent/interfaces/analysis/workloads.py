@@ -1,0 +1,189 @@
+"""The sidecars and gateways in the catalog, indexed by label, to find those that a resource selects."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from agent.cluster.gossip.security_tags import INTENTIONS_TAG
+from agent.cluster.gossip.servers import VERSION_TAG
+from mesh.effective.compiler import ConfigCompiler
+from mesh.effective.config import EffectiveConfig
+from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, TERMINATING_KIND, Proxy, Service, ServicePort
+from mesh.model.check import NodeHealth
+from mesh.model.owners import registered_owner
+from mesh.model.ports import (
+    application_ports,
+    are_peers,
+    is_never_http,
+    is_tcp_only_by_name,
+    may_be_http,
+    port_protocol,
+)
+from mesh.model.query import IndexedResult
+from mesh.names import fold
+from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.resources.document import Document
+from mesh.resources.names import (
+    DEFAULT_NAMESPACE,
+    ROOT_NAMESPACE,
+    Labels,
+    labels_of,
+    matches_any_name,
+    selects,
+    service_namespace,
+)
+from mesh.traffic.effective import Entries
+from mesh.traffic.fields import LenientTable
+
+MemberTags = Mapping[str, Mapping[str, str]]  # gossip tags by node name
+# `first` knows no resources. `earlier` knows them, but enforces less of them than `current`.
+Release = Literal["first", "earlier", "current"]
+
+
+class Workload(NamedTuple):
+    """One application port of a sidecar. `protocol` is empty if none is declared. `release` is its agent's."""
+
+    service: str
+    node: str
+    labels: Labels
+    port: int
+    protocol: str
+    release: Release
+    port_name: str = ""  # set if the sidecar has several ports
+    is_never_http: bool = False
+    is_gateway: bool = False  # its clients are outside the mesh, so no intention applies to them
+    is_tcp_by_name: bool = False  # nothing but its name `tcp` declares that protocol
+    is_envoy: bool = False  # its registration names an external owner
+    is_proxied: bool = False  # it is a gateway with trusted proxies
+
+    @property
+    def name(self) -> str:
+        """The service, and the port if it has several."""
+        return f"{self.service} (port {self.port_name})" if self.port_name else self.service
+
+
+class Workloads:
+    """The sidecars that a caller may read. `is_complete` is false if ACLs hide a service or a node."""
+
+    def __init__(
+        self,
+        nodes: IndexedResult[tuple[NodeHealth, ...]],
+        members: MemberTags,
+        stored: Entries,
+        compiler: ConfigCompiler,
+        *,
+        is_federated: bool = False,
+    ) -> None:
+        self.is_federated = is_federated  # other datacenters have more callers
+        self.is_complete = not nodes.meta.is_less
+        self.proxies = [service for row in nodes.value for service in row.services if service.proxy is not None]
+        self.native = {service.service for row in nodes.value for service in row.services if service.connect_native}
+        self.terminating = {  # the nodes and names of terminating gateways
+            (row.node.node, fold(one.service))
+            for row in nodes.value
+            for one in row.services
+            if one.kind == TERMINATING_KIND
+        }
+        sidecars = list(_sidecars(nodes.value))
+        self.names = {fold(service.service) for row in nodes.value for service in row.services}
+        if self.is_complete:
+            self.names.update(fold(proxy.destination_service_name) for _node, _service, proxy in sidecars)
+        # The service-defaults of a hidden service are hidden too, so its protocol would be wrong.
+        sidecars = [one for one in sidecars if fold(one[2].destination_service_name) in self.names]
+        metadata: dict[str, list[Mapping[str, str]]] = {}
+        for _node, service, proxy in sidecars:
+            metadata.setdefault(fold(proxy.destination_service_name), []).append(service.meta)
+        namespaces = {
+            name: namespace
+            for name, found in metadata.items()
+            if (namespace := service_namespace(name, found)) != DEFAULT_NAMESPACE
+        }
+        self.config = compiler.compile(stored, namespaces)
+        self.all = [
+            Workload(
+                proxy.destination_service_name,
+                node,
+                labels,
+                port.port,
+                _declared_protocol(proxy, port, self.config, labels),
+                release_of(members.get(node)),
+                port.name if len(proxy.local_service_ports) > 1 else "",
+                is_never_http(port),
+                is_tcp_by_name=is_tcp_only_by_name(port)
+                and with_defaults(proxy, self.config).config.get("protocol") != "tcp",
+                is_envoy=registered_owner(service) == "external",
+            )
+            for node, service, proxy in sidecars
+            for labels in (labels_of(proxy.destination_service_name, service.meta, service.tags),)
+            for port in application_ports(proxy, proxy.local_service_port)
+        ]
+        self.all += _gateways(nodes.value, members, self.config)
+        self._by_label: dict[tuple[str, str], list[Workload]] = {}
+        for workload in self.all:
+            for pair in workload.labels.pairs:
+                self._by_label.setdefault(pair, []).append(workload)
+
+    @staticmethod
+    def scope(document: Document) -> tuple[dict[str, str], set[str]]:
+        """Return the labels that a resource selects, including its namespace, and the services in its targetRefs."""
+        spec = document.table
+        labels = dict(
+            spec.table("selector").text_map("matchLabels") or spec.table("workloadSelector").text_map("labels")
+        )
+        if document.namespace != ROOT_NAMESPACE:
+            labels["namespace"] = document.namespace
+        return labels, {fold(one.text("name")) for one in spec.tables("targetRefs")}
+
+    def selected_by(self, document: Document) -> list[Workload]:
+        """Return the sidecars that a resource applies to."""
+        labels, targets = self.scope(document)
+        fewest = min((self._by_label.get(pair, []) for pair in labels.items()), key=len, default=self.all)
+        matching = (one for one in fewest if selects(labels, one.labels))
+        return [one for one in matching if not targets or matches_any_name(one.service, one.labels, targets)]
+
+
+def _declared_protocol(proxy: Proxy, port: ServicePort, config: EffectiveConfig, labels: Labels) -> str:
+    """Return a port's protocol, or "" if a security resource that inspects requests would make it http."""
+    declared = LenientTable(with_defaults(proxy, config).config).text("protocol")
+    if not declared and may_be_http(port):
+        return "" if config.workload(proxy.destination_service_name, labels).must_verify_tokens else "tcp"
+    is_routed = config.service(proxy.destination_service_name).is_protocol_implied
+    implied = "http" if is_routed and not are_peers(proxy.local_service_ports) else ""
+    return port_protocol(port, declared=declared, implied=implied) or ("" if port.default else "tcp")
+
+
+def _sidecars(nodes: Sequence[NodeHealth]) -> Iterator[tuple[str, Service, Proxy]]:
+    for row in nodes:
+        for service in row.services:
+            if service.kind == SIDECAR_KIND and service.proxy is not None:
+                yield row.node.node, service, service.proxy
+
+
+def _gateways(nodes: Sequence[NodeHealth], members: MemberTags, config: EffectiveConfig) -> Iterator[Workload]:
+    for row in nodes:
+        node = row.node.node
+        for one in row.services:
+            if one.kind in EDGE_KINDS:
+                labels = labels_of(one.service, one.meta, one.tags)
+                settings = with_defaults(
+                    replace(one.proxy or Proxy(), destination_service_name=one.service), config
+                ).config
+                yield Workload(
+                    one.service,
+                    node,
+                    labels,
+                    0,
+                    "http",
+                    release_of(members.get(node)),
+                    is_gateway=True,
+                    is_envoy=registered_owner(one) == "external",
+                    is_proxied=bool(settings.get("trusted_proxies")),
+                )
+
+
+def release_of(tags: Mapping[str, str] | None) -> Release:
+    """Infer an agent's release from its gossip tags. A node that is not a member has no agent to report."""
+    if tags is None or INTENTIONS_TAG in tags:
+        return "current"
+    return "earlier" if VERSION_TAG in tags else "first"

@@ -1,0 +1,59 @@
+"""/v1/acl/login and /v1/acl/logout: exchange a bearer token for an ACL token, and delete that token."""
+
+from collections.abc import Awaitable, Callable
+
+from agent.cluster.state.backend import Backend
+from agent.common.http.permission import PUBLIC
+from agent.common.http.request import ApiRequest, ApiResponse, json_response
+from agent.common.rpc.calls import LoginCall, LogoutCall
+from agent.interfaces.api.acl.family import AclFamily, body_fields
+from agent.interfaces.api.acl.json_forms import Token, token_json
+from agent.interfaces.api.common.endpoints import route
+from agent.system.runtime import Runtime
+from mesh.errors import InvalidRequest
+from mesh.model.acl import AclPolicy, AclRole, AclToken, Mode
+
+_LOGIN_FIELDS = ("AuthMethod", "BearerToken", "Meta")
+
+
+class LoginApi(AclFamily):
+    """The login and logout endpoints. They need no ACL permission, because the credential itself is verified."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        datacenter: str,
+        runtime: Runtime,
+        *,
+        mode: Callable[[], Mode],
+        login: Callable[[LoginCall], Awaitable[AclToken]],
+        logout: Callable[[LogoutCall], Awaitable[bool]],
+    ) -> None:
+        """Create the endpoints. `login` and `logout` are functions that forward a login or logout to the leader."""
+        super().__init__(backend, datacenter, runtime, mode=mode)
+        self._login_there = login
+        self._logout_there = logout
+
+    @route(
+        "POST /v1/acl/login",
+        "Log in with an auth method and receive an ACL token",
+        PUBLIC,
+        body=_LOGIN_FIELDS,
+        answer=Token,
+    )
+    async def _login(self, request: ApiRequest) -> ApiResponse:
+        fields = body_fields(request, _LOGIN_FIELDS, "Login")
+        method, bearer = fields.text("AuthMethod"), fields.text("BearerToken").strip()
+        if not method or not bearer:
+            raise InvalidRequest(f"Bad request: {'BearerToken' if method else 'AuthMethod'} is missing")
+        token = await self._login_there(LoginCall(method, bearer, fields.text_map("Meta")))
+        return json_response(token_json(token, await self._names(AclPolicy), await self._names(AclRole)))
+
+    @route(
+        "POST /v1/acl/logout",
+        "Log out: delete the caller's token, which must come from a login",
+        PUBLIC,  # deletes the caller's own token
+        answer=bool,
+    )
+    async def _logout(self, request: ApiRequest) -> ApiResponse:
+        return json_response(await self._logout_there(LogoutCall(request.token)))

@@ -1,0 +1,441 @@
+"""/v1/agent/service and /v1/agent/check: the services and checks registered with this agent, not the catalog."""
+
+import hashlib
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from typing import Protocol, cast, get_args
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.acl.own_tokens import RECOVERY_ACCESSOR
+from agent.common.definitions import CHECK_FIELDS, SERVICE_FIELDS, check_definition, service_definition
+from agent.common.http.permission import Precheck, by_agent, by_handler
+from agent.common.http.request import (
+    FILTERED_HEADER,
+    NOT_FOUND,
+    ApiRequest,
+    ApiResponse,
+    ResponseSpec,
+    empty_response,
+    json_response,
+    text_response,
+)
+from agent.common.parsing.notices import collect_warnings
+from agent.common.parsing.strict_json import Fields
+from agent.host.checks.runner import CheckRunner
+from agent.host.gateways.tokens import GatewayTokens
+from agent.host.services.local_state import LocalState, unknown_check, unknown_service
+from agent.interfaces.api.common import response_types
+from agent.interfaces.api.common.endpoints import Endpoints, route
+from agent.interfaces.api.common.family import filtered_header
+from agent.interfaces.api.common.filtering import filtered_map
+from agent.interfaces.api.common.json_forms import (
+    check_json,
+    connect_json,
+    locality_json,
+    ports_json,
+    proxy_json,
+    tagged_addresses_json,
+    weights_json,
+)
+from agent.interfaces.api.common.response_types import omit_empty
+from agent.interfaces.api.common.warnings import WARNING, warning_headers
+from agent.interfaces.api.query_descriptions import FLAG
+from agent.system.backoff import with_jitter
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.errors import InvalidRequest, NotFound
+from mesh.health import AggregatedStatus, aggregate
+from mesh.model.catalog import Service
+from mesh.model.check import Check, CheckStatus
+
+_HEALTH_CODES: dict[AggregatedStatus, int] = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
+_WORSE: dict[AggregatedStatus, int] = {"passing": 0, "warning": 1, "critical": 2, "maintenance": 3}
+_HASH_CHARACTERS = 16
+_UPDATE = ("Status", "Output")
+_REPLACE_CHECKS = "replace-existing-checks"
+
+
+def agent_service_json(service: Service, datacenter: str) -> response_types.AgentService:
+    """Convert a local service to JSON, without `ContentHash`."""
+    json_form: response_types.AgentService = {
+        "Kind": service.kind,
+        "ID": service.service_id,
+        "Service": service.service,
+        "Tags": list(service.tags),
+        "Meta": dict(sorted(service.meta.items())),
+        "Port": service.port,
+        "Ports": ports_json(service),
+        "Address": service.address,
+        "SocketPath": service.socket_path,
+        "TaggedAddresses": tagged_addresses_json(service.tagged_addresses),
+        "Weights": weights_json(service),
+        "EnableTagOverride": service.enable_tag_override,
+        "Locality": locality_json(service.locality),
+        "Connect": connect_json(service),
+        "Datacenter": datacenter,
+    }
+    if service.proxy is not None:
+        json_form["Proxy"] = proxy_json(service.proxy)
+    return omit_empty(json_form, response_types.AgentService)
+
+
+def content_hash(shape: response_types.AgentService) -> str:
+    """Return a hash of a service's JSON, for hash-based blocking queries."""
+    data = msgspec.json.encode(shape, order="deterministic")
+    return hashlib.sha256(data).hexdigest()[:_HASH_CHARACTERS]
+
+
+class ProxyDefaults(Protocol):
+    """The defaults that config entries add to proxy registrations (see `agent.host.sidecars.SidecarManager`)."""
+
+    def with_defaults(self, service: Service) -> Service:
+        """Return the service with the defaults from config entries applied."""
+        ...
+
+    def subscribe_defaults(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` whenever the defaults change. Return a function that unsubscribes."""
+        ...
+
+
+def _health_responses(json_form: object) -> tuple[ResponseSpec, ...]:
+    """Return the OpenAPI descriptions of the responses of the agent's service health endpoints.
+
+    Each status code (200, 404, 429 and 503) is listed twice: with a JSON body of the type `json_form`, and with plain
+    text.
+    """
+    when = {200: "Passing", 404: "Service not found", 429: "Warning", 503: "Critical, or in maintenance"}
+    return tuple(ResponseSpec(status, one, text) for status, text in when.items() for one in (json_form, None))
+
+
+class AgentServicesApi(Endpoints):
+    """The endpoints that read and write the agent's local services and checks.
+
+    A write responds only after the change is on disk and, if a server is reachable, in the catalog. Clients rely on
+    this: they query the catalog right after registering, and close their port right after deregistering.
+    """
+
+    def __init__(
+        self,
+        state: LocalState,
+        defaults: ProxyDefaults,
+        checks: CheckRunner,
+        runtime: Runtime,
+        datacenter: str,
+        *,
+        written: Callable[[], Awaitable[None]],
+        gateway_tokens: GatewayTokens | None = None,
+    ) -> None:
+        """Create the endpoints.
+
+        `written` is a function that waits until this agent's services and checks have been synced to the catalog. It
+        also returns if a sync is not possible at the moment.
+        """
+        self._written = written
+        self._gateway_tokens = gateway_tokens
+        self._state = state
+        self._defaults = defaults
+        self._checks = checks
+        self._datacenter = datacenter
+        self._rng = runtime.random_source("agent-api")
+
+    # -- reads
+
+    def _service_json(self, service: Service) -> response_types.AgentService:
+        return agent_service_json(self._defaults.with_defaults(service), self._datacenter)
+
+    @route(
+        "GET /v1/agent/services",
+        "List this agent's services, keyed by ID",
+        by_handler("service", "read", "less"),
+        query=("filter",),
+        headers=(FILTERED_HEADER,),
+        answer=dict[str, response_types.AgentService],
+    )
+    async def _list_services(self, request: ApiRequest) -> ApiResponse:
+        authorizer = request.rights
+        services = {
+            one.service_id: self._service_json(one)
+            for one in self._state.services()
+            if authorizer.allows("service", "read", one.service)
+        }
+        # Filter expressions need every field, while the response omits empty ones.
+        complete = {key: {"Proxy": {}, "Connect": {}} | json_form for key, json_form in services.items()}
+        wanted = filtered_map(request, complete, "node-service")
+        headers = filtered_header(request, is_filtered=len(services) < len(self._state.services()))
+        return json_response({key: json_form for key, json_form in services.items() if key in wanted}, headers=headers)
+
+    @route(
+        "GET /v1/agent/checks",
+        "List this agent's checks, keyed by ID",
+        by_handler("service", "read", "less"),
+        query=("filter",),
+        headers=(FILTERED_HEADER,),
+        answer=dict[str, response_types.HealthCheck],
+    )
+    async def _list_checks(self, request: ApiRequest) -> ApiResponse:
+        checks = {
+            check.check_id: check_json(replace(check, exposed_port=self._checks.exposed_port(check.check_id)))
+            for check in self._state.checks()
+            if _may_read_check(request.rights, check)
+        }
+        headers = filtered_header(request, is_filtered=len(checks) < len(self._state.checks()))
+        return json_response(filtered_map(request, checks, "check"), headers=headers)
+
+    @route(
+        "GET /v1/agent/service/:id",
+        "Read a local service",
+        by_handler("service", "read"),
+        query=("hash", "wait"),
+        parameters={"hash": "Blocking query: wait until the content hash differs from this value"},
+        answer=response_types.AgentService,
+        others=(NOT_FOUND,),
+    )
+    async def _service(self, request: ApiRequest) -> ApiResponse:
+        """Return a local service. With `hash`, block until its content hash differs."""
+        service_id = request.captures["id"]
+        known = request.params.get("hash")
+        wait_s = request.read_options().wait_s
+        until = trio.current_time() + with_jitter(wait_s, self._rng)
+        changed = trio.Event()
+
+        def wake() -> None:
+            changed.set()
+
+        unsubscribes = self._state.subscribe(wake), self._defaults.subscribe_defaults(wake)
+        try:
+            while True:
+                changed = trio.Event()
+                service = self._state.service(service_id)
+                if service is None:
+                    raise NotFound(f"unknown service ID: {service_id}")
+                request.rights.require("service", "read", service.service)
+                json_form = self._service_json(service)
+                content = content_hash(json_form)
+                if not known or known != content or trio.current_time() >= until:
+                    break
+                with trio.move_on_at(until):
+                    await changed.wait()
+        finally:
+            for unsubscribe in unsubscribes:
+                unsubscribe()
+        json_form["ContentHash"] = content
+        return json_response(json_form, headers=(("X-Consul-ContentHash", content),))
+
+    # -- writes
+
+    @route(
+        "PUT /v1/agent/service/register",
+        "Register a service, with its checks and its sidecar",
+        by_handler("service", "write"),
+        precheck=Precheck.named("service", "Name"),
+        query=(_REPLACE_CHECKS,),
+        parameters={"replace-existing-checks": (FLAG, "Remove the service's existing checks that are not in the body")},
+        body=SERVICE_FIELDS,
+        headers=(WARNING,),
+    )
+    async def _register_service(self, request: ApiRequest) -> ApiResponse:
+        with collect_warnings(lenient=False) as notices:
+            definition, params = service_definition(request.json()), request.params
+        replace_checks = params.has(_REPLACE_CHECKS) and params.get(_REPLACE_CHECKS) in ("", "true")
+        for part in (definition, definition.sidecar):
+            if part is not None:  # before any other error; the local state checks again once it has its lock
+                self._state.tenants.require_names(part.service, request.rights)
+        token = request.token
+        # A token in the definition is the service's own already.
+        tokens, parent = self._gateway_tokens, "" if definition.token else token
+        async with tokens.issued(definition.service, parent) if tokens else nullcontext("") as own:
+            await self._state.add_service(
+                definition, replace_checks=replace_checks, token=token, rights=request.rights, gateway_token=own
+            )
+        await self._written()
+        return ApiResponse(headers=warning_headers(f"service {definition.service.service_id}", notices))
+
+    def _require_check(self, authorizer: AclAuthorizer, check_id: str) -> None:
+        """Raise an error if the health check does not exist, or if the caller lacks the permission to change it.
+
+        The error for an unknown check is raised immediately, because another caller may be in the middle of registering
+        a check with that ID.
+        """
+        check = self._state.check(check_id)
+        if check is None:
+            raise unknown_check(check_id)
+        self._state.tenants.require_service(check.service_id, authorizer)
+
+    @route(
+        "PUT /v1/agent/service/deregister/:id",
+        "Deregister a service and its checks",
+        by_handler("service", "write"),
+        others=(NOT_FOUND,),
+    )
+    async def _deregister_service(self, request: ApiRequest) -> ApiResponse:
+        service = self._state.service(request.captures["id"])
+        if service is None:  # fail immediately: another caller may be registering it
+            raise unknown_service(request.captures["id"])
+        if request.rights.accessor != RECOVERY_ACCESSOR:  # the service's own token may have been deleted
+            request.rights.require("service", "write", service.service)
+        own = self._state.gateway_token_of(service.service_id)
+        await self._state.remove_service(request.captures["id"])
+        await self._written()
+        if self._gateway_tokens:
+            await self._gateway_tokens.delete(own)
+        return empty_response()
+
+    @route(
+        "PUT /v1/agent/check/register",
+        "Register a node check or a service check",
+        by_handler("service", "write"),
+        precheck=Precheck.any_of("service", "node"),
+        body=CHECK_FIELDS,
+        others=(NOT_FOUND,),
+    )
+    async def _register_check(self, request: ApiRequest) -> ApiResponse:
+        definition = check_definition(request.json())
+        self._state.tenants.require_service(definition.service_id, request.rights)
+        await self._state.add_check(definition, rights=request.rights)
+        await self._written()
+        return empty_response()
+
+    @route(
+        "PUT /v1/agent/check/deregister/:id", "Deregister a check", by_handler("service", "write"), others=(NOT_FOUND,)
+    )
+    async def _deregister_check(self, request: ApiRequest) -> ApiResponse:
+        self._require_check(request.rights, request.captures["id"])
+        await self._state.remove_check(request.captures["id"])
+        await self._written()
+        return empty_response()
+
+    @route(
+        "PUT /v1/agent/check/pass/:id",
+        "Mark a TTL check as passing",
+        by_handler("service", "write"),
+        query=("note",),
+        others=(NOT_FOUND,),
+    )
+    async def _pass(self, request: ApiRequest) -> ApiResponse:
+        return await self._heartbeat(request, "passing")
+
+    @route(
+        "PUT /v1/agent/check/warn/:id",
+        "Mark a TTL check as warning",
+        by_handler("service", "write"),
+        query=("note",),
+        others=(NOT_FOUND,),
+    )
+    async def _warn(self, request: ApiRequest) -> ApiResponse:
+        return await self._heartbeat(request, "warning")
+
+    @route(
+        "PUT /v1/agent/check/fail/:id",
+        "Mark a TTL check as critical",
+        by_handler("service", "write"),
+        query=("note",),
+        others=(NOT_FOUND,),
+    )
+    async def _fail(self, request: ApiRequest) -> ApiResponse:
+        return await self._heartbeat(request, "critical")
+
+    async def _heartbeat(self, request: ApiRequest, status: CheckStatus) -> ApiResponse:
+        return await self._update_ttl_check(request, status, request.params.get("note"))
+
+    async def _update_ttl_check(self, request: ApiRequest, status: CheckStatus, output: str) -> ApiResponse:
+        self._require_check(request.rights, request.captures["id"])
+        await self._checks.heartbeat(request.captures["id"], status=status, output=output)
+        await self._written()
+        return empty_response()
+
+    @route(
+        "PUT /v1/agent/check/update/:id",
+        "Set the status and output of a TTL check",
+        by_handler("service", "write"),
+        precheck=Precheck.any_of("service", "node"),
+        body=_UPDATE,
+        others=(NOT_FOUND,),
+    )
+    async def _update(self, request: ApiRequest) -> ApiResponse:
+        fields = Fields(request.json(), _UPDATE, snake=False)
+        status = fields.text("Status")
+        if status not in get_args(CheckStatus):
+            raise InvalidRequest(f"Invalid check status: '{status}'")
+        return await self._update_ttl_check(request, cast(CheckStatus, status), fields.text("Output"))
+
+    # -- health as a status code, for load balancers
+
+    @route(
+        "GET /v1/agent/health/service/id/:id",
+        "Get a local service instance's health as an HTTP status, for load balancers",
+        by_handler("service", "read"),
+        query=("format",),
+        parameters={"id": "The ID of the service instance"},
+        answer=response_types.AgentServiceHealth,
+        others=_health_responses(response_types.AgentServiceHealth),
+        headers=("X-Consul-Reason",),
+    )
+    async def _health_by_id(self, request: ApiRequest) -> ApiResponse:
+        service_id = request.capture("id", "Missing serviceID")
+        service = self._state.service(service_id)
+        if service is None:
+            nothing: response_types.AgentServiceHealth = {
+                "AggregatedStatus": "critical",
+                "Service": None,
+                "Checks": None,
+            }
+            return _health_response(request, 404, f"ServiceId {service_id} not found", nothing)
+        request.rights.require("service", "read", service.service)
+        status, json_form = self._health(service, request.rights)
+        return _health_response(request, _HEALTH_CODES[status], status, json_form)
+
+    @route(
+        "GET /v1/agent/health/service/name/:name",
+        "Get the worst health of a service's local instances as an HTTP status",
+        by_agent("service", "read", ":name"),
+        query=("format",),
+        parameters={"name": "The service name"},
+        answer=list[response_types.AgentServiceHealth],
+        others=_health_responses(list[response_types.AgentServiceHealth]),
+        headers=("X-Consul-Reason",),
+    )
+    async def _health_by_name(self, request: ApiRequest) -> ApiResponse:
+        name = request.capture("name", "Missing service Name")
+        found = [self._health(service, request.rights) for service in self._state.services() if service.service == name]
+        if not found:
+            return _health_response(request, 404, f"ServiceName {name} Not Found", [])
+        worst = max((status for status, _ in found), key=lambda status: _WORSE[status])
+        return _health_response(request, _HEALTH_CODES[worst], worst, [json_form for _, json_form in found])
+
+    def _health(
+        self, service: Service, authorizer: AclAuthorizer
+    ) -> tuple[AggregatedStatus, response_types.AgentServiceHealth]:
+        """Return the combined status of a service's checks and its node's checks, and the JSON body that reports it.
+
+        The status covers all of these checks, but the body lists only those that the caller may read.
+        """
+        checks = [*self._state.checks_of(service.service_id), *self._state.checks_of("")]
+        status = aggregate(checks)
+        json_form: response_types.AgentServiceHealth = {
+            "AggregatedStatus": status,
+            "Service": self._service_json(service),
+            "Checks": [check_json(check) for check in checks if _may_read_check(authorizer, check)],
+        }
+        return status, json_form
+
+
+def _may_read_check(authorizer: AclAuthorizer, check: Check) -> bool:
+    """Return whether the caller may read a check: `service:read` for a service check, otherwise `node:read`."""
+    if check.service_id:
+        return authorizer.allows("service", "read", check.service_name)
+    return authorizer.allows("node", "read", check.node)
+
+
+def _health_response(request: ApiRequest, status: int, reason: str, value: object) -> ApiResponse:
+    """Build the response of a service health endpoint, with the HTTP status code `status`.
+
+    The body is `value` as JSON, or the string `reason` if the client asks for plain text. `reason` is also sent in the
+    X-Consul-Reason header.
+    """
+    headers = (("X-Consul-Reason", reason),)
+    if request.headers.get("accept", "").startswith("text/plain") or request.params.get("format") == "text":
+        return text_response(reason, status=status, headers=headers)
+    return json_response(value, status=status, headers=headers)

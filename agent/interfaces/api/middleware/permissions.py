@@ -1,0 +1,78 @@
+"""Enforcement of the ACL permission that each route declares. An agent does not start if a route has none."""
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from agent.cluster.state.guard import AuthorizerLookup
+from agent.common.http.permission import AGENT, ALL, Need, Permission
+from agent.common.http.request import ApiRequest, ApiResponse, Handler, Reply, Route
+from agent.common.rpc.calls import Principal
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
+
+
+def permission_of(route: Route) -> Permission:
+    """Return the permission that the route declares. Raise KeyError if it has none."""
+    if route.permission is None:
+        raise KeyError(f"the route {route.method} {route.pattern} declares no permission")
+    return route.permission
+
+
+def with_permission_checks(routes: Iterable[Route], judge: AuthorizerLookup, node: str) -> tuple[Route, ...]:
+    """Return the routes, each wrapped with the ACL check that it declares.
+
+    `judge` is the ACL resolver, and `node` is this agent's node name.
+    """
+    return tuple(_with_permission_check(route, permission_of(route), judge, node) for route in routes)
+
+
+def require_needs(needs: Iterable[Need], rights: AclAuthorizer, request: ApiRequest, node: str) -> None:
+    """Raise PermissionDenied if the caller's permissions, `rights`, lack any of the permissions listed in `needs`.
+
+    `node` is this agent's node name, for the permissions that apply to the agent itself.
+    """
+    for resource, access, name in needs:
+        if name == ALL:
+            if not rights.allows_all(resource, access):
+                raise rights.denial(resource, access)
+            continue
+        meant = node if name == AGENT else request.captures[name[1:]] if name else ""
+        if meant or not name:  # the handler reports a name that is missing from the path
+            rights.require(resource, access, meant)
+
+
+def _with_permission_check(route: Route, permission: Permission, lookup: AuthorizerLookup, node: str) -> Route:
+    if permission.where == "servers":
+        return route
+    inner: Handler = route.handler
+    needs = permission.needs if permission.where == "agent" else ()
+
+    def speaker(request: ApiRequest) -> Principal:
+        return Principal(request.token or lookup.default_token())
+
+    def require(request: ApiRequest, authorizer: AclAuthorizer) -> None:
+        if authorizer is not ALLOW_ALL:
+            require_needs(needs, authorizer, request, node)
+
+    def admit(request: ApiRequest) -> None:
+        authorizer = lookup.known(speaker(request))
+        if authorizer is not None:
+            require(request, authorizer)
+
+    def handler(request: ApiRequest) -> Reply:
+        if permission.where == "local handler" and request.params.datacenter():
+            return inner(request)  # the token may be unknown here
+        authorizer = lookup.known(speaker(request))
+        if authorizer is None:
+            return late(request)
+        require(request, authorizer)
+        request.rights = authorizer
+        return inner(request)
+
+    async def late(request: ApiRequest) -> ApiResponse:
+        request.rights = await lookup.rights(speaker(request))
+        require(request, request.rights)
+        reply = inner(request)
+        return reply if isinstance(reply, ApiResponse) else await reply
+
+    return replace(route, handler=handler, admit=admit if route.make_body_file is not None else None)

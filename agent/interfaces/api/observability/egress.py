@@ -1,0 +1,77 @@
+"""/v1/mesh/egress: the external hosts that services connect to through transparent proxies. Not in Consul."""
+
+from typing import Annotated, TypedDict
+
+from agent.cluster.acl.traffic import visible_nodes
+from agent.common.http.permission import by_handler
+from agent.common.http.request import ApiRequest, ApiResponse, json_response
+from agent.interfaces.api.common.endpoints import Endpoints, route
+from agent.interfaces.api.common.json_forms import rfc3339
+from agent.interfaces.api.observability.traffic_metrics import Gather
+from mesh.names import fold
+from mesh.traffic_metrics.egress import EgressProtocol, Outcome
+from mesh.traffic_metrics.report import MetricsRequest
+
+
+class ExternalCalls(TypedDict):
+    """The connections of one service to one external host and port."""
+
+    Service: str
+    Namespace: Annotated[str, "The caller's namespace"]
+    Host: Annotated[str, "The name in the SNI or the Host header, or else the IP address that was dialed"]
+    Port: Annotated[int, "The port that was dialed"]
+    Protocol: Annotated[EgressProtocol, "`tls` or `http` if the host has a name, otherwise `tcp`"]
+    Outcome: Annotated[
+        Outcome,
+        "`listed` in a ServiceEntry, relayed while `unlisted`, `blocked` for lack of an entry, or `denied` by "
+        "an intention",
+    ]
+    Connections: Annotated[int, "The number of connections"]
+    LastAt: Annotated[str, "The time of the latest connection"]
+
+
+class ObservedEgress(TypedDict):
+    """The external hosts of all services."""
+
+    Missing: Annotated[list[str], "The agents that did not report in time, or are too old"]
+    Hosts: Annotated[list[ExternalCalls], "One row for each caller, host, port and outcome"]
+
+
+class EgressApi(Endpoints):
+    """The egress endpoint. `gather` queries every agent."""
+
+    def __init__(self, datacenter: str, gather: Gather) -> None:
+        self._datacenter = datacenter
+        self._gather = gather
+
+    @route(
+        "GET /v1/mesh/egress",
+        "List the external hosts that services have connected to through transparent proxies",
+        by_handler("service", "read", "less"),
+        query=("service",),
+        answer=ObservedEgress,
+    )
+    async def _list(self, request: ApiRequest) -> ApiResponse:
+        request.check_datacenter(self._datacenter)
+        service, authorizer = fold(request.params.get("service")), request.rights
+        gathered = await self._gather(MetricsRequest(egress=True))
+        rows = None if gathered.signals is None else gathered.signals.egress  # None: the leader is too old
+        missing = gathered.missing if rows is not None else (*gathered.answered, *gathered.missing)
+        json_form: ObservedEgress = {
+            "Missing": list(visible_nodes(authorizer, missing)),
+            "Hosts": [
+                {
+                    "Service": row.key.caller,
+                    "Namespace": row.key.namespace,
+                    "Host": row.key.host,
+                    "Port": row.key.port,
+                    "Protocol": row.key.protocol,
+                    "Outcome": row.key.outcome,
+                    "Connections": row.connections,
+                    "LastAt": rfc3339(row.last_at_s),
+                }
+                for row in rows or ()
+                if service in ("", fold(row.key.caller)) and authorizer.allows("service", "read", row.key.caller)
+            ],
+        }
+        return json_response(json_form)

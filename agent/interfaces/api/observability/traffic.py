@@ -1,0 +1,282 @@
+"""Observed calls between services, and dry runs of intentions against them. Not in Consul.
+
+/v1/agent/proxy/edges lists the inbound calls of this agent's sidecars, and /v1/connect/edges those of all agents.
+/v1/connect/intentions/dry-run evaluates proposed service-intentions entries against these calls and writes nothing.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Literal, TypedDict
+
+from msgspec.structs import replace
+
+from agent.cluster.acl.traffic import visible_listeners
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
+from agent.common.definitions.config_entry import config_entry
+from agent.common.http.permission import AGENT, ALL, Precheck, by_agent, by_servers
+from agent.common.http.request import ApiRequest, ApiResponse, json_response
+from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.api.common.endpoints import route
+from agent.interfaces.api.common.family import StateFamily
+from agent.interfaces.api.query_descriptions import FLAG
+from agent.interfaces.api.service_mesh.audit_mode import audited_services
+from mesh.authz.dry_run import Change, EvaluatedEdge, Outcome, evaluate, replace_intentions
+from mesh.authz.observed import MINUTES, ObservedListener
+from mesh.errors import InvalidRequest
+from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.intention import WILDCARD, Intention, is_audit
+from mesh.model.pattern_budget import charge_patterns_in, limited_patterns
+from mesh.model.query import ListIntentions, ReadOptions
+from mesh.names import fold
+from mesh.state.validation import intentions_of
+from mesh.traffic.entries.security import ServiceIntentions
+
+SINCE_S_DEFAULT = 900.0
+SINCE_S_MAX = MINUTES * 60.0
+ENTRIES_MAX = 1000  # per dry run
+
+Gather = Callable[[str, float], Awaitable[EdgesGathered]]
+ObservedHere = Callable[[float], Awaitable[tuple[ObservedListener, ...]]]
+Effect = Literal["newly-denied", "possibly-denied", "newly-allowed", "possibly-allowed", "audited", "none"]
+_EFFECTS: dict[Change, Effect] = {
+    "cut": "newly-denied",
+    "may-cut": "possibly-denied",
+    "opened": "newly-allowed",
+    "may-open": "possibly-allowed",
+    "audited": "audited",
+    "none": "none",
+}
+
+
+class ObservedEdge(TypedDict):
+    """The requests from one source to one path pattern, with the numbers allowed and denied by intentions."""
+
+    Source: Annotated[str, "The calling service; empty for callers without an identity"]
+    SourceNamespace: Annotated[str, "The namespace in the caller's certificate; empty if it states none"]
+    Method: str
+    Path: Annotated[str, "The path, or a template that groups similar paths"]
+    Samples: Annotated[tuple[str, ...], "Examples of the actual paths"]
+    Allowed: Annotated[int, "The number of calls that were allowed"]
+    Denied: Annotated[int, "The number of calls that were denied"]
+
+
+class ObservedShare(TypedDict):
+    """The report's coverage of one service: the seconds observed, and the number of requests that were left out."""
+
+    Service: str
+    Seconds: Annotated[float, "The time for which the service was observed"]
+    LeftOut: Annotated[int, "The number of requests that did not fit in the report"]
+
+
+class ObservedService(ObservedShare):
+    """The observed calls to a service."""
+
+    Protocol: Literal["http", "tcp"]
+    Edges: Annotated[list[ObservedEdge], "The calls, grouped by source, method and path"]
+
+
+class GatheredFrom(TypedDict):
+    """The agents that responded in time, and those that did not."""
+
+    Answered: tuple[str, ...]
+    Missing: tuple[str, ...]
+
+
+class ObservedTraffic(GatheredFrom):
+    """The observed calls between services."""
+
+    Services: Annotated[list[ObservedService], "The observed calls of each destination"]
+
+
+class DryRunEdge(ObservedEdge):
+    """Observed requests, with their outcome under the current and the proposed intentions."""
+
+    Effect: Annotated[Effect, "The change that the proposal would cause"]
+    Change: Annotated[Change, "The older form of `Effect`"]
+    Destination: str
+    Now: Annotated[Outcome, "The decision of the current intentions; `depends` if it varies by request"]
+    Proposed: Annotated[Outcome, "The decision of the proposed intentions"]
+    Rules: Annotated[tuple[str, ...], "The proposed rules that would decide; empty for the default policy"]
+
+
+class DryRun(GatheredFrom):
+    """The effect that proposed intentions would have on observed traffic."""
+
+    Since: Annotated[float, "The time window in seconds"]
+    Destinations: Annotated[list[str], "The services whose intentions the proposal replaces"]
+    Edges: Annotated[list[DryRunEdge], "The calls, grouped by source, method and path"]
+    Observed: Annotated[list[ObservedShare], "The observation time of each service"]
+
+
+class TrafficApi(StateFamily):
+    """The endpoints for observed traffic and intention dry runs."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        datacenter: str,
+        *,
+        gather: Gather,
+        observed_here: ObservedHere,
+        default_allow: DefaultAllow,
+        node: str = "",
+    ) -> None:
+        """Create the endpoints.
+
+        `gather` is a function that collects the observed calls from every agent. `observed_here` is a function that
+        collects them only from this agent's proxy worker processes.
+        """
+        super().__init__(backend, datacenter, node=node)
+        self._gather = gather
+        self._observed_here = observed_here
+        self._default_allow = default_allow
+
+    @route(
+        "GET /v1/agent/proxy/edges",
+        "List the observed calls to this agent's services",
+        by_agent("agent", "read", AGENT),
+        query=("since",),
+        answer=list[ObservedService],
+    )
+    async def _local_traffic(self, request: ApiRequest) -> ApiResponse:
+        listeners = visible_listeners(
+            request.rights, await self._observed_here(_since_s(request)), node=self._node_name
+        )
+        return json_response([_listener_json(one) for one in listeners])
+
+    @route(
+        "GET /v1/connect/edges",
+        "List the observed calls between all services",
+        by_servers("service", "read", ALL),  # seeing request paths needs more: see `traffic`
+        query=("since",),
+        answer=ObservedTraffic,
+    )
+    async def _all(self, request: ApiRequest) -> ApiResponse:
+        gathered = await self._gather(request.token, _since_s(request))
+        json_form: ObservedTraffic = {
+            "Services": [_listener_json(one) for one in gathered.listeners],
+            "Answered": gathered.answered,
+            "Missing": gathered.missing,
+        }
+        return json_response(json_form)
+
+    @route(
+        "PUT /v1/connect/intentions/dry-run",
+        "Show which observed calls the proposed intentions would deny or allow; writes nothing",
+        by_servers("service", "read", ALL),
+        precheck=Precheck.unnamed("service", "read"),
+        query=("since", "enforce"),
+        parameters={
+            "enforce": (FLAG, "Simulate ending audit mode for the proposed services, or for all if none is proposed")
+        },
+        body=(),
+        body_schema=lambda: {
+            "type": ["object", "array"],
+            "description": "a service-intentions entry, or a list of them",
+        },
+        answer=DryRun,
+    )
+    async def _dry_run(self, request: ApiRequest) -> ApiResponse:
+        since_s = _since_s(request)
+        enforce = request.params.flag("enforce")
+        with limited_patterns():
+            proposed, destinations = _parse_proposal(request.json(), least=0 if enforce else 1)
+        current = (await self._backend(request).read(ListIntentions(), ReadOptions())).value
+        audited = await audited_services(self._agents_own)
+        gathered = await self._gather(request.token, since_s)
+        evaluated = evaluate(
+            gathered.listeners,
+            current,
+            replace_intentions(current, proposed, destinations),
+            default_allow=await is_allowed_by_default(self._default_allow),
+            audited=audited,
+            enforced=lambda service: (
+                enforce and (not destinations or not {fold(service), WILDCARD}.isdisjoint(map(fold, destinations)))
+            ),
+        )
+        json_form: DryRun = {
+            "Since": since_s,
+            "Destinations": destinations,
+            "Edges": [_dry_run_edge_json(one) for one in evaluated],
+            "Observed": [
+                {"Service": one.service, "Seconds": round(one.observed_s, 1), "LeftOut": one.left_out}
+                for one in gathered.listeners
+            ],
+            "Answered": gathered.answered,
+            "Missing": gathered.missing,
+        }
+        return json_response(json_form)
+
+
+def _since_s(request: ApiRequest) -> float:
+    since_s = request.params.duration_s("since", SINCE_S_DEFAULT)
+    if not 0 < since_s <= SINCE_S_MAX:
+        raise InvalidRequest(f"'since' must be above 0 and at most {MINUTES}m; older traffic is not retained")
+    return since_s
+
+
+def _parse_proposal(body: object, *, least: int) -> tuple[list[Intention], list[str]]:
+    """Parse the body of an intentions dry run. Return the proposed intentions and their destination service names.
+
+    `least` is the minimum number of service-intentions entries in the body. An entry without sources proposes removing
+    all intentions of its destination. Raise InvalidRequest, MalformedJson or Refused if the body is invalid.
+    """
+    items = body if isinstance(body, list) else [body]
+    if not least <= len(items) <= ENTRIES_MAX:
+        raise InvalidRequest(f"a proposal must have {least} to {ENTRIES_MAX} service-intentions entries")
+    rules: list[Intention] = []
+    destinations: list[str] = []
+    for item in items:
+        entry = config_entry(item)
+        if entry.kind != SERVICE_INTENTIONS:
+            raise InvalidRequest(f"a dry run takes entries of kind {SERVICE_INTENTIONS}, not {entry.kind}")
+        charge_patterns_in(entry.body)
+        if entry.name in destinations:
+            raise InvalidRequest(f"the proposal has two entries for {entry.name!r}")
+        destinations.append(entry.name)
+        if ServiceIntentions.of(entry).sources:
+            rules.extend(_audited_rules(entry))
+    return rules, destinations
+
+
+def _audited_rules(entry: ConfigEntry) -> list[Intention]:
+    return [replace(rule, audit=is_audit(entry.meta, rule.source)) for rule in intentions_of(entry)]
+
+
+def _listener_json(listener: ObservedListener) -> ObservedService:
+    return {
+        "Service": listener.service,
+        "Protocol": "http" if listener.http else "tcp",
+        "Seconds": round(listener.observed_s, 1),
+        "LeftOut": listener.left_out,
+        "Edges": [
+            {
+                "Source": edge.source,
+                "SourceNamespace": edge.namespace,
+                "Method": edge.method,
+                "Path": edge.path,
+                "Samples": edge.samples,
+                "Allowed": edge.allowed,
+                "Denied": edge.denied,
+            }
+            for edge in listener.edges
+        ],
+    }
+
+
+def _dry_run_edge_json(edge: EvaluatedEdge) -> DryRunEdge:
+    return {
+        "Effect": _EFFECTS[edge.change],
+        "Change": edge.change,
+        "Source": edge.source,
+        "SourceNamespace": edge.namespace,
+        "Destination": edge.destination,
+        "Method": edge.method,
+        "Path": edge.path,
+        "Samples": edge.samples,
+        "Allowed": edge.allowed,
+        "Denied": edge.denied,
+        "Now": edge.now,
+        "Proposed": edge.proposed,
+        "Rules": edge.rules,
+    }

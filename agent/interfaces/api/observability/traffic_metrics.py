@@ -1,0 +1,313 @@
+"""/v1/mesh/traffic and /v1/mesh/history: the service graph with request rates, errors and latency. Not in Consul.
+
+The cost does not grow with the number of viewers: agents sample their counters every ten seconds, and the leader polls
+them at most that often.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import lru_cache
+from typing import Annotated, TypedDict
+
+import trio
+
+from agent.common.http.permission import by_handler
+from agent.common.http.request import ApiRequest, ApiResponse, json_response
+from agent.common.rpc.calls import EdgesGathered
+from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
+from agent.interfaces.api.common.endpoints import Endpoints, route
+from agent.interfaces.api.common.json_forms import rfc3339
+from agent.interfaces.api.query_descriptions import NUMBER
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.changes import may_see
+from mesh.errors import InvalidRequest
+from mesh.model.change import ChangeKind, Journal, concerns
+from mesh.model.destinations import is_label_of, split_label
+from mesh.names import fold
+from mesh.traffic_metrics.counts import percentile
+from mesh.traffic_metrics.memory import WINDOW_S_MAX
+from mesh.traffic_metrics.report import (
+    EdgeMetrics,
+    MetricsRequest,
+    TrafficMetrics,
+    by_destination,
+    without_denied_failures,
+)
+
+WINDOW_S_DEFAULT = 60
+WINDOW_S_MIN = 10
+SHARED_S = 5.0
+SHARED_MAX = 32  # the number of cached responses; each can reach a megabyte
+
+Gather = Callable[[MetricsRequest], Awaitable[EdgesGathered]]
+
+
+class Golden(TypedDict):
+    """The golden signals of HTTP requests or TCP connections. `Failed`, `ClientErrors` and `Denied` do not overlap."""
+
+    Protocol: str
+    Rate: Annotated[float, "Requests per second"]
+    Requests: Annotated[int, "The number of requests, or connections for TCP"]
+    Failed: Annotated[int, "The number that failed"]
+    Overflowed: Annotated[int, "The part of `Failed` that the caller's circuit breaker rejected"]
+    NotHttp: Annotated[
+        int, "The part of `Failed` that were connections with another protocol, although the service's protocol is HTTP"
+    ]
+    ClientErrors: Annotated[int, "The number of client errors, excluding denials"]
+    Denied: Annotated[int, "The number denied by intentions"]
+    FailedAtLeast: Annotated[float, "A lower bound on the error rate (95 % confidence), used for ranking"]
+    P50Ms: Annotated[float | None, "The median latency in milliseconds; null with too few requests"]
+    P99Ms: Annotated[float | None, "The 99th percentile latency in milliseconds; null with too few requests"]
+    IsUpperBound: Annotated[bool, "True if a percentile is only an upper bound"]
+    Atmost: Annotated[bool, "The older name of `IsUpperBound`"]
+    LastAt: Annotated[str | None, "The time at which traffic was last seen"]
+
+
+class GoldenEdge(Golden):
+    """The traffic metrics from one source to one destination service."""
+
+    Source: str
+    Destination: str
+
+
+class GoldenService(Golden):
+    """The traffic metrics of a service, summed over all callers."""
+
+    Name: str
+
+
+class SilentApplication(TypedDict):
+    """A service instance whose application is not listening on the address that its sidecar forwards to."""
+
+    Service: str
+    Node: str
+    Address: Annotated[str, "The address that the sidecar forwards to"]
+
+
+class Traffic(TypedDict):
+    """The cluster's traffic metrics for a recent time window."""
+
+    At: Annotated[str, "The time of the response"]
+    WindowS: Annotated[int, "The time window in seconds"]
+    Missing: list[str]
+    Edges: Annotated[
+        list[GoldenEdge],
+        "The metrics of each source and destination. A service in another cluster is named like `api@dc2` or "
+        "`api@peer=east`.",
+    ]
+    Services: Annotated[list[GoldenService], "The metrics of each destination"]
+    CertificateExpiry: Annotated[
+        dict[str, str], "The earliest certificate expiry of each service's sidecars, unless renewed"
+    ]
+    CertificateEnds: Annotated[dict[str, str], "The older name of `CertificateExpiry`"]
+    NotListening: Annotated[list[SilentApplication], "The instances whose application is not listening"]
+    Silent: Annotated[list[SilentApplication], "The older name of `NotListening`"]
+
+
+class Minute(TypedDict):
+    """The traffic metrics for the minute that starts at `At`."""
+
+    At: Annotated[str, "The start of the minute"]
+    Requests: Annotated[int, "The number of requests, or connections for TCP"]
+    Failed: Annotated[int, "The number that failed"]
+    Denied: Annotated[int, "The number denied by intentions"]
+    P99Ms: Annotated[float | None, "The 99th percentile latency in milliseconds; null with too few requests"]
+
+
+class HistoryChange(TypedDict):
+    """A recent change in the cluster that may explain a change in traffic."""
+
+    At: Annotated[str, "The time of the change"]
+    What: Annotated[ChangeKind, "The kind of object that changed"]
+    Subject: Annotated[str, "The object that changed"]
+    Text: Annotated[str, "A description of the change"]
+    Status: Annotated[str, "The new status, for a check"]
+
+
+class History(TypedDict):
+    """The traffic and changes of the last hour. Minutes without data are omitted. Changes are listed newest first."""
+
+    Missing: list[str]
+    Minutes: Annotated[list[Minute], "The traffic of each minute"]
+    Changes: Annotated[list[HistoryChange], "The changes, newest first"]
+
+
+class TrafficMetricsApi(Endpoints):
+    """The traffic and history endpoints.
+
+    `gather` queries every agent, and `journal` returns a server's recent changes.
+    """
+
+    def __init__(
+        self, datacenter: str, gather: Gather, journal: Callable[[], Awaitable[Journal]], runtime: Runtime
+    ) -> None:
+        self._datacenter = datacenter
+        self._gather = gather
+        self._journal = journal
+        self._runtime = runtime
+        self._recent: dict[tuple[int, str], tuple[float, AclAuthorizer, ApiResponse]] = {}
+
+    @route(
+        "GET /v1/mesh/traffic",
+        "Read the cluster's service graph, with request rates, errors and latency",
+        by_handler("service", "read", "less"),
+        query=("window", "service"),
+        parameters={"window": (NUMBER, "The time window in seconds, from 10 to 3600; defaults to 60")},
+        answer=Traffic,
+    )
+    async def _traffic(self, request: ApiRequest) -> ApiResponse:
+        """Return the traffic metrics. Requests with the same permissions and query share a response for SHARED_S."""
+        key, now = (id(request.rights), request.params.encoded()), trio.current_time()
+        recent = self._recent.get(key)
+        if recent is not None and recent[1] is request.rights and recent[0] > now - SHARED_S:
+            return recent[2]
+        response = await self._new_traffic(request)
+        if len(self._recent) >= SHARED_MAX:
+            self._recent.clear()
+        self._recent[key] = now, request.rights, response
+        return response
+
+    async def _new_traffic(self, request: ApiRequest) -> ApiResponse:
+        request.check_datacenter(self._datacenter)
+        window_s = request.params.unsigned("window") or WINDOW_S_DEFAULT
+        if not WINDOW_S_MIN <= window_s <= WINDOW_S_MAX:
+            raise InvalidRequest(f"the query parameter window must be {WINDOW_S_MIN} to {WINDOW_S_MAX:.0f} seconds")
+        gathered = await self._gather(MetricsRequest(window_s))
+        metrics, authorizer = _metrics_of(gathered), request.rights
+        edges = _visible_metrics(map(without_denied_failures, metrics.edges), authorizer)
+        service = fold(request.params.get("service"))
+        expiry = {
+            name: _moment(end)
+            for name, end in sorted(metrics.certificate_ends.items())
+            if service in ("", fold(name)) and authorizer.allows("service", "read", name)
+        }
+        not_listening: list[SilentApplication] = [
+            {"Service": one.service, "Node": one.node, "Address": one.address}
+            for one in metrics.silent
+            if service in ("", fold(one.service))
+            and authorizer.allows("service", "read", one.service)
+            and authorizer.allows("node", "read", one.node)
+        ]
+        json_form: Traffic = {
+            "At": rfc3339(self._runtime.unix_time_s()),
+            "WindowS": window_s,
+            "Missing": _missing_nodes(gathered, request.rights),
+            "Edges": [
+                {"Source": edge.source, "Destination": edge.destination, **_golden_metrics(edge)}
+                for edge in edges
+                if not service or is_label_of(edge.source, service) or is_label_of(edge.destination, service)
+            ],
+            "Services": [
+                {"Name": edge.destination, **_golden_metrics(edge)}
+                for edge in by_destination(edges)
+                if not service or is_label_of(edge.destination, service)
+            ],
+            "CertificateExpiry": expiry,
+            "CertificateEnds": expiry,
+            "NotListening": not_listening,
+            "Silent": not_listening,
+        }
+        return json_response(json_form)
+
+    @route(
+        "GET /v1/mesh/history",
+        "Read the last hour's traffic by minute, and the changes in that time",
+        by_handler("service", "read", "less"),
+        query=("service",),
+        answer=History,
+    )
+    async def _history(self, request: ApiRequest) -> ApiResponse:
+        request.check_datacenter(self._datacenter)
+        service, authorizer = request.params.get("service"), request.rights
+        may_count = _may_read(authorizer, service) if service else authorizer.allows_all("service", "read")
+        gathered = await self._gather(MetricsRequest(0.0, service)) if may_count else EdgesGathered((), (), ())
+        changes = (await self._journal()).changes
+        json_form: History = {
+            "Missing": _missing_nodes(gathered, request.rights),
+            "Minutes": [
+                {
+                    "At": rfc3339(minute * 60.0),
+                    "Requests": max(counts.requests, counts.denied),
+                    "Failed": counts.failed,
+                    "Denied": counts.denied,
+                    "P99Ms": _percentiles(counts.latencies)[1],
+                }
+                for minute, counts in _metrics_of(gathered).minutes.items()
+            ],
+            "Changes": [
+                {
+                    "At": rfc3339(one.at_s),
+                    "What": one.kind,
+                    "Subject": one.subject,
+                    "Text": one.text,
+                    "Status": one.status,
+                }
+                for one in reversed(changes)
+                if concerns(one, service) and may_see(authorizer, one)
+            ],
+        }
+        return json_response(json_form)
+
+
+def _metrics_of(gathered: EdgesGathered) -> TrafficMetrics:
+    return gathered.signals or TrafficMetrics()
+
+
+def _missing_nodes(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
+    """Return the names of the nodes that reported no traffic metrics, limited to those that the caller may read.
+
+    A leader of an older release does not collect traffic metrics. In that case, every node counts as missing.
+    """
+    missing = gathered.missing if gathered.signals is not None else (*gathered.answered, *gathered.missing)
+    return [node for node in sorted(missing) if authorizer.allows("node", "read", node)]
+
+
+def _visible_metrics(edges: Iterable[EdgeMetrics], authorizer: AclAuthorizer) -> tuple[EdgeMetrics, ...]:
+    """Filter traffic metrics to the pairs of source and destination on which the caller has `service:read`.
+
+    An empty or wildcard source needs no permission.
+    """
+    if authorizer.allows_all("service", "read"):
+        return tuple(edges)
+    return tuple(
+        edge
+        for edge in edges
+        if _may_read(authorizer, edge.destination) and (edge.source in ("", "*") or _may_read(authorizer, edge.source))
+    )
+
+
+def _may_read(authorizer: AclAuthorizer, label: str) -> bool:
+    """Authorize a service of any cluster by its name, as for its imported instances."""
+    return authorizer.allows("service", "read", split_label(label)[0])
+
+
+def _percentiles(latencies: Sequence[int]) -> tuple[float | None, float | None, bool]:
+    if not latencies:
+        return None, None, False
+    found = [percentile(latencies, share, LATENCY_BOUNDS_MS) for share in (0.5, 0.99)]
+    median, p99 = [None if one is None else round(one.milliseconds, 2) for one in found]
+    return median, p99, any(one is not None and one.is_bound for one in found)
+
+
+_moment = lru_cache(1024)(rfc3339)  # many edges share a timestamp, because an agent samples them together
+
+
+def _golden_metrics(edge: EdgeMetrics) -> Golden:
+    counts = edge.counts
+    median, p99, is_bound = _percentiles(counts.latencies)
+    return {
+        "Protocol": edge.protocol,
+        "Rate": round(edge.rate, 3),
+        "Requests": max(counts.requests, counts.denied),  # callers without a sidecar appear only as denials
+        "Failed": counts.failed,
+        "Overflowed": counts.overflowed,
+        "NotHttp": counts.not_http,
+        "ClientErrors": max(0, counts.refused - counts.denied),
+        "Denied": counts.denied,
+        "FailedAtLeast": round(counts.failed_at_least, 4),
+        "P50Ms": median,
+        "P99Ms": p99,
+        "IsUpperBound": is_bound,
+        "Atmost": is_bound,
+        "LastAt": _moment(edge.last_at_s) if edge.last_at_s else None,
+    }

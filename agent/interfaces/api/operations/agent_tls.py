@@ -1,0 +1,226 @@
+"""/v1/operator/tls and /v1/operator/join-tokens: TLS between agents, and join tokens for new hosts."""
+
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Literal, TypedDict, cast
+
+from agent.common.http.permission import Precheck, by_servers
+from agent.common.http.request import ApiRequest, ApiResponse, ResponseSpec, json_response
+from agent.common.parsing.strict_json import Fields
+from agent.common.rpc.calls import (
+    AgentTlsAction,
+    AgentTlsReport,
+    CreateJoinToken,
+    JoinTokenInfo,
+    RenewServicesRoot,
+    RequireTls,
+    RevokeAgent,
+    RevokeJoinToken,
+    RotateAuthority,
+    ShowAgentTls,
+)
+from agent.interfaces.api.common import response_types
+from agent.interfaces.api.common.endpoints import Endpoints, route
+from agent.interfaces.api.common.json_forms import rfc3339
+from agent.interfaces.api.query_descriptions import FLAG
+from mesh.errors import InvalidRequest
+from mesh.model.agent_tls import AgentRole
+
+Operate = Callable[[str, AgentTlsAction], Awaitable[AgentTlsReport]]
+
+TTL_S = {"client": 24 * 3600.0, "server": 3600.0}  # shorter for servers, whose token gives full control
+TTL_S_MAX = 365 * 86400.0
+USES_MAX = 100_000
+TlsState = Literal["plaintext", "tls", "mtls"]
+_TLS_STATES: dict[str, TlsState] = {"plain": "plaintext", "encrypted": "tls", "certified": "mtls"}
+_TOKEN_FIELDS = ("Role", "TTL", "Uses", "Node", "Replace")
+
+
+class TlsMember(TypedDict):
+    """An agent and its TLS state."""
+
+    Node: str
+    Datacenter: str
+    Role: Annotated[str, "The agent's role"]
+    Status: Annotated[str, "The gossip status"]
+    TLS: Annotated[TlsState, "`plaintext`, `tls` (without a certificate from the cluster) or `mtls`"]
+    Speaks: Annotated[Literal["plain", "encrypted", "certified"], "The older form of `TLS`"]
+
+
+class TlsStatus(TypedDict):
+    """The status of TLS between agents."""
+
+    HasCA: Annotated[bool, "True if the cluster has a CA for agents"]
+    Authority: Annotated[bool, "The older name of `HasCA`"]
+    Required: Annotated[bool, "True if agents must present a certificate"]
+    ServersByToken: Annotated[bool, "True if the gossip key is not enough to get a server certificate"]
+    GossipEncrypted: Annotated[bool, "True if gossip is encrypted"]
+    Open: Annotated[str, "A warning if agents can join without a certificate, otherwise empty"]
+    Members: Annotated[list[TlsMember], "The agents and their TLS state"]
+    Revoked: Annotated[list[str], "The nodes whose certificates are revoked"]
+    Datacenters: Annotated[list[str], "The other datacenters that the CA for agents knows"]
+    Roots: Annotated[list[str], "The root certificates of the CA for agents, in PEM; the first is the active one"]
+
+
+class JoinTokenRow(TypedDict):
+    """A join token, which lets new hosts join the cluster."""
+
+    ID: str
+    Role: Annotated[AgentRole, "The role that a joining agent gets"]
+    Node: Annotated[str, "The node name or pattern that may use the token"]
+    Replace: Annotated[bool, "True if the token may replace an existing node"]
+    UsesLeft: Annotated[int, "The number of remaining uses"]
+    ExpirationTime: response_types.Time
+    Token: Annotated[str, "The full join token; returned only on creation"]
+
+
+class AgentTlsApi(Endpoints):
+    """The agent TLS and join token endpoints. All of them forward to the leader."""
+
+    def __init__(self, operate: Operate) -> None:
+        """Create the endpoints. `operate(token, action)` runs an action on the leader with the caller's ACL token."""
+        self._operate = operate
+
+    @route("GET /v1/operator/tls", "Read the TLS status of agents", by_servers("operator", "read"), answer=TlsStatus)
+    async def _show(self, request: ApiRequest) -> ApiResponse:
+        return json_response(_status(await self._operate(request.token, ShowAgentTls())))
+
+    @route(
+        "PUT /v1/operator/tls",
+        "Set whether agents need certificates; lifting a requirement also needs `acl:write`",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=("Required", "ServersByToken", "Force"),
+        answer=TlsStatus,
+    )
+    async def _require(self, request: ApiRequest) -> ApiResponse:
+        fields = Fields(request.json(), ("Required", "ServersByToken", "Force"))
+        if "Required" not in fields:
+            raise InvalidRequest("The field Required is missing; set it to true or false")
+        by_token = fields.boolean("ServersByToken") if "ServersByToken" in fields else None
+        action = RequireTls(fields.boolean("Required"), by_token, fields.boolean("Force"))
+        return json_response(_status(await self._operate(request.token, action)))
+
+    @route(
+        "PUT /v1/operator/tls/rotate",
+        "Rotate the CA for agents, or the CA for services",
+        by_servers("operator", "write"),
+        query=("forget", "services", "self-signed"),
+        parameters={
+            "forget": (FLAG, "Stop trusting the previous CA immediately; use this if its key is compromised"),
+            "services": (FLAG, "Rotate the CA for services instead of the CA for agents"),
+            "self-signed": (
+                FLAG,
+                "With `services`: replace an external CA's intermediate certificate with a generated root",
+            ),
+        },
+        answer=TlsStatus,
+    )
+    async def _rotate(self, request: ApiRequest) -> ApiResponse:
+        of_services, forget = request.params.has("services"), request.params.has("forget")
+        if of_services and forget:
+            raise InvalidRequest("forget applies only to the CA for agents; for services, use /v1/connect/ca/retire")
+        action = RenewServicesRoot(request.params.has("self-signed")) if of_services else RotateAuthority(forget=forget)
+        return json_response(_status(await self._operate(request.token, action)))
+
+    @route(
+        "PUT /v1/operator/tls/revoke/:node",
+        "Revoke the certificates of a node, and remove it from the catalog",
+        by_servers("operator", "write"),
+        query=("compromised",),
+        parameters={"compromised": (FLAG, "Reject requests to retire old roots until the service CA has another key")},
+        answer=TlsStatus,
+    )
+    async def _revoke(self, request: ApiRequest) -> ApiResponse:
+        action = RevokeAgent(request.capture("node", "Missing node name"), request.params.has("compromised"))
+        return json_response(_status(await self._operate(request.token, action)))
+
+    @route(
+        "GET /v1/operator/join-tokens", "List join tokens", by_servers("operator", "read"), answer=list[JoinTokenRow]
+    )
+    async def _tokens(self, request: ApiRequest) -> ApiResponse:
+        report = await self._operate(request.token, ShowAgentTls())
+        return json_response([_token(one) for one in report.tokens])
+
+    @route(
+        "PUT /v1/operator/join-tokens",
+        "Create a join token; needs `acl:write` for a server, with `Replace`, or if not secured",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=_TOKEN_FIELDS,
+        answer=JoinTokenRow,
+    )
+    async def _create(self, request: ApiRequest) -> ApiResponse:
+        fields = Fields(request.json(), _TOKEN_FIELDS)
+        role = cast(AgentRole, fields.choice("Role", ("client", "server")) or "client")
+        ttl_s = fields.duration_s("TTL") or TTL_S[role]
+        if not 0 < ttl_s <= TTL_S_MAX:
+            raise InvalidRequest("The join token's TTL must be above 0 and at most 8760h (one year)")
+        uses = fields.integer("Uses", 1, low=1, high=USES_MAX)
+        node, replaces = fields.text("Node"), fields.boolean("Replace")
+        if replaces and not node:
+            raise InvalidRequest(
+                "Node must be set if Replace is true: give the name of the node to replace, or a pattern"
+            )
+        report = await self._operate(request.token, CreateJoinToken(role, ttl_s, uses, node or "*", replaces))
+        made = next(one for one in report.tokens if f".{one.token_id}." in report.token)
+        return json_response(_token(made, report.token))
+
+    @route(
+        "DELETE /v1/operator/join-tokens/:id",
+        "Revoke a join token",
+        by_servers("operator", "write"),
+        parameters={"id": "The ID of the join token"},
+        answer=bool,
+        others=(ResponseSpec(404, when="Join token not found"),),
+    )
+    async def _delete(self, request: ApiRequest) -> ApiResponse:
+        await self._operate(request.token, RevokeJoinToken(request.capture("id", "Missing token ID")))
+        return json_response(value=True)
+
+
+def _token(info: JoinTokenInfo, token: str = "") -> JoinTokenRow:
+    return {
+        "ID": info.token_id,
+        "Role": info.role,
+        "Node": info.node,
+        "Replace": info.replaces,
+        "UsesLeft": info.uses_left,
+        "ExpirationTime": rfc3339(info.expires_at_s),
+        "Token": token,
+    }
+
+
+def unprotected_warning(report: AgentTlsReport) -> str:
+    """Return a warning that the cluster is unprotected if agents need no TLS certificate.
+
+    Return "" if they need one.
+    """
+    if report.required:
+        return ""
+    subject = "Anyone who reaches port 8300 of a server can read and change everything"
+    return f"{subject}, because agents need no certificate. Run `mesh secure` or `mesh tls require`"
+
+
+def _status(report: AgentTlsReport) -> TlsStatus:
+    return {
+        "HasCA": report.has_authority,
+        "Authority": report.has_authority,
+        "Required": report.required,
+        "ServersByToken": report.servers_by_token,
+        "GossipEncrypted": report.gossip_encrypted,
+        "Open": unprotected_warning(report),
+        "Members": [
+            {
+                "Node": one.node,
+                "Datacenter": one.datacenter,
+                "Role": one.role,
+                "Status": one.status,
+                "TLS": _TLS_STATES[one.speaks],
+                "Speaks": cast(Literal["plain", "encrypted", "certified"], one.speaks),
+            }
+            for one in report.members
+        ],
+        "Revoked": sorted(report.revoked),
+        "Datacenters": list(report.datacenters),
+        "Roots": list(report.roots),
+    }

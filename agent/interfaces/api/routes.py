@@ -1,0 +1,391 @@
+"""Assembly of an agent's HTTP API: creates each endpoint family with its dependencies."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from msgspec.structs import replace
+
+from agent.cluster.client import ClientCluster
+from agent.cluster.gossip.user_events import UserEvents
+from agent.cluster.state.backends.server_calls import Datacenter
+from agent.cluster.state.read_cache import ReadCache
+from agent.cluster.state.request_limits import Operation, RequestLimits
+from agent.cluster.state.usage_reports import report
+from agent.common.config import AgentConfig
+from agent.common.http.request import ApiRequest, Reply, Route
+from agent.common.rpc.calls import (
+    AgentTlsCall,
+    ConfigureCaCall,
+    EdgesGatherCall,
+    EdgesGathered,
+    OperatorCall,
+    PlacesCall,
+    RemoveDatacenterCall,
+    ServerDiagnostics,
+    StatusCall,
+    UsageGatherCall,
+)
+from agent.common.telemetry.metrics import MergedMetrics, Metrics
+from agent.host.host import Host
+from agent.interfaces.analysis.gateway_state import GatewayReader
+from agent.interfaces.analysis.workloads import MemberTags
+from agent.interfaces.api.acl.imports import AclImportApi
+from agent.interfaces.api.acl.login import LoginApi
+from agent.interfaces.api.acl.methods import AuthMethodsApi
+from agent.interfaces.api.acl.mode import AclModeApi
+from agent.interfaces.api.acl.policies import PoliciesApi
+from agent.interfaces.api.acl.replication import ReplicationApi
+from agent.interfaces.api.acl.tokens import TokensApi
+from agent.interfaces.api.acl.usage import AclUsageApi
+from agent.interfaces.api.common.datacenters import Datacenters
+from agent.interfaces.api.common.shared import Shared
+from agent.interfaces.api.coordination.events import EventsApi
+from agent.interfaces.api.coordination.kv import KvApi
+from agent.interfaces.api.coordination.sessions import SessionsApi
+from agent.interfaces.api.coordination.transactions import TransactionsApi
+from agent.interfaces.api.disabled import DisabledApi
+from agent.interfaces.api.discovery.catalog import CatalogApi
+from agent.interfaces.api.discovery.coordinates import CoordinatesApi
+from agent.interfaces.api.discovery.health import HealthApi
+from agent.interfaces.api.discovery.internal_ui import InternalUiApi
+from agent.interfaces.api.discovery.prepared_queries import PreparedQueriesApi
+from agent.interfaces.api.discovery.summaries import journal_of
+from agent.interfaces.api.discovery.virtual_ips import VirtualIpsApi
+from agent.interfaces.api.local.agent_api import AgentApi
+from agent.interfaces.api.local.connect import AgentConnectApi
+from agent.interfaces.api.local.drain import wait_until_idle
+from agent.interfaces.api.local.maintenance import AgentMaintenanceApi
+from agent.interfaces.api.local.proxy import AgentProxyApi
+from agent.interfaces.api.local.proxy_owner import ProxyOwnerApi
+from agent.interfaces.api.local.proxy_status import ProxyStatusApi
+from agent.interfaces.api.local.services import AgentServicesApi
+from agent.interfaces.api.local.streams import AgentStreamsApi
+from agent.interfaces.api.local.tokens import AgentTokensApi
+from agent.interfaces.api.local.workers import AgentWorkersApi
+from agent.interfaces.api.middleware.early_denial import denying_early
+from agent.interfaces.api.middleware.permissions import with_permission_checks
+from agent.interfaces.api.middleware.read_admission import with_overload_protection
+from agent.interfaces.api.middleware.revocation import with_revocation
+from agent.interfaces.api.observability.cluster_tap import ClusterTapApi
+from agent.interfaces.api.observability.egress import EgressApi
+from agent.interfaces.api.observability.overview import OverviewApi, security_of
+from agent.interfaces.api.observability.proxies import ProxiesApi
+from agent.interfaces.api.observability.remote_clusters import RemoteClustersApi
+from agent.interfaces.api.observability.target_reports import TargetReportsApi
+from agent.interfaces.api.observability.traffic import TrafficApi
+from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
+from agent.interfaces.api.openapi import OpenApi
+from agent.interfaces.api.operations.agent_tls import AgentTlsApi
+from agent.interfaces.api.operations.datacenters import DatacenterApi
+from agent.interfaces.api.operations.diagnostics import DiagnosticsApi
+from agent.interfaces.api.operations.keyring import KeyringApi
+from agent.interfaces.api.operations.operator import OperatorApi
+from agent.interfaces.api.operations.replication import EntryReplicationApi
+from agent.interfaces.api.operations.snapshot import SnapshotApi
+from agent.interfaces.api.operations.status import StatusApi
+from agent.interfaces.api.service_mesh.config_entries import ConfigApi
+from agent.interfaces.api.service_mesh.connect_ca import CaRootsApi, ConnectCaApi
+from agent.interfaces.api.service_mesh.discovery_chain import DiscoveryChainApi
+from agent.interfaces.api.service_mesh.gateway_status import GatewayStatusApi
+from agent.interfaces.api.service_mesh.gateways import GatewaysApi
+from agent.interfaces.api.service_mesh.intentions import IntentionsApi
+from agent.interfaces.api.service_mesh.owners import OwnersApi
+from agent.interfaces.api.service_mesh.peering import PeeringApi
+from agent.interfaces.api.service_mesh.resources import ResourcesApi
+from agent.server.server import ServerCluster
+from agent.system.runtime import Runtime
+from mesh.acl.usage import UsageRecord
+from mesh.model.acl import Mode
+from mesh.traffic_metrics.report import MetricsRequest
+
+TRAFFIC_METRICS_SINCE_S = 1.0  # older agents treat a traffic metrics request as an edges request with this window
+
+
+class Api:
+    """The builder of all HTTP API routes of an agent."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        runtime: Runtime,
+        cluster: ServerCluster | ClientCluster,
+        host: Host,
+        cache: ReadCache,
+        metrics: Metrics,
+    ) -> None:
+        self._config = config
+        self._runtime = runtime
+        self._cluster = cluster
+        self._host = host
+        self._cache = cache
+        self._metrics = metrics
+
+    def routes(
+        self,
+        events: UserEvents,
+        *,
+        request_leave: Callable[[], Awaitable[None]],
+        reload: Callable[[], Awaitable[str]],
+        reload_error: Callable[[], str] = str,
+    ) -> tuple[Route, ...]:
+        """Return all routes of the HTTP API, with ACL checks applied.
+
+        `request_leave` makes the agent leave the cluster, and `reload` reloads its configuration. `reload_error`
+        returns why the latest reload failed, or "".
+        """
+        config, runtime, cluster, host = self._config, self._runtime, self._cluster, self._host
+        backend, datacenter = cluster.backend, config.datacenter
+        agent = AgentApi(
+            config,
+            runtime,
+            node=lambda: host.node,
+            state=host.state,
+            gossip=cluster.gossip,
+            wan=None if cluster.wan is None else cluster.wan.gossip,
+            metrics=MergedMetrics(self._metrics, host.workers.stats),
+            examples=host.workers.examples,
+            server_statistics=lambda: self._statistics() | {"reload": {"last_error": reload_error()}},
+            request_leave=request_leave,
+            reload=reload,
+            xds_ports=lambda: host.external.ports,
+            remove_datacenter=lambda token, name: backend.on_behalf(token).ask(RemoveDatacenterCall(name)),
+        )
+        routes: tuple[Route, ...] = (
+            *agent.routes(),
+            *AgentServicesApi(
+                host.state,
+                host.sidecars,
+                host.checks,
+                runtime,
+                datacenter,
+                written=host.written,
+                gateway_tokens=host.gateway_tokens,
+            ).routes(),
+            *AgentProxyApi(host.views, host.proxy_problems, runtime, datacenter, host.external).routes(),
+            *AgentConnectApi(
+                backend,
+                datacenter,
+                host.leaves,
+                runtime,
+                default_allow=host.intention_default.allows,
+                cache=self._cache,
+                services=host.state.services,
+            ).routes(),
+            *AgentMaintenanceApi(
+                host.state, written=host.written, callers_gone=partial(wait_until_idle, host)
+            ).routes(),
+            *AgentStreamsApi(self._metrics, runtime).routes(),
+            *ProxyOwnerApi(host).routes(),
+            *ProxyStatusApi(host).routes(),
+            *AgentWorkersApi(host.workers).routes(),
+            *AgentTokensApi(cluster.tokens, lambda: cluster.acl.mode).routes(),
+            *EventsApi(events, backend, datacenter).routes(),
+            *Datacenters(datacenter, self._limited_routes).routes(),
+            *DisabledApi().routes(),
+            *KeyringApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
+        )
+        routes = denying_early(routes, cluster.judge, datacenter)
+        routes = with_permission_checks((*routes, *OpenApi(routes).routes()), cluster.judge, config.node_name)
+        return with_revocation(routes, cluster.open_requests, node=config.node_name, datacenter=datacenter)
+
+    def _statistics(self) -> dict[str, dict[str, str]]:
+        """Return the cluster statistics for /v1/agent/self, with the default policies and the last join error."""
+        intentions, acl = self._host.intention_default, self._cluster.acl
+        policies = {"intentions": intentions.displayed or "deny", "cluster_intentions": intentions.of_cluster or ""}
+        return self._cluster.statistics() | {
+            "default_policy": policies | {"acl": "" if acl.mode == "off" else acl.default},
+            "join": self._cluster.join_statistics(),
+        }
+
+    async def _notes(self, backend: Datacenter, token: str) -> tuple[UsageRecord, ...]:
+        """Return the ACL permissions that callers used in ACL mode `warn`, collected from all agents.
+
+        The data from other agents can be a few seconds old.
+        """
+        await report(self._cluster.backend, self._cluster.judge.usage, self._config.node_name)
+        return await backend.on_behalf(token).ask(UsageGatherCall())
+
+    def _limited_routes(self, datacenter: str) -> tuple[Route, ...]:
+        """Build the routes that access a datacenter's state, with overload protection and a server's rate limits."""
+        overload, node, token = self._cluster.overload, self._config.node_name, self._cluster.judge.default_token
+        routes = tuple(
+            with_overload_protection(route, overload, node, token) for route in self._state_routes(datacenter)
+        )
+        if isinstance(self._cluster, ClientCluster):
+            return routes
+        return tuple(_with_rate_limit(route, self._cluster.limits) for route in routes)
+
+    def _client_report(self) -> tuple[ServerDiagnostics, ...]:
+        """Return this agent's diagnostic report if it is a client agent, which the servers' reports do not cover."""
+        if self._config.server:
+            return ()
+        return (ServerDiagnostics(self._config.node_name, overload=self._cluster.overload.status()),)
+
+    def _state_routes(self, datacenter: str) -> tuple[Route, ...]:
+        """Build the routes that are served from a datacenter's replicated state."""
+        config, runtime, cache = self._config, self._runtime, self._cache
+        backend, node = self._cluster.backend.in_datacenter(datacenter), config.node_name
+        is_own, intentions = datacenter == config.datacenter, self._host.intention_default
+        default_allow = intentions.allows if is_own else partial(intentions.allows_in, backend)
+
+        def mode() -> Mode:
+            return self._cluster.acl.mode if is_own else "deny"  # the remote servers apply their real mode
+
+        def members() -> MemberTags:
+            return {one.name: one.tags for one in self._cluster.gossip.members()} if is_own else {}
+
+        def towards(service: str) -> Awaitable[EdgesGathered]:
+            return backend.ask(EdgesGatherCall(0.0, service))
+
+        gateways = GatewayReader(datacenter, runtime.unix_time_s)
+        return (
+            *self._acl_routes(backend, datacenter, mode),
+            *CoordinatesApi(backend, datacenter, lambda: self._cluster.backend.ask(PlacesCall())).routes(),
+            *StatusApi(backend, datacenter).routes(),
+            *CatalogApi(backend, datacenter, cache, node=node).routes(),
+            *HealthApi(backend, datacenter, cache, node=node).routes(),
+            *KvApi(backend, datacenter, value_bytes_max=config.limits.kv_max_value_size).routes(),
+            *TransactionsApi(
+                backend,
+                datacenter,
+                value_bytes_max=config.limits.kv_max_value_size,
+                body_bytes_max=config.limits.txn_max_req_len,
+            ).routes(),
+            *SessionsApi(backend, datacenter, runtime, node=node, ttl_s_min=config.session_ttl_min_s).routes(),
+            *PreparedQueriesApi(backend, datacenter, runtime, node=node).routes(),
+            *IntentionsApi(backend, datacenter, runtime, default_allow=default_allow).routes(),
+            *TrafficApi(
+                backend,
+                datacenter,
+                gather=lambda token, since_s: backend.on_behalf(token).ask(EdgesGatherCall(since_s)),
+                observed_here=self._host.traffic.observed,
+                node=node,
+                default_allow=default_allow,
+            ).routes(),
+            *AclUsageApi(
+                backend,
+                datacenter,
+                notes=partial(self._notes, backend),
+                edges=lambda since_s: backend.ask(EdgesGatherCall(since_s)),
+            ).routes(),
+            *ConfigApi(backend, datacenter, runtime, members).routes(),
+            *ResourcesApi(
+                backend,
+                datacenter,
+                runtime,
+                towards,
+                default_allow=default_allow,
+                members=members,
+                gateways=gateways,
+            ).routes(),
+            *OwnersApi(backend, datacenter, runtime).routes(),
+            *PeeringApi(backend, datacenter).routes(),
+            *GatewayStatusApi(backend, datacenter, gateways).routes(),
+            *TargetReportsApi(datacenter, towards).routes(),
+            *ClusterTapApi(lambda token: backend.on_behalf(token).ask, runtime).routes(),
+            *self._ca_routes(backend, datacenter),
+            *DiscoveryChainApi(backend, datacenter).routes(),
+            *GatewaysApi(backend, datacenter, node=node, domain=config.dns.domain).routes(),
+            *self._views(backend, datacenter),
+            *InternalUiApi(backend, datacenter, default_allow=default_allow).routes(),
+            *VirtualIpsApi(backend, datacenter).routes(),
+            *SnapshotApi(
+                backend,
+                datacenter,
+                runtime,
+                part=lambda token, call: backend.on_behalf(token).ask(call),
+                folder=config.data_dir or None,
+            ).routes(),
+            *DiagnosticsApi(
+                lambda token, call: backend.on_behalf(token).ask(call), self._client_report if is_own else tuple
+            ).routes(),
+            *DatacenterApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
+            *EntryReplicationApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
+            *AgentTlsApi(lambda token, action: backend.on_behalf(token).ask(AgentTlsCall(action))).routes(),
+            *OperatorApi(
+                backend, datacenter, lambda token, action: backend.on_behalf(token).ask(OperatorCall(action))
+            ).routes(),
+        )
+
+    def _ca_routes(self, backend: Datacenter, datacenter: str) -> tuple[Route, ...]:
+        """Build the routes of the service CA."""
+        return (
+            *ConnectCaApi(
+                backend,
+                datacenter,
+                self._cache,
+                configure=lambda token, wanted: backend.on_behalf(token).ask(ConfigureCaCall(wanted)),
+            ).routes(),
+            *CaRootsApi(backend).routes(),
+        )
+
+    def _acl_routes(self, backend: Datacenter, datacenter: str, mode: Callable[[], Mode]) -> tuple[Route, ...]:
+        """Build the routes for tokens, policies, roles and logins."""
+        runtime = self._runtime
+        return (
+            *TokensApi(
+                backend,
+                datacenter,
+                runtime,
+                self._config.acl,
+                mode=mode,
+                node=self._config.node_name,
+                unix_time_s=self._cluster.time.unix_time_s,
+                make_first=backend.ask,
+                copies=backend.ask,
+            ).routes(),
+            *ReplicationApi(backend, datacenter, runtime, mode=mode, ask=backend.ask).routes(),
+            *PoliciesApi(backend, datacenter, runtime, mode=mode).routes(),
+            *AuthMethodsApi(backend, datacenter, runtime, mode=mode).routes(),
+            *AclImportApi(backend, datacenter, runtime, mode=mode, unix_time_s=self._cluster.time.unix_time_s).routes(),
+            *LoginApi(backend, datacenter, runtime, mode=mode, login=backend.ask, logout=backend.ask).routes(),
+            *AclModeApi(backend, datacenter).routes(),
+        )
+
+    def _views(self, backend: Datacenter, datacenter: str) -> tuple[Route, ...]:
+        """Build the dashboard routes: overview, traffic and history."""
+        journal = Shared(partial(journal_of, backend))
+
+        def signals(requested: MetricsRequest) -> Awaitable[EdgesGathered]:
+            return backend.ask(EdgesGatherCall(TRAFFIC_METRICS_SINCE_S, signals=requested))
+
+        remote_security = Shared(partial(security_of, backend))
+
+        async def security() -> tuple[Mode, bool]:
+            if datacenter == self._config.datacenter:
+                return self._cluster.acl.mode, self._cluster.port.is_closed
+            return await remote_security()
+
+        return (
+            *OverviewApi(
+                backend,
+                datacenter,
+                self._cache,
+                status=Shared(partial(backend.ask, StatusCall())),
+                journal=journal,
+                security=security,
+                runtime=self._runtime,
+            ).routes(),
+            *TrafficMetricsApi(datacenter, signals, journal, self._runtime).routes(),
+            *EgressApi(datacenter, signals).routes(),
+            *ProxiesApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
+            *RemoteClustersApi(backend, datacenter, self._cache).routes(),
+        )
+
+
+def _with_rate_limit(route: Route, limits: RequestLimits) -> Route:
+    """Return the route wrapped with the server's rate limit for reads or for writes, depending on the route.
+
+    Routes under /v1/status and /v1/operator are returned unchanged, so that they stay usable during an outage.
+    """
+    if route.pattern.startswith(("/v1/status/", "/v1/operator/")):
+        return route
+    is_read = route.method == "GET" or route.pattern.startswith("/v1/discovery-chain/")
+    operation: Operation = "read" if is_read else "write"
+    name, check, inner = f"{route.method} {route.pattern}", limits.check, route.handler
+
+    def handler(request: ApiRequest) -> Reply:
+        check(operation, name)
+        return inner(request)
+
+    return replace(route, handler=handler)

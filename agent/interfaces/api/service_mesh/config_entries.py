@@ -1,0 +1,274 @@
+"""/v1/config: config entries."""
+
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Annotated, Final, Never, TypedDict
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.chain_check import check_chains, check_rules, offload
+from agent.common.definitions.certificate_check import require_stored_key
+from agent.common.definitions.config_entry import checked_config_entry, entry_schema
+from agent.common.http.permission import PUBLIC, Precheck, by_handler, by_servers, peek, readable
+from agent.common.http.request import (
+    NOT_FOUND,
+    READ,
+    ApiRequest,
+    ApiResponse,
+    ResponseSpec,
+    json_response,
+    require_applied,
+)
+from agent.common.parsing.notices import collect_warnings
+from agent.common.parsing.strict_json import MalformedJson
+from agent.host.sidecars.scopes import ENTRIES_BY_KIND, merge_entries
+from agent.interfaces.analysis.checks.policies import PolicyChecks
+from agent.interfaces.analysis.workloads import MemberTags
+from agent.interfaces.api.common import response_types
+from agent.interfaces.api.common.endpoints import route
+from agent.interfaces.api.common.family import ReadResult, StateFamily
+from agent.interfaces.api.common.filtering import filter_rows
+from agent.interfaces.api.common.json_forms import JsonObject, config_entry_json
+from agent.interfaces.api.common.warnings import WARNING, warning_headers
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.entries import require_write
+from mesh.effective.compiler import ConfigCompiler
+from mesh.errors import Code, InvalidRequest, NotFound, Refused
+from mesh.gateways.acme.orders import is_internal
+from mesh.gateways.consul.compiler import ConsulCompiler
+from mesh.gateways.model import Condition, Status
+from mesh.model.command import ConfigEntryDelete, ConfigEntrySet
+from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.kubernetes_services import is_declaration
+from mesh.model.ownership import require_local
+from mesh.model.private_keys import same_contents
+from mesh.model.query import GetConfigEntry, ListConfigEntries, ReadOptions
+from mesh.state.validation import CONFIG_KINDS, intentions_of
+from mesh.traffic.effective import Entries
+from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
+from mesh.traffic.graph import by_name
+from mesh.traffic.sources import Source, entry_source
+
+_NO_NAME = "Must provide both a kind and name to delete"
+
+# The `Status` of api-gateway, http-route and tcp-route entries, which is computed for each read.
+KINDS_WITH_STATUS: Final = (API_GATEWAY, HTTP_ROUTE, TCP_ROUTE)
+
+
+class EntryName(TypedDict):
+    """The name of a config entry. For a resource, the name is `kind/namespace/name`."""
+
+    Kind: Annotated[str, "The kind of the resource or config entry"]
+    Name: str
+    ModifyIndex: int
+
+
+class EmptyObject(TypedDict):
+    """An empty object."""
+
+
+def _deny_entry(authorizer: AclAuthorizer, request: ApiRequest) -> None:
+    require_write(authorizer, peek(request, "Kind"), peek(request, "Name"), None)
+
+
+class ConfigApi(StateFamily):
+    """The config entry endpoints. The state machine rejects invalid entries."""
+
+    def __init__(
+        self, backend: Backend, datacenter: str, runtime: Runtime, members: Callable[[], MemberTags] = dict
+    ) -> None:
+        super().__init__(backend, datacenter)
+        self._runtime = runtime
+        self._checks = PolicyChecks(members)
+        self._statuses = EntryStatuses(datacenter)
+
+    @route(
+        "PUT /v1/config",
+        "Create or update a config entry",
+        by_handler("service", "write"),  # depends on the kind: see `mesh.acl.entries`
+        precheck=Precheck(("service", "intention", "mesh"), _deny_entry),
+        query=("cas",),
+        body=(),
+        body_schema=entry_schema,
+        answer=bool,
+        headers=(WARNING,),
+    )
+    async def _put(self, request: ApiRequest) -> ApiResponse:
+        cas_index = request.params.unsigned("cas")
+        try:
+            with collect_warnings(lenient=False) as notices:
+                entry = checked_config_entry(request.json())
+        except MalformedJson as error:
+            raise InvalidRequest(f"Request decoding failed: {error}", code=error.code) from error
+        require_write(request.rights, entry.kind, entry.name, entry)  # before revealing any stored state
+        current = (await self._agents_own.read(GetConfigEntry(entry.kind, entry.name), ReadOptions())).value
+        require_stored_key(entry, current)
+        found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
+        notices += (f"{one.text}; {one.advice}" for one in found)
+        warnings = partial(warning_headers, f"{entry.kind} {entry.name}", notices)
+        if current is not None and same_contents(entry, current):
+            if not current.is_replicated:
+                return json_response(value=True, headers=warnings())  # regardless of `cas`, as in Consul
+            cas_index = None if cas_index is None else current.modify_index  # likewise, but it becomes an override
+        if not _is_current(current, cas_index):
+            return json_response(value=False)  # a failed compare-and-set takes precedence over validation
+        if entry.kind == SERVICE_INTENTIONS:
+            await check_rules(self._agents_own, intentions_of(entry), datacenter=self._datacenter)
+        elif current is not None or not is_declaration(entry):  # that check takes time in proportion to all entries
+            await check_chains(self._agents_own, (entry.kind, entry.name), entry, datacenter=self._datacenter)
+        command = ConfigEntrySet(entry=entry, cas_index=cas_index, at_s=self._runtime.unix_time_s())
+        is_written = require_applied(await self._backend(request).apply(command))
+        return json_response(is_written, headers=warnings() if is_written else ())
+
+    @route(
+        "GET /v1/config",
+        "List the names of all config entries and resources",
+        readable("service"),
+        query=READ,
+        answer=list[EntryName],
+    )
+    async def _names(self, request: ApiRequest) -> ApiResponse:
+        queries = [ListConfigEntries(kind) for kind in (*sorted(CONFIG_KINDS), RESOURCE)]
+        options = await self._when_any_changed(request, queries)
+        results = [await self._backend(request).read(query, options) for query in queries]
+        found: list[EntryName] = [
+            {"Kind": entry.kind, "Name": entry.name, "ModifyIndex": entry.modify_index}
+            for result in results
+            for entry in result.value
+            if not is_internal(entry)
+        ]
+        return ReadResult.of_all((result.meta for result in results), options).response(found)
+
+    @route(
+        "GET /v1/config/:kind",
+        "List the config entries of a kind",
+        readable("service"),
+        query=(*READ, "filter"),
+        answer=list[response_types.ConfigEntry],
+    )
+    async def _list(self, request: ApiRequest) -> ApiResponse:
+        kind = _kind(request)
+        if kind not in KINDS_WITH_STATUS:
+            return await self._list_of(request, ListConfigEntries(kind), config_entry_json, "config-entry")
+        entries, result = await self._read(request, ListConfigEntries(kind))
+        return result.response(filter_rows(request, await self._with_status(entries, result), "config-entry"))
+
+    @route(
+        "GET /v1/config/:kind/:name",
+        "Read a config entry",
+        by_servers("service", "read", ":name"),
+        query=READ,
+        answer=response_types.ConfigEntry,
+        others=(
+            ResponseSpec(shape=list[response_types.ConfigEntry], when="Without a name: all entries of the kind"),
+            NOT_FOUND,
+        ),
+    )
+    async def _get(self, request: ApiRequest) -> ApiResponse:
+        kind, name = _kind(request), request.captures["name"]
+        entry, result = await self._read(request, GetConfigEntry(kind, name))
+        if entry is None:
+            return result.not_found(f'Config entry not found for "{kind}" / "{name}"', Code.ENTRY_NOT_FOUND)
+        if kind not in KINDS_WITH_STATUS:
+            return result.response(config_entry_json(entry))
+        return result.response((await self._with_status((entry,), result))[0])
+
+    async def _with_status(self, entries: Sequence[ConfigEntry], result: ReadResult) -> list[JsonObject]:
+        if not entries:  # so that a caller who may read none causes no work
+            return []
+        statuses = await self._statuses.read(self._agents_own, ReadOptions(consistency=result.options.consistency))
+        return [json_with_status(entry, statuses) for entry in entries]
+
+    @route(
+        "DELETE /v1/config/:kind",
+        "Deleting config entries without a name is not supported",
+        PUBLIC,  # always fails because the name is missing
+        answer=Never,
+        others=(NOT_FOUND,),
+    )
+    async def _delete_kind(self, request: ApiRequest) -> ApiResponse:
+        del request
+        raise NotFound(_NO_NAME)
+
+    @route(
+        "DELETE /v1/config/:kind/:name",
+        "Delete a config entry",
+        by_handler("service", "write"),
+        query=("cas",),
+        answer=EmptyObject,
+        others=(
+            NOT_FOUND,
+            ResponseSpec(shape=bool, when="With `cas`: whether the entry was deleted"),
+        ),
+    )
+    async def _delete(self, request: ApiRequest) -> ApiResponse:
+        kind, name = _kind(request), request.captures["name"]
+        if not name:
+            raise NotFound(_NO_NAME)
+        cas_index = request.params.unsigned("cas")
+        require_write(request.rights, kind, name, None)
+        current = (await self._agents_own.read(GetConfigEntry(kind, name), ReadOptions())).value
+        if current is not None and not _is_current(current, cas_index):
+            return json_response(value=False)
+        require_local(current)
+        await check_chains(self._agents_own, (kind, name), None, datacenter=self._datacenter)
+        applied = require_applied(await self._backend(request).apply(ConfigEntryDelete(kind, name, cas_index)))
+        return json_response({} if cas_index is None else applied)
+
+
+def _is_current(entry: ConfigEntry | None, cas_index: int | None) -> bool:
+    """Return whether `cas_index` is None or equals the config entry's ModifyIndex (0 for a missing entry).
+
+    This is only a preliminary check. The state machine repeats it when it applies the compare-and-set write.
+    """
+    return cas_index is None or cas_index == (0 if entry is None else entry.modify_index)
+
+
+def _kind(request: ApiRequest) -> str:
+    kind = request.capture("kind", "Must provide a kind")
+    if kind not in CONFIG_KINDS:
+        raise Refused(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
+    return kind
+
+
+class EntryStatuses:
+    """The `Status` of api-gateway, http-route and tcp-route entries, which is computed for each read.
+
+    The compiled gateways are cached between reads.
+    """
+
+    def __init__(self, datacenter: str) -> None:
+        self._configs = ConfigCompiler()
+        self._compiler = ConsulCompiler(datacenter)
+        self._lock = threading.Lock()  # a compilation may run in a thread, and continues if its request is cancelled
+
+    async def read(self, backend: Backend, options: ReadOptions) -> Mapping[Source, Status]:
+        """Return the status of every entry. A route's status depends on entries that its reader need not see."""
+        stored = by_name(merge_entries([(await backend.read(query, options)).value for query in ENTRIES_BY_KIND]))
+        return await offload(stored, lambda: self._statuses(stored))
+
+    def _statuses(self, stored: Entries) -> Mapping[Source, Status]:
+        with self._lock:
+            return self._compiler.compile(self._configs.compile(stored)).statuses
+
+
+def json_with_status(entry: ConfigEntry, statuses: Mapping[Source, Status]) -> JsonObject:
+    """Convert an entry to JSON, with its conditions in Consul's form."""
+    conditions = statuses.get(entry_source(entry), Status()).conditions
+    return config_entry_json(entry) | {"Status": {"Conditions": [_condition(entry, one) for one in conditions]}}
+
+
+def _condition(entry: ConfigEntry, condition: Condition) -> JsonObject:
+    """Convert a condition. Its `Resource` is a route's parent, a gateway's listener, or the entry itself."""
+    kind, name, section = entry.kind, entry.name, condition.subject
+    if kind != API_GATEWAY and condition.subject:
+        kind, (name, _colon, section) = API_GATEWAY, condition.subject.partition(":")
+    return {
+        "Type": condition.type,
+        "Status": str(condition.status),
+        "Reason": condition.reason,
+        "Message": condition.message,
+        "Resource": {"Kind": kind, "Name": name, "SectionName": section},
+        "LastTransitionTime": None,
+    }

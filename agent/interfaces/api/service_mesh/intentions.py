@@ -1,0 +1,374 @@
+"""/v1/connect/intentions: the rules that allow or deny calls between services."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Annotated, TypedDict, cast
+
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.chain_check import check_rules
+from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
+from agent.common.definitions.config_entry import canonical_permissions
+from agent.common.http.messages import TextHeaders
+from agent.common.http.permission import Precheck, by_handler, by_servers, readable
+from agent.common.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
+from agent.common.parsing.strict_json import Fields
+from agent.interfaces.analysis.checks.policies import PolicyChecks
+from agent.interfaces.api.common import response_types
+from agent.interfaces.api.common.endpoints import route
+from agent.interfaces.api.common.family import ReadResult, StateFamily
+from agent.interfaces.api.common.json_forms import intention_json
+from agent.interfaces.api.common.warnings import WARNING, warning_headers
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.authz import authorize
+from mesh.errors import Code, InvalidRequest, PermissionDenied, Refused
+from mesh.model.command import IntentionDelete, IntentionUpsert
+from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.destinations import intention_name_problem, split_label
+from mesh.model.intention import Intention, IntentionAction, peer_source, split_source
+from mesh.model.query import GetConfigEntry, GetIntention, ListIntentions, MatchIntentions, ReadOptions
+from mesh.names import fold
+from mesh.state.validation import require_intention
+
+NAMES_MAX = 128  # per match request; a gateway asks about many services at once
+
+_ID_LENGTH = 36
+_NOT_FOUND = "Intention not found"
+_PAIR = ("source", "destination")
+_RULE = "Sources[0]."  # prefix in error messages: an intention is a source in its destination's config entry
+_FIELDS = (
+    "ID", "Description", "SourceNS", "SourceName", "DestinationNS", "DestinationName", "SourcePartition",
+    "DestinationPartition", "SourcePeer", "SourceSamenessGroup", "SourceType", "Action", "Permissions", "JWT",
+    "DefaultAddr", "DefaultPort", "Meta", "Precedence", "CreatedAt", "UpdatedAt", "Hash", "CreateIndex", "ModifyIndex",
+)  # fmt: skip
+
+
+class IntentionCheck(TypedDict):
+    """The result of checking a connection against the intentions."""
+
+    Allowed: Annotated[bool, "True if the connection is allowed"]
+
+
+def _deny_intention(authorizer: AclAuthorizer, request: ApiRequest) -> None:
+    authorizer.require("intention", "write", request.params.get("destination").rpartition("/")[2])
+
+
+class IntentionsApi(StateFamily):
+    """The intention endpoints. Intentions are addressed by source and destination; access by ID is deprecated."""
+
+    def __init__(
+        self, backend: Backend, datacenter: str, runtime: Runtime, *, default_allow: DefaultAllow = True
+    ) -> None:
+        super().__init__(backend, datacenter)
+        self._runtime = runtime
+        self._default_allow = default_allow
+        self._checks = PolicyChecks(dict)
+
+    @route(
+        "GET /v1/connect/intentions",
+        "List intentions, highest precedence first",
+        readable("intention"),
+        query=(*READ, "filter"),
+        answer=list[response_types.Intention],
+    )
+    async def _list(self, request: ApiRequest) -> ApiResponse:
+        return await self._list_of(request, ListIntentions(), intention_json, "intention")
+
+    @route(
+        "GET /v1/connect/intentions/exact",
+        "Read the intention for a source and destination",
+        by_servers("intention", "read"),
+        query=(*READ, *_PAIR),
+        answer=response_types.Intention,
+        others=(NOT_FOUND,),
+    )
+    async def _get_exact(self, request: ApiRequest) -> ApiResponse:
+        source, destination = _pair(request)
+        intention, result = await self._read(request, GetIntention(source, destination))
+        if intention is None:
+            return result.not_found(_NOT_FOUND)
+        return result.response(intention_json(intention))
+
+    @route(
+        "PUT /v1/connect/intentions/exact",
+        "Create or update the intention for a source and destination",
+        by_servers("intention", "write"),
+        precheck=Precheck(("intention",), _deny_intention),
+        query=_PAIR,
+        body=_FIELDS,
+        answer=bool,
+        headers=(WARNING,),
+    )
+    async def _put_exact(self, request: ApiRequest) -> ApiResponse:
+        source, destination = _pair(request)
+        intention = self._intention(Fields(request.json(), _FIELDS), source, destination)
+        is_written, warnings = await self._upsert(request, intention)
+        return json_response(is_written, headers=warnings)
+
+    @route(
+        "DELETE /v1/connect/intentions/exact",
+        "Delete the intention for a source and destination",
+        by_servers("intention", "write"),
+        query=_PAIR,
+        answer=bool,
+    )
+    async def _delete_exact(self, request: ApiRequest) -> ApiResponse:
+        source, destination = _pair(request)
+        return json_response(require_applied(await self._backend(request).apply(IntentionDelete(source, destination))))
+
+    @route(
+        "GET /v1/connect/intentions/check",
+        "Check whether intentions allow a connection from the source to the destination",
+        by_servers("service", "read"),
+        query=(*READ, *_PAIR, "source-type"),
+        parameters={"source-type": "`consul`"},
+        answer=IntentionCheck,
+    )
+    async def _check(self, request: ApiRequest) -> ApiResponse:
+        label, destination = _pair(request)
+        name, origin = split_label(label)
+        source = peer_source(origin.peer, name) if origin.peer else name
+        if problem := intention_name_problem(destination):
+            raise InvalidRequest(problem)
+        source_type = request.params.get("source-type")
+        if source_type not in ("", "consul"):
+            raise Refused(f'unsupported SourceType: "{source_type}"')
+        rules, result = await self._rules_for_check(request, destination)
+        default_allow = await is_allowed_by_default(self._default_allow)
+        decision = authorize(rules, source=source, destination=destination, default_allow=default_allow)
+        return result.response({"Allowed": decision.allowed})
+
+    async def _rules_for_check(self, request: ApiRequest, destination: str) -> tuple[tuple[Intention, ...], ReadResult]:
+        """Read the intentions that apply to `destination`, for /v1/connect/intentions/check.
+
+        The caller needs only service:read, because that endpoint returns the decision and not the intentions.
+        """
+        query = MatchIntentions("destination", destination)
+        with suppress(PermissionDenied):
+            return await self._read(request, query)
+        # Reading service-defaults needs exactly service:read, so use it to authorize, before and after blocking.
+        permission, options = GetConfigEntry("service-defaults", destination), request.read_options()
+        await self._backend(request).read(permission, replace(options, min_index=0))
+        result = await self._agents_own.read(query, options)
+        if options.min_index:
+            await self._backend(request).read(permission, replace(options, min_index=0))
+        return result.value, ReadResult(result.meta, options)
+
+    @route(
+        "GET /v1/connect/intentions/match",
+        "List the intentions that match each name, highest precedence first",
+        by_servers("intention", "read"),
+        query=(*READ, "by", "name"),
+        parameters={"by": "Match `name` against the `source` or the `destination` of intentions"},
+        answer=dict[str, list[response_types.Intention]],
+    )
+    async def _match(self, request: ApiRequest) -> ApiResponse:
+        by, names = request.params.get("by"), request.params.all("name")
+        if not by:
+            raise Refused("required query parameter 'by' not set")
+        if by not in ("source", "destination"):
+            raise Refused("'by' parameter must be one of 'source' or 'destination'")
+        if not any(names):
+            raise Refused("required query parameter 'name' not set")
+        if len(names) > NAMES_MAX:
+            raise InvalidRequest(f"the request has too many 'name' parameters; the limit is {NAMES_MAX}")
+        queries = {
+            name: MatchIntentions(
+                "source" if by == "source" else "destination", _local_name(name, "match entry namespace", "name")
+            )
+            for name in names
+        }
+        options = await self._when_any_changed(request, tuple(queries.values()))
+        results = {name: await self._backend(request).read(query, options) for name, query in queries.items()}
+        value = {name: [intention_json(rule) for rule in result.value] for name, result in results.items()}
+        return ReadResult.of_all((result.meta for result in results.values()), options).response(value)
+
+    # The deprecated endpoints
+
+    @route(
+        "POST /v1/connect/intentions",
+        "Create an intention with an ID (deprecated)",
+        by_servers("intention", "write"),
+        precheck=Precheck.named("intention", "DestinationName"),
+        body=_FIELDS,
+        answer=response_types.Created,
+        headers=(WARNING,),
+    )
+    async def _create(self, request: ApiRequest) -> ApiResponse:
+        fields = Fields(request.json(), _FIELDS)
+        if fields.text("ID"):
+            raise InvalidRequest("ID must be empty when creating a new intention")
+        source, destination = fields.text("SourceName"), fields.text("DestinationName")
+        intention_id = self._runtime.new_uuid()
+        intention = self._intention(fields, source, destination, intention_id)
+        existing = await self._backend(request).read(GetIntention(source, destination), ReadOptions())
+        if existing.value is not None and not existing.value.is_replicated:
+            raise _duplicate_error(source, destination)
+        _, warnings = await self._upsert(request, intention)
+        return json_response({"ID": intention_id}, headers=warnings)
+
+    @route(
+        "GET /v1/connect/intentions/:id",
+        "Read an intention by ID (deprecated)",
+        readable("intention"),
+        query=READ,
+        answer=response_types.Intention,
+        others=(NOT_FOUND,),
+    )
+    async def _get_by_id(self, request: ApiRequest) -> ApiResponse:
+        rows, result = await self._read(request, ListIntentions())
+        intention = _with_id(rows, request.captures["id"])
+        return result.not_found(_NOT_FOUND) if intention is None else result.response(intention_json(intention))
+
+    @route(
+        "PUT /v1/connect/intentions/:id",
+        "Replace an intention by ID (deprecated)",
+        by_handler("intention", "write"),
+        precheck=Precheck.any_of("intention"),
+        body=_FIELDS,
+        answer=response_types.Created,
+        others=(NOT_FOUND,),
+        headers=(WARNING,),
+    )
+    async def _put_by_id(self, request: ApiRequest) -> ApiResponse:
+        fields = Fields(request.json(), _FIELDS)
+        rows = await self._agents_own.read(ListIntentions(), ReadOptions())
+        intention_id = request.captures["id"]
+        old = _to_change(rows.value, intention_id, "modify")
+        request.rights.require("intention", "write", old.destination)
+        source, destination = fields.text("SourceName") or old.source, fields.text("DestinationName")
+        if fold(destination) not in ("", fold(old.destination)):
+            raise Refused("Cannot modify the destination of an intention; create another one")
+        pair = fold(source), fold(old.destination)
+        taken = next((row for row in rows.value if (fold(row.source), fold(row.destination)) == pair), old)
+        if taken.intention_id != intention_id:
+            raise _duplicate_error(source, old.destination)
+        changed = self._intention(fields, source, old.destination, intention_id)
+        _, warnings = await self._upsert(request, replace(changed, created_at_s=old.created_at_s))
+        # Older servers do not rename in one step, so delete the intention of the previous source if it remains.
+        for row in (await self._agents_own.read(MatchIntentions("destination", old.destination), ReadOptions())).value:
+            if row.intention_id == intention_id and fold(row.source) != fold(source):
+                require_applied(await self._backend(request).apply(IntentionDelete(row.source, row.destination)))
+        return json_response({"ID": intention_id}, headers=warnings)
+
+    @route(
+        "DELETE /v1/connect/intentions/:id",
+        "Delete an intention by ID (deprecated)",
+        by_handler("intention", "write"),
+        answer=bool,
+        others=(NOT_FOUND,),
+    )
+    async def _delete_by_id(self, request: ApiRequest) -> ApiResponse:
+        rows = await self._agents_own.read(ListIntentions(), ReadOptions())
+        old = _to_change(rows.value, request.captures["id"], "delete")
+        request.rights.require("intention", "write", old.destination)
+        command = IntentionDelete(old.source, old.destination)
+        return json_response(require_applied(await self._backend(request).apply(command)))
+
+    async def _upsert(self, request: ApiRequest, intention: Intention) -> tuple[bool, TextHeaders]:
+        """Write an intention. Return whether it was applied, and the `Warning` headers for its permissions."""
+        if intention.permissions:
+            # Validating them compiles patterns and reveals the service's protocol. This read denies other callers.
+            await self._backend(request).read(MatchIntentions("destination", intention.destination), ReadOptions())
+        require_intention(intention, _RULE)
+        await check_rules(self._agents_own, (intention,), datacenter=self._datacenter)
+        source = {"Name": intention.source, "Permissions": list(intention.permissions)}
+        entry = ConfigEntry(SERVICE_INTENTIONS, intention.destination, {"Sources": [source]})
+        found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
+        is_written = require_applied(await self._backend(request).apply(IntentionUpsert(intention)))
+        notices = [f"{one.text}; {one.advice}" for one in found]
+        return is_written, warning_headers(f"{entry.kind} {entry.name}", notices)
+
+    def _intention(self, fields: Fields, source: str, destination: str, intention_id: str = "") -> Intention:
+        """Build an intention from the service `source` to the service `destination` out of the request body `fields`.
+
+        Raise Refused or InvalidRequest if the body has an invalid or unsupported field.
+        """
+        for name in ("SourceNS", "DestinationNS", "SourcePartition", "DestinationPartition"):
+            _require_default(fields.text(name), name)
+        for name in ("SourcePeer", "SourceSamenessGroup"):
+            if fields.text(name) or split_source(source)[0]:
+                raise Refused(f"{name} field is not supported on this endpoint. Use config entries instead")
+        if problem := intention_name_problem(source) or intention_name_problem(destination):
+            raise Refused(problem)
+        if fields.mapping("JWT"):
+            raise InvalidRequest("the JWT field of an intention is not supported")
+        if fields.text("SourceType") not in ("", "consul"):
+            raise Refused(f"{_RULE}Type must be set to 'consul'")
+        action = fields.text("Action")
+        if action not in ("", "allow", "deny"):
+            raise Refused(f"{_RULE}Action must be set to 'allow' or 'deny'")
+        permissions = tuple(canonical_permissions(fields.raw("Permissions")))
+        now_s = self._runtime.unix_time_s()
+        return Intention(
+            source=source,
+            destination=destination,
+            action=cast(IntentionAction, action) if action else None,
+            permissions=cast(tuple[dict[str, object], ...], permissions),
+            intention_id=intention_id,
+            description=fields.text("Description"),
+            meta=fields.text_map("Meta"),
+            created_at_s=now_s,
+            updated_at_s=now_s,
+        )
+
+
+def _pair(request: ApiRequest) -> tuple[str, str]:
+    names: list[str] = []
+    for name in ("source", "destination"):
+        value = request.params.get(name)
+        if not value:
+            raise Refused(f"required query parameter '{name}' not set")
+        names.append(_local_name(value, f"{name.capitalize()}NS", name))
+    return names[0], names[1]
+
+
+def _local_name(text: str, what: str, parameter: str) -> str:
+    """Return the service name from a string of the form `name`, `namespace/name` or `partition/namespace/name`.
+
+    Raise Refused if the string has more parts, or names a namespace or partition other than `default`. The arguments
+    `what` and `parameter` label the input in these error messages. A source may also be `peer:PEER/name`.
+    """
+    if split_source(text)[0] and parameter == "source":
+        return text
+    *tenancy, name = text.split("/")
+    if len(tenancy) > 2:
+        raise Refused(f"{parameter} \"{text}\" is invalid: input can contain at most two '/'")
+    for part in tenancy:
+        _require_default(part, what)
+    return name
+
+
+def _require_default(namespace: str, what: str) -> None:
+    if namespace not in ("", "default"):
+        raise Refused(f'Invalid {what} "{namespace}": Namespaces is a Consul Enterprise feature')
+
+
+def _duplicate_error(source: str, destination: str) -> Refused:
+    return Refused(
+        f"duplicate intention found: an intention from {source!r} to {destination!r} already exists",
+        code=Code.ALREADY_EXISTS,
+    )
+
+
+def _with_id(rows: Sequence[Intention], intention_id: str) -> Intention | None:
+    """Return the intention with this ID, or None. Raises InvalidRequest for a malformed ID."""
+    if len(intention_id) != _ID_LENGTH:
+        raise InvalidRequest(f"failed config entry lookup: index error: UUID must be {_ID_LENGTH} characters")
+    return next((row for row in rows if row.intention_id == intention_id), None)
+
+
+def _to_change(rows: Sequence[Intention], intention_id: str, verb: str) -> Intention:
+    """Return the intention in `rows` that has this ID, for an update or a deletion.
+
+    Raise Refused if the ID is malformed or unknown. `verb` is the name of the operation in the error message.
+    """
+    try:
+        found = _with_id(rows, intention_id)
+    except InvalidRequest as error:
+        raise Refused(f"Intention lookup failed: {error}") from None
+    if found is None:
+        raise Refused(f"Cannot {verb} non-existent intention: '{intention_id}'", code=Code.INTENTION_NOT_FOUND)
+    return found

@@ -1,0 +1,709 @@
+"""/v1/resources: batches of Istio resources, Gateway API resources and config entries."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Annotated, Final, Literal, NotRequired, TypeAlias, TypedDict
+
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.chain_check import check_apply, offload
+from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
+from agent.common.definitions.access_faults import NOT_DROPPED
+from agent.common.definitions.certificate_check import require_stored_key
+from agent.common.definitions.resources import TEXT_BYTES_MAX, Accepted, Reading, name_of, read_resources
+from agent.common.http.permission import Need, Permission, Precheck, by_handler
+from agent.common.http.request import (
+    FILTERED_HEADER,
+    NOT_FOUND,
+    READ,
+    ApiRequest,
+    ApiResponse,
+    ResponseSpec,
+    json_response,
+    require_applied,
+)
+from agent.interfaces.analysis.certificate_notes import validity_notes
+from agent.interfaces.analysis.changes import TrafficChange, traffic_changes
+from agent.interfaces.analysis.checks.egress import egress_findings
+from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.checks.ignored_settings import is_about_no_effect
+from agent.interfaces.analysis.checks.policies import DEFAULTS_KINDS, PolicyChecks
+from agent.interfaces.analysis.checks.routes import WRONG_NAMESPACE, route_findings
+from agent.interfaces.analysis.checks.traffic_config import analyse
+from agent.interfaces.analysis.explanation import Destination, ExplainedRequest, GatherTowards, explain
+from agent.interfaces.analysis.gateway_state import GatewayReader
+from agent.interfaces.analysis.inbound_explanation import explain_inbound
+from agent.interfaces.analysis.remote_hops import RemotePath
+from agent.interfaces.analysis.route_choice import LocalResponse
+from agent.interfaces.analysis.team_view import own_findings, with_all_resources
+from agent.interfaces.analysis.undefined_subsets import undefined_subsets
+from agent.interfaces.analysis.url_explanation import explain_url, with_gateways
+from agent.interfaces.analysis.workloads import MemberTags
+from agent.interfaces.api.common.endpoints import route
+from agent.interfaces.api.common.family import ReadResult, StateFamily, filtered_header
+from agent.interfaces.api.common.warnings import log_notices
+from agent.interfaces.api.query_descriptions import FLAG, TEXTS
+from agent.interfaces.api.service_mesh.resource_writes import LARGE_READS, packed_within_limit, stored_by_name
+from agent.system.runtime import Runtime
+from mesh.acl.entries import require_write
+from mesh.errors import Code, ConfigError, InvalidRequest, NotFound, PermissionDenied, Position, Refused
+from mesh.gateways.acme.orders import is_internal
+from mesh.gateways.resource_access import may_manage, may_manage_service, require_operator, require_resources
+from mesh.model.command import EntriesApply
+from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.destinations import is_local, split_label
+from mesh.model.networks import canonical_address
+from mesh.model.ownership import owner_of, require_local, require_owner
+from mesh.model.private_keys import same_contents
+from mesh.model.query import GetConfigEntry, ListConfigEntries, ReadOptions
+from mesh.names import fold, qualified_name
+from mesh.resources.document import Document, document_of
+
+Change: TypeAlias = Literal["created", "changed", "unchanged", "deleted", "missing", "skipped"]
+_Changes: TypeAlias = list[tuple[Accepted, Change]]
+
+READ_AT_ONCE_BYTES = 16 * 1024  # larger bodies are parsed in a thread
+TEAM_BYTES_MAX = 64 * 1024  # of a body without mesh:write, whose permissions are known only once it is parsed
+FAULTS_MAX = 50  # the maximum number of errors in one response
+
+_CHANGED_MEANWHILE: Final = ResponseSpec(shape=bool, when="With `cas`: false if a resource has changed")
+
+
+class AppliedResource(TypedDict):
+    """The outcome for one applied or deleted resource."""
+
+    Kind: Annotated[str, "The kind of the resource or config entry"]
+    Namespace: NotRequired[Annotated[str, "The resource's namespace"]]
+    Name: str
+    Change: Annotated[Change, "The effect of the request on the resource"]
+    Notes: Annotated[list[str], "Warnings, such as settings that have no effect"]
+
+
+class AppliedResources(TypedDict):
+    """The outcomes for all resources in a request."""
+
+    Resources: Annotated[list[AppliedResource], "The outcome for each resource"]
+    LeftOut: Annotated[list[str], "The errors of the resources that `warn-only` skipped"]
+    Skipped: Annotated[list[str], "A note for each document of a built-in Kubernetes kind, which is not applied"]
+
+
+class StoredResource(TypedDict):
+    """A stored resource, with its original manifest and notes on its effect."""
+
+    Kind: Annotated[str, "The kind of the resource or config entry"]
+    Namespace: Annotated[str, "The resource's namespace"]
+    Name: str
+    Source: Annotated[str, "The manifest as it was submitted"]
+    Owner: NotRequired[Annotated[str, "The owner, such as `kubernetes/NAME`, if the resource was not applied directly"]]
+    Replicated: NotRequired[Annotated[bool, "True if the resource was applied in the primary datacenter"]]
+    Notes: Annotated[list[str], "Warnings, such as settings that have no effect"]
+    CreateIndex: int
+    ModifyIndex: int
+
+
+class AnalysisFinding(TypedDict):
+    """A configuration problem found by analysis."""
+
+    Code: Annotated[str, "The identifier of the problem type"]
+    Subject: Annotated[str, "The affected resource or service"]
+    Text: Annotated[str, "A description of the problem"]
+    Advice: Annotated[str, "A suggested fix"]
+
+
+class PassedRule(TypedDict):
+    """A routing rule that did not match, with the reason for each of its match conditions."""
+
+    Rule: Annotated[str, "The name of the routing rule; empty if none matches"]
+    Why: Annotated[list[str], "The reason why each match condition failed"]
+
+
+class RequestExplanation(TypedDict):
+    """An explanation of how a request would be routed and authorized."""
+
+    Caller: Annotated[str, "The name of the calling service, or of the gateway that receives the URL"]
+    Protocol: str
+    PortName: Annotated[str, "The name of the port that is called; empty if it has none"]
+    PortNumbers: Annotated[tuple[int, ...], "The numbers of that port, as far as they are known"]
+    OtherPorts: Annotated[tuple[str, ...], "The names of the service's other ports"]
+    Listeners: Annotated[tuple[str, ...], "The listeners of the caller's sidecars that accept the request, by host"]
+    DefinedBy: Annotated[list[str], "The resources and config entries that define the routing"]
+    SaidBy: Annotated[list[str], "The older name of `DefinedBy`"]
+    Skipped: Annotated[list[PassedRule], "The rules that were evaluated and did not match"]
+    Passed: Annotated[list[PassedRule], "The older name of `Skipped`"]
+    Rule: Annotated[str, "The name of the routing rule; empty if none matches"]
+    Action: Annotated[str, "The action of the matching rule"]
+    Extras: Annotated[list[str], "The rule's other settings, such as retries and timeouts"]
+    Destinations: Annotated[tuple[Destination, ...], "The targets that can receive the request"]
+    Allowed: Annotated[bool, "True if the destination's sidecar allows the request"]
+    Status: Annotated[
+        int,
+        "The status from the destination's sidecar; 200 if it forwards, 0 if the token may not read "
+        "intentions or it was not evaluated",
+    ]
+    DecidedBy: Annotated[str, "The intention, policy or default that decides"]
+    Reason: Annotated[str, "An explanation of the authorization decision"]
+    Responses: Annotated[
+        tuple[LocalResponse, ...],
+        "The responses from the caller's own sidecar: a redirect, a direct response, an abort, a CORS preflight or 404",
+    ]
+    Problems: Annotated[tuple[str, ...], "The failed status conditions of that gateway and its route"]
+    Service: Annotated[str, "The called service, such as `api`, `api@dc2` or `api@peer=east`"]
+    RemotePaths: Annotated[
+        tuple[RemotePath, ...],
+        "The hops to each service in another cluster that can receive the request, or from a caller in one",
+    ]
+
+
+_WRITE_PRECHECK = Precheck(("mesh", "service", "intention"), lambda authorizer, _: authorizer.require("mesh", "write"))
+
+
+class ResourcesApi(StateFamily):
+    """The resource endpoints. An apply is atomic."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        datacenter: str,
+        runtime: Runtime,
+        gather: GatherTowards,
+        *,
+        default_allow: DefaultAllow,
+        members: Callable[[], MemberTags] = dict,
+        gateways: GatewayReader | None = None,
+    ) -> None:
+        """Create the endpoints.
+
+        `gather` is a function that collects the reports of all sidecars about one upstream service. `members` is a
+        function that returns the gossip tags of each agent, by node name.
+        """
+        super().__init__(backend, datacenter)
+        self._gather = gather
+        self._members = members
+        self._gateways = gateways or GatewayReader(datacenter, runtime.unix_time_s)
+        self._checks = PolicyChecks(members, default_allow=default_allow)
+        self._runtime = runtime
+        self._default_allow = default_allow
+
+    @route(
+        "PUT /v1/resources",
+        "Apply YAML or JSON manifests atomically; if one is invalid, none is applied",
+        by_handler("mesh", "write"),  # service:write is enough for a team's own: see `mesh.gateways.resource_access`
+        precheck=_WRITE_PRECHECK,
+        body_bytes_max=TEXT_BYTES_MAX,
+        query=("dry-run", "warn-only", "cas"),
+        parameters={"warn-only": (FLAG, "Skip and report invalid resources, and apply the rest")},
+        body=(),
+        answer=AppliedResources,
+        others=(_CHANGED_MEANWHILE,),
+    )
+    async def _put(self, request: ApiRequest) -> ApiResponse:
+        is_lenient, cas_index = request.params.flag("warn-only"), request.params.unsigned("cas")
+        reading = await _read(_admitted_body(request))
+        if reading.faults and not is_lenient:
+            raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
+        if any(fault.controls_access for fault in reading.faults):
+            raise InvalidRequest(f"{_format_errors([str(fault) for fault in reading.faults])}\n{NOT_DROPPED}")
+        current = await self._stored_entries(request, reading.accepted)
+        changes = [(accepted, _change(accepted.entry, current)) for accepted in reading.accepted]
+        try:
+            changes, notes = await self._validate_changes(changes, is_lenient=is_lenient)
+        except Refused as error:
+            raise _conflict_error(error, changes) from error
+        written = _written_entries(changes)
+        subsets = await undefined_subsets(self._backend(request), written)
+        route_notes = await self._route_notes(request, written)
+        effects = await self._effects(request, [accepted.entry for accepted, change in changes if change != "skipped"])
+        if written and not request.params.flag("dry-run"):
+            at_s = self._runtime.unix_time_s()
+            command = await packed_within_limit(EntriesApply(written=written, at_s=at_s, cas_index=cas_index))
+            if not require_applied(await self._backend(request).apply(command)):
+                return json_response(value=False)
+            for accepted in (one for one, change in changes if change in ("created", "changed")):
+                log_notices(accepted.name, list(filter(is_about_no_effect, accepted.notes)))
+        result: AppliedResources = {
+            "Resources": [
+                _applied_json(accepted, change, notes, subsets, route_notes, effects) for accepted, change in changes
+            ],
+            "LeftOut": [str(fault) for fault in reading.faults],
+            "Skipped": [str(note) for note in reading.skipped],
+        }
+        return json_response(result)
+
+    async def _validate_changes(
+        self, changes: _Changes, *, is_lenient: bool
+    ) -> tuple[_Changes, dict[str, tuple[str, ...]]]:
+        """Validate the changes against the stored configuration, and return them with notes. Raises Refused."""
+        try:
+            return changes, await check_apply(
+                self._agents_own, _written_entries(changes), (), datacenter=self._datacenter
+            )
+        except Refused as error:
+            # Skipping a resource that only relaxes mTLS cannot widen access. If the rest passes, it was the cause.
+            if not is_lenient or not any(_only_relaxes_mtls(*one) for one in changes):
+                raise
+            rest: _Changes = [
+                (replace(accepted, notes=(str(error),)), "skipped")
+                if _only_relaxes_mtls(accepted, change)
+                else (accepted, change)
+                for accepted, change in changes
+            ]
+        return await self._validate_changes(rest, is_lenient=False)
+
+    async def _effects(self, request: ApiRequest, proposed: Sequence[ConfigEntry]) -> dict[str, tuple[str, ...]]:
+        """Return warnings about policies that would have no effect if the config entries in `proposed` were applied.
+
+        The result maps the display name of a proposed entry to its warnings.
+        """
+        backend = self._backend(request)
+        notes = _by_subject(await self._checks.of_resources(backend, proposed, proposed, ReadOptions()))
+        notes |= validity_notes(proposed, self._runtime.unix_time_s())
+        if caused := await self._checks.caused_by(backend, proposed):
+            first = next(entry for entry in proposed if entry.kind in DEFAULTS_KINDS)
+            notes[name_of(first.kind, first.name)] = tuple(f"{one.subject}: {one.text}; {one.advice}" for one in caused)
+        return notes
+
+    async def _route_notes(self, request: ApiRequest, entries: Iterable[ConfigEntry]) -> dict[str, tuple[str, ...]]:
+        return _by_subject(await route_findings(self._backend(request), entries, self._members()))
+
+    async def _shown(self, request: ApiRequest, entries: Sequence[ConfigEntry]) -> list[StoredResource]:
+        """Return stored resources with notes on their current effect."""
+        options = replace(request.read_options(), min_index=0)
+        notes = _by_subject(await self._checks.of_resources(self._backend(request), entries, (), options))
+        notes |= validity_notes(entries, self._runtime.unix_time_s())
+        notes |= await self._route_notes(request, entries)  # these are about other kinds
+        return [_stored_json(one, document_of(one), notes.get(name_of(one.kind, one.name), ())) for one in entries]
+
+    @route(
+        "DELETE /v1/resources",
+        "Delete the resources named in YAML or JSON manifests",
+        by_handler("mesh", "write"),
+        precheck=_WRITE_PRECHECK,
+        body_bytes_max=TEXT_BYTES_MAX,
+        query=("dry-run", "cas"),
+        body=(),
+        answer=AppliedResources,
+        others=(_CHANGED_MEANWHILE,),
+    )
+    async def _delete(self, request: ApiRequest) -> ApiResponse:
+        cas_index = request.params.unsigned("cas")
+        reading = await _read(_admitted_body(request), names_only=True)
+        if reading.faults:
+            raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
+        current = await self._stored_entries(request, reading.accepted, is_deletion=True)
+        there = [accepted.entry for accepted in reading.accepted if _key(accepted.entry) in current]
+        if not await self._remove(
+            request, [current[one.key] for one in there], cas_index, dry_run=request.params.flag("dry-run")
+        ):
+            return json_response(value=False)
+        result: AppliedResources = {
+            "Resources": [
+                _applied_json(accepted, "deleted" if accepted.entry in there else "missing")
+                for accepted in reading.accepted
+            ],
+            "LeftOut": [],
+            "Skipped": [str(note) for note in reading.skipped],
+        }
+        return json_response(result)
+
+    @route(
+        "POST /v1/resources/explanation",
+        "Explain how a request is routed and authorized, including any manifests in the body",
+        by_handler("mesh", "read"),
+        body_bytes_max=TEXT_BYTES_MAX,
+        query=("source", "destination", "method", "path", "header", "port", "sni", "url", "client"),
+        parameters={
+            "path": "The request path, with its query string",
+            "header": (TEXTS, "A request header, as `name:value`; repeatable"),
+            "port": "The name or number of the service's port",
+            "sni": "The server name of a TLS connection",
+            "url": "The URL of a request that enters through a gateway, in place of `destination` and `path`",
+            "client": "The IP address from which that request comes",
+        },
+        body=(),
+        answer=RequestExplanation,
+    )
+    async def _explain(self, request: ApiRequest) -> ApiResponse:
+        backend, proposed = await self._to_analyze(request)
+        params = request.params
+        source, destination = params.get("source"), params.get("destination")
+        url, client = params.get("url") or "", params.get("client") or ""
+        if bool(url) == bool(destination) or not (url or source):
+            raise InvalidRequest("the query parameters source and destination are both required, or else url")
+        if client and not canonical_address(client):
+            raise InvalidRequest("the query parameter client must be an IP address")
+        headers = tuple(
+            (name, value.strip()) for name, _, value in (one.partition(":") for one in params.all("header"))
+        )
+        method, path, port = params.get("method") or "GET", params.get("path") or "/", params.get("port") or ""
+        if port.isdecimal() and not (len(port) <= 5 and 0 < int(port) <= 65535):
+            raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
+        _require_own_service(request, "" if url else _catalog_name(destination))
+        requested = ExplainedRequest(
+            source, destination, method, path, headers, port, params.get("sni") or "", url, client
+        )
+        explainer = partial(explain, backend, gather=self._gather)
+        name, origin = split_label(source)
+        if url:
+            state = await self._gateways.read(backend, ReadOptions(), proposed)
+            explainer = partial(explain_url, backend, state, gather=self._gather)
+        elif origin.datacenter == self._datacenter:
+            requested = replace(requested, caller=name)
+        elif origin:
+            explainer = partial(explain_inbound, backend)
+        elif not is_local(source):
+            raise InvalidRequest(f"{source!r} is not a caller; write web, web@dc2 or web@peer=east")
+        default_allow = await is_allowed_by_default(self._default_allow)
+        found = await explainer(requested, proposed, datacenter=self._datacenter, default_allow=default_allow)
+        _require_own_service(request, found.service)
+        if found.gateway_calls:
+            state = await self._gateways.read(backend, ReadOptions(), proposed)
+            at_gateway = partial(explain_url, backend, state, datacenter=self._datacenter, gather=self._gather)
+            found = await with_gateways(found, partial(at_gateway, proposed=proposed, default_allow=default_allow))
+        skipped: list[PassedRule] = [{"Rule": one.rule, "Why": list(one.why)} for one in found.passed]
+        result: RequestExplanation = {
+            "Caller": found.caller or source,
+            "Protocol": found.protocol,
+            "PortName": found.port.name,
+            "PortNumbers": found.port.numbers,
+            "OtherPorts": found.other_ports,
+            "Listeners": found.listeners,
+            "DefinedBy": list(found.said_by),
+            "SaidBy": list(found.said_by),
+            "Skipped": skipped,
+            "Passed": skipped,
+            "Rule": found.rule,
+            "Action": found.action,
+            "Extras": list(found.extras),
+            "Destinations": found.destinations,
+            "Allowed": found.admission.status == 200,
+            "Status": found.admission.status,
+            "DecidedBy": found.admission.by,
+            "Reason": found.admission.reason,
+            "Responses": found.responses,
+            "Problems": found.problems,
+            "Service": found.service or destination,
+            "RemotePaths": found.remote_paths,
+        }
+        return json_response(result)
+
+    @route(
+        "POST /v1/resources/changes",
+        "Describe how the manifests in the body would change traffic",
+        by_handler("mesh", "read"),
+        body_bytes_max=TEXT_BYTES_MAX,
+        body=(),
+        answer=tuple[TrafficChange, ...],
+    )
+    async def _changes(self, request: ApiRequest) -> ApiResponse:
+        backend, proposed = await self._to_analyze(request)
+        return json_response(await traffic_changes(backend, proposed, datacenter=self._datacenter))
+
+    @route(
+        "POST /v1/resources/analysis",
+        "Find configuration that cannot take effect, including any manifests in the body",
+        by_handler("mesh", "read"),
+        body_bytes_max=TEXT_BYTES_MAX,
+        body=(),
+        answer=list[AnalysisFinding],
+        headers=(FILTERED_HEADER,),
+    )
+    async def _analyse(self, request: ApiRequest) -> ApiResponse:
+        backend, proposed = await self._to_analyze(request)
+        findings = await analyse(backend, proposed, datacenter=self._datacenter)
+        findings += await self._checks.of_all(backend, proposed)
+        gateways = await self._gateways.read(backend, ReadOptions(), proposed)
+        of_routes = await route_findings(backend, gateways.stored.values(), self._members())
+        # `analyse` has reported a wrong namespace already, as a route without instances.
+        findings += (*gateways.findings, *(one for one in of_routes if one.code != WRONG_NAMESPACE))
+        findings += await egress_findings(backend, gateways, self._datacenter, self._default_allow)
+        if _reads_own(request):
+            own = partial(own_findings, findings, request.rights, gateways.stored)
+            findings = await offload({}, own, rows=len(findings))
+        result: list[AnalysisFinding] = [
+            {"Code": one.code, "Subject": one.subject, "Text": one.text, "Advice": one.advice} for one in findings
+        ]
+        return json_response(result, headers=filtered_header(request, is_filtered=_reads_own(request)))
+
+    async def _to_analyze(self, request: ApiRequest) -> tuple[Backend, list[ConfigEntry]]:
+        """Return the state to analyze and the entries in the body. Without mesh:read, they must be the caller's own."""
+        if not _reads_own(request) or request.params.datacenter():  # a token can have other permissions there
+            request.rights.require("mesh", "read")
+            return self._backend(request), await _parse_proposed(request.body)
+        proposed = await _parse_proposed(_admitted_body(request))
+        await self._stored_for_team(request, proposed, is_deletion=False)
+        return with_all_resources(self._backend(request), self._agents_own), proposed
+
+    @route(
+        "DELETE /v1/resources/:name",
+        "Delete a resource by kind/namespace/name",
+        Permission((Need("mesh", "write"),), "local handler"),
+        query=("cas",),
+        answer=bool,
+        others=(NOT_FOUND,),
+    )
+    async def _delete_one(self, request: ApiRequest) -> ApiResponse:
+        cas_index = request.params.unsigned("cas")
+        entry = await self._read_entry(request, request.captures["name"])
+        if _is_team(request, "write"):
+            await self._stored_for_team(request, [entry], is_deletion=True)
+        _require_unowned(entry)
+        return json_response(value=await self._remove(request, [entry], cas_index, dry_run=False))
+
+    async def _remove(
+        self, request: ApiRequest, entries: Sequence[ConfigEntry], cas_index: int | None, *, dry_run: bool
+    ) -> bool:
+        """Delete the config entries in one write, and return True. If `dry_run` is true, only validate the deletion.
+
+        If `cas_index` is given and differs from an entry's ModifyIndex, delete nothing and return False.
+        """
+        try:
+            for entry in entries:
+                require_local(entry)
+        except Refused as error:
+            raise InvalidRequest(str(error)) from None
+        deleted = tuple((entry.kind, entry.name) for entry in entries)
+        await check_apply(self._agents_own, (), deleted, datacenter=self._datacenter)
+        if not deleted or dry_run:
+            return True
+        command = EntriesApply(deleted=deleted, cas_index=cas_index)
+        return require_applied(await self._backend(request).apply(command))
+
+    async def _stored_for_team(
+        self, request: ApiRequest, entries: Sequence[ConfigEntry], *, is_deletion: bool
+    ) -> dict[tuple[str, str], ConfigEntry]:
+        """Authorize a change by a caller without mesh:write, and return the stored entries of its kinds.
+
+        The servers authorize the write again, but validation and a dry run reveal stored state before that.
+        """
+        for entry in (one for one in entries if one.kind != RESOURCE):
+            require_write(request.rights, entry.kind, entry.name, None if is_deletion else entry)
+        stored = await stored_by_name(self._agents_own, (entry.kind for entry in entries))
+        resources = [entry for entry in entries if entry.kind == RESOURCE]
+        deleted = [entry.name for entry in resources if is_deletion and entry.key in stored]
+        await offload(
+            stored, partial(require_resources, stored, request.rights, () if is_deletion else resources, deleted)
+        )
+        return stored
+
+    async def _stored_entries(
+        self, request: ApiRequest, wanted: Sequence[Accepted], *, is_deletion: bool = False
+    ) -> dict[tuple[str, str], ConfigEntry]:
+        """Return the stored entries of the kinds in `wanted`. Raise InvalidRequest if a wanted one has an owner."""
+        if _is_team(request, "write"):
+            current = await self._stored_for_team(request, [one.entry for one in wanted], is_deletion=is_deletion)
+        else:
+            current = await stored_by_name(self._backend(request), (accepted.entry.kind for accepted in wanted))
+        for accepted in wanted:
+            _require_unowned(current.get(_key(accepted.entry)))
+        return current
+
+    @route(
+        "GET /v1/resources",
+        "List resources with their original manifests",
+        Permission((Need("mesh", "read"),), "local handler", "less"),
+        query=(*READ, "kind", "namespace"),
+        answer=list[StoredResource],
+    )
+    async def _list(self, request: ApiRequest) -> ApiResponse:
+        if _reads_own(request):
+            entries, result = await self._read_own(request)
+        else:
+            entries, result = await self._read(request, ListConfigEntries(RESOURCE))
+        kind, namespace = fold(request.params.get("kind")), request.params.get("namespace")
+        documents = ((entry, document_of(entry)) for entry in entries if not is_internal(entry))
+        wanted = [
+            entry for entry, one in documents if kind in ("", fold(one.kind)) and namespace in ("", one.namespace)
+        ]
+        return result.response(await self._shown(request, wanted))
+
+    @route(
+        "GET /v1/resources/:name",
+        "Read a resource by kind/namespace/name",
+        Permission((Need("mesh", "read"),), "local handler"),
+        query=READ,
+        answer=StoredResource,
+        others=(NOT_FOUND,),
+    )
+    async def _get(self, request: ApiRequest) -> ApiResponse:
+        name = request.captures["name"]
+        if own := await self._read_writable(request, name):
+            return own[1].response((await self._shown(request, (own[0],)))[0])
+        entry, result = await self._read(request, GetConfigEntry(RESOURCE, name))
+        if entry is None:
+            return result.not_found(_not_found_text(name), Code.RESOURCE_NOT_FOUND)
+        return result.response((await self._shown(request, (entry,)))[0])
+
+    async def _read_own(self, request: ApiRequest) -> tuple[tuple[ConfigEntry, ...], ReadResult]:
+        """Return the resources that a caller without mesh:read may write."""
+        options = request.read_options()
+        result = await self._agents_own.read(ListConfigEntries(RESOURCE), options)
+        authorizer, rows = request.rights, result.value
+        own = await offload(
+            {}, lambda: tuple(one for one in rows if may_manage(authorizer, document_of(one))), rows=len(rows)
+        )
+        return own, ReadResult(replace(result.meta, is_less=len(own) < len(rows) and bool(request.token)), options)
+
+    async def _read_writable(self, request: ApiRequest, name: str) -> tuple[ConfigEntry, ReadResult] | None:
+        """Return a resource if the caller lacks mesh:read, but may write it. Raise NotFound if its name is free."""
+        if not _reads_own(request):
+            return None
+        options = request.read_options()
+        result = await self._agents_own.read(GetConfigEntry(RESOURCE, name), options)
+        if result.value is None:
+            raise NotFound(_not_found_text(name), code=Code.RESOURCE_NOT_FOUND)
+        if not may_manage(request.rights, document_of(result.value)):
+            return None
+        return result.value, ReadResult(result.meta, options)
+
+    async def _read_entry(self, request: ApiRequest, name: str) -> ConfigEntry:
+        if own := await self._read_writable(request, name):
+            return own[0]
+        entry = (await self._backend(request).read(GetConfigEntry(RESOURCE, name), ReadOptions())).value
+        if entry is None:
+            raise NotFound(_not_found_text(name), code=Code.RESOURCE_NOT_FOUND)
+        return entry
+
+
+def _is_team(request: ApiRequest, access: Literal["read", "write"]) -> bool:
+    """Return whether the caller lacks this access to all resources. ACL `warn` mode does not record the check."""
+    return not request.rights.actual.allows("mesh", access)
+
+
+def _reads_own(request: ApiRequest) -> bool:
+    """Return whether the agent filters resources for the caller, instead of the servers."""
+    authorizer = request.rights
+    return authorizer is authorizer.actual and _is_team(request, "read") and authorizer.allows_any("service", "write")
+
+
+def _require_own_service(request: ApiRequest, service: str) -> None:
+    """Raise PermissionDenied if a caller without mesh:read asks about anything but one of its own services."""
+    if _reads_own(request) and not may_manage_service(request.rights, service):
+        reason = "without it, a token can explain only the calls to a local service that it may write"
+        raise PermissionDenied(f"{request.rights.denial('mesh', 'read')}\nReason: {reason}")
+
+
+def _catalog_name(service: str) -> str:
+    """Return `api_shop` for `api.shop`."""
+    return qualified_name(*service.rpartition(".")[::2]) if "." in service else service
+
+
+def _admitted_body(request: ApiRequest) -> bytes:
+    """Return the body of a write. Raise PermissionDenied if it is too large for the caller's permissions."""
+    if len(request.body) > TEAM_BYTES_MAX:
+        require_operator(request.rights, f"the manifests are larger than {TEAM_BYTES_MAX} bytes; apply them in parts")
+    return request.body
+
+
+async def _read(body: bytes, *, names_only: bool = False) -> Reading:
+    """Parse the resource manifests in a request body. A body larger than 16 KiB is parsed in a thread.
+
+    Raise InvalidRequest if the manifests exceed the limits for a single apply request.
+    """
+    read = partial(read_resources, {"": body}, names_only=names_only)
+    try:
+        if len(body) <= READ_AT_ONCE_BYTES:
+            return read()
+        return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=LARGE_READS)
+    except ConfigError as error:
+        raise InvalidRequest(str(error)) from None
+
+
+async def _parse_proposed(body: bytes) -> list[ConfigEntry]:
+    """Parse the manifests in a request body into config entries. Raise InvalidRequest if any manifest is invalid."""
+    reading = await _read(body)
+    if reading.faults:
+        raise InvalidRequest(_format_errors([str(fault) for fault in reading.faults]))
+    return [accepted.entry for accepted in reading.accepted]
+
+
+def _require_unowned(stored: ConfigEntry | None) -> None:
+    """Raise InvalidRequest for an entry that has an owner. The state machine checks this too, but not in a dry run."""
+    try:
+        require_owner("", stored)
+    except Refused as error:
+        raise InvalidRequest(str(error)) from None
+
+
+def _key(entry: ConfigEntry) -> tuple[str, str]:
+    return entry.kind, fold(entry.name)
+
+
+def _change(entry: ConfigEntry, current: Mapping[tuple[str, str], ConfigEntry]) -> Change:
+    former = current.get(_key(entry))
+    require_stored_key(entry, former)
+    if former is None:
+        return "created"
+    return "unchanged" if same_contents(entry, former) and not former.is_replicated else "changed"
+
+
+def _written_entries(changes: Iterable[tuple[Accepted, Change]]) -> tuple[ConfigEntry, ...]:
+    return tuple(accepted.entry for accepted, change in changes if change in ("created", "changed"))
+
+
+def _conflict_error(error: Refused, changes: Iterable[tuple[Accepted, Change]]) -> InvalidRequest:
+    """Return a conflict as a client error, with the line of the first changed document that concerns its subject."""
+    changed = [accepted for accepted, change in changes if change in ("created", "changed")]
+    if not changed:
+        return InvalidRequest(str(error))
+    subjects = {name: one for one in reversed(changed) for name in (fold(one.entry.name), *one.services)}
+    position = Position(next((subjects[name] for name in error.subjects if name in subjects), changed[0]).line)
+    return InvalidRequest(f"{position}: {error}", position=position)
+
+
+def _only_relaxes_mtls(accepted: Accepted, change: Change) -> bool:
+    """Return True for a new or changed PeerAuthentication whose modes are all PERMISSIVE."""
+    if accepted.entry.kind != RESOURCE or change == "unchanged":
+        return False
+    document = document_of(accepted.entry)
+    if document.kind != "PeerAuthentication":
+        return False
+    modes = (document.table.table("mtls"), *document.table.named_tables("portLevelMtls").values())
+    return {one.text("mode") for one in modes} - {"", "UNSET"} == {"PERMISSIVE"}
+
+
+def _not_found_text(name: str) -> str:
+    return f"there is no resource {name}; names have the form kind/namespace/name"
+
+
+def _format_errors(faults: Sequence[str]) -> str:
+    more = len(faults) - FAULTS_MAX
+    return "\n".join((*faults[:FAULTS_MAX], *([f"and {more} more"] if more > 0 else [])))
+
+
+def _applied_json(accepted: Accepted, change: Change, *further: Mapping[str, tuple[str, ...]]) -> AppliedResource:
+    """Build the item of the API response that reports one applied or deleted resource.
+
+    Each extra argument is a mapping from resource names to notes. This resource's notes are added to the item.
+    """
+    entry, notes = accepted.entry, list(accepted.notes)
+    notes += [note for by_name in further for name in (entry.name, accepted.name) for note in by_name.get(name, ())]
+    if entry.kind != RESOURCE:
+        return {"Kind": entry.kind, "Name": entry.name, "Change": change, "Notes": notes}
+    kind, namespace, name = entry.name.split("/")
+    return {"Kind": kind, "Namespace": namespace, "Name": name, "Change": change, "Notes": notes}
+
+
+def _by_subject(findings: Iterable[Finding]) -> dict[str, tuple[str, ...]]:
+    notes: dict[str, tuple[str, ...]] = {}
+    for one in findings:
+        notes[one.subject] = (*notes.get(one.subject, ()), f"{one.text}; {one.advice}")
+    return notes
+
+
+def _stored_json(entry: ConfigEntry, document: Document, effects: Iterable[str]) -> StoredResource:
+    json_form: StoredResource = {
+        "Kind": document.kind,
+        "Namespace": document.namespace,
+        "Name": document.name,
+        "Source": document.source,
+        "Notes": [*document.notes, *effects],
+        "CreateIndex": entry.create_index,
+        "ModifyIndex": entry.modify_index,
+    }
+    if owner := owner_of(entry):
+        json_form["Owner"] = owner
+    if entry.is_replicated:
+        json_form["Replicated"] = True
+    return json_form

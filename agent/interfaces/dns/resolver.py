@@ -1,0 +1,196 @@
+"""The DNS resolver: decodes a query, looks up the records and encodes the response."""
+
+import logging
+import random
+from collections.abc import Awaitable, Callable
+from typing import cast
+
+import msgspec
+import trio
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.read_cache import ReadCache
+from agent.cluster.state.steps import read_anywhere, run_steps, with_captured
+from agent.interfaces.dns.recursors import Recursors
+from agent.system.logs.repeats import RepeatedLog
+from mesh.dns.message import (
+    MESSAGE_BYTES_MAX,
+    SERVFAIL,
+    UDP_BYTES_DEFAULT,
+    UDP_BYTES_MAX,
+    Query,
+    Reply,
+    decode_query,
+    encode_failure,
+    encode_reply,
+)
+from mesh.dns.records import SRV
+from mesh.dns.zone import RecursorQuery, Zone
+from mesh.errors import MeshError
+from mesh.model.query import ReadMeta, ReadOptions, ReadQuery
+from mesh.model.steps import NonLocalQuery, Steps
+
+_LOG = logging.getLogger("mesh.dns")
+
+ANSWER_S = 10.0  # DNS clients have timed out by then
+_UDP_ANSWERS_MAX = 8  # Consul's upper bound for udp_answer_limit
+_ANSWERS_MAX = 4096  # the most A records that fit in a message; a quarter as many SRV records fit
+
+
+class Question(msgspec.Struct, frozen=True):
+    """A received DNS query, with the client's IP address and whether it arrived over TCP or UDP."""
+
+    message: bytes
+    query: Query
+    client: str
+    tcp: bool
+
+    @property
+    def _udp_bytes(self) -> int:
+        edns = self.query.edns
+        return UDP_BYTES_DEFAULT if edns is None else min(max(edns.udp_bytes, UDP_BYTES_DEFAULT), UDP_BYTES_MAX)
+
+    @property
+    def bytes_max(self) -> int:
+        """The maximum size of the response in bytes. Over UDP it depends on the client's advertised buffer size."""
+        return MESSAGE_BYTES_MAX if self.tcp else self._udp_bytes
+
+    def items_max(self, udp_answer_limit: int) -> int:
+        """Return the maximum number of answer records in the response.
+
+        `udp_answer_limit` applies only to UDP queries that allow no more than the default response size.
+        """
+        if not self.tcp and self._udp_bytes == UDP_BYTES_DEFAULT:
+            return min(udp_answer_limit, _UDP_ANSWERS_MAX)
+        return _ANSWERS_MAX // 4 if self.query.type == SRV else _ANSWERS_MAX
+
+
+class Resolver:
+    """A resolver that answers from the catalog, and forwards queries for other domains to the recursors."""
+
+    def __init__(
+        self,
+        zone: Zone,
+        backend: Backend,
+        cache: ReadCache | None,
+        recursors: Recursors,
+        rng: random.Random,
+        unix_time_s: Callable[[], float],
+        *,
+        token: Callable[[], str] = str,
+    ) -> None:
+        """Create the resolver.
+
+        `cache`, if given, is used for catalog reads whose result is not immediately available on this agent. `token` is
+        a function that returns the current ACL token for DNS queries.
+        """
+        self._token = token
+        settings = zone.settings
+        self._settings = settings
+        self._zone = zone
+        self._backend = backend
+        self._cache = cache
+        self._recursors = recursors
+        self._rng = rng
+        self._unix_time_s = unix_time_s
+        self._repeats = RepeatedLog(_LOG)
+        self._options = ReadOptions(
+            consistency="stale" if settings.allow_stale else "default",
+            max_stale_s=settings.max_stale_s if settings.allow_stale else None,
+        )
+
+    def question(self, message: bytes, client: str, *, tcp: bool) -> Question:
+        """Decode the DNS query in `message`, which came from the IP address `client`.
+
+        Raises ProtocolError if the query is invalid. If the client should get an error response, the exception is the
+        subclass Malformed, which carries that response.
+        """
+        return Question(message, decode_query(message), client.removeprefix("::ffff:"), tcp)
+
+    def answer_at_once(self, question: Question) -> bytes | None:
+        """Return the encoded DNS response if it can be built without waiting, or None if the caller must use `answer`.
+
+        On a server, the response can nearly always be built without waiting.
+        """
+        steps, backend = self._steps(question), self._backend.on_behalf(self._token())
+        try:
+            query = next(steps)
+            while not isinstance(query, NonLocalQuery):
+                known = backend.read_at_once(query, self._options)
+                if known is None:
+                    return None
+                self._note_hidden(question, known.meta)
+                backend = with_captured(backend, known.value)
+                query = steps.send(known.value)
+        except StopIteration as done:
+            reply = cast(Reply | None, done.value)
+            return None if reply is None else self._encode_reply(question, reply)
+        except Exception:
+            return None  # `answer` hits the same error and logs it
+        return None
+
+    async def answer(self, question: Question) -> bytes:
+        """Return the encoded DNS response, querying servers or recursors as needed.
+
+        If the lookup fails or takes longer than 10 seconds, the response is SERVFAIL.
+        """
+        try:
+            with trio.fail_after(ANSWER_S):
+                reply = await run_steps(self._steps(question), self._reader(question))
+                if reply is not None:
+                    return self._encode_reply(question, reply)
+                forwarded = await self._recursors.forward(question.message, tcp=question.tcp)
+                if forwarded is not None:
+                    return forwarded
+        except (MeshError, trio.TooSlowError) as error:
+            self._repeats.warning("failed", "lookup of %s failed: %s", question.query.name, str(error) or "timed out")
+        except Exception:
+            _LOG.exception("internal error in the lookup of %s; please report this bug", question.query.name)
+        return encode_failure(question.query, SERVFAIL, recursion_available=bool(self._settings.recursors))
+
+    def _reader(self, question: Question) -> Callable[[ReadQuery[object]], Awaitable[object]]:
+        token = self._token()
+        first = backend = self._backend.on_behalf(token)
+
+        async def read(query: ReadQuery[object]) -> object:
+            nonlocal backend
+            if isinstance(query, RecursorQuery):
+                return await self._recursors.addresses(query.name)
+            if self._cache is not None and backend is first and not isinstance(query, NonLocalQuery):
+                answer, _ = await self._cache.read(query, self._options, datacenter=self._zone.datacenter, token=token)
+            else:
+                answer = await read_anywhere(backend, query, self._options)
+            self._note_hidden(question, answer.meta)
+            backend = with_captured(backend, answer.value)
+            return answer.value
+
+        return read
+
+    def _note_hidden(self, question: Question, meta: ReadMeta) -> None:
+        """Log a warning if ACLs hid records from a lookup. To the DNS client, a hidden name seems not to exist."""
+        if meta.is_less:
+            self._repeats.warning(
+                "hidden",
+                "%s: results were filtered by ACLs: the DNS token lacks service:read or node:read. DNS uses "
+                "acl.tokens.dns, then acl.tokens.default, then the anonymous token",
+                question.query.name,
+            )
+
+    def _steps(self, question: Question) -> Steps[Reply | None]:
+        # Request one extra record to detect truncation.
+        items_max = question.items_max(self._settings.udp_answer_limit) + 1
+        return self._zone.answer(
+            question.query, question.client, self._rng, unix_s=self._unix_time_s(), items_max=items_max
+        )
+
+    def _encode_reply(self, question: Question, reply: Reply) -> bytes:
+        settings = self._settings
+        return encode_reply(
+            question.query,
+            reply,
+            bytes_max=question.bytes_max,
+            items_max=question.items_max(settings.udp_answer_limit),
+            compress=not settings.disable_compression,
+            announce_truncation=settings.enable_truncate,
+            recursion_available=bool(settings.recursors),
+        )

@@ -1,0 +1,101 @@
+"""The directory of scheduled backups: file names, atomic writes and retention.
+
+All methods block, so call them in a worker thread. They raise OSError.
+"""
+
+import errno
+import os
+import re
+import shutil
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from agent.server.backups.snapshot_archive import ArchiveMeta, write_archive_into
+from agent.system.files import sync_folder
+
+RESERVE_BYTES = 256 << 20  # left free on the disk of the Raft log, because a failed write there stops the server
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+
+
+class BackupFile(NamedTuple):
+    """A complete backup. `taken_at_s` is the Unix time in its name."""
+
+    taken_at_s: float
+    path: Path
+
+
+class BackupFolder:
+    """A directory of backups, which other servers, clusters and programs may share.
+
+    A backup is named `SERIES-TIME.snap`. Files with other names are never changed or deleted.
+    """
+
+    def __init__(self, path: Path, *, writer: str, data_dir: str = "", reserve_bytes: int = RESERVE_BYTES) -> None:
+        """Create the accessor. `writer` is this server's node ID, which names its incomplete file.
+
+        If `data_dir` is on the same file system as `path`, a backup leaves `reserve_bytes` of that file system free.
+        """
+        self.path = path
+        self._partial = path / f".{writer}.partial"
+        self._data_dir = data_dir
+        self._reserve_bytes = reserve_bytes
+
+    def prepare(self) -> None:
+        """Create the directory if it is missing, check that it is writable, and delete an interrupted backup."""
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        os.close(self._create_partial())
+        self._partial.unlink()
+
+    def backups(self, series: str) -> list[BackupFile]:
+        """Return the backups of a series, oldest first."""
+        pattern = re.compile(rf"{re.escape(series)}-(\d{{8}}T\d{{6}}Z)\.snap")
+        found = []
+        for path in self.path.iterdir():
+            if match := pattern.fullmatch(path.name):
+                try:
+                    taken_at = datetime.strptime(match[1], _TIME_FORMAT).replace(tzinfo=UTC)
+                except ValueError:
+                    continue  # not a date, so not a backup
+                found.append(BackupFile(taken_at.timestamp(), path))
+        return sorted(found)
+
+    def write(self, series: str, unix_time_s: float, meta: ArchiveMeta, chunks: Iterable[bytes]) -> BackupFile:
+        """Write a backup with mode 0600. It gets its name only when it is complete and synced to disk."""
+        path = self.path / f"{series}-{datetime.fromtimestamp(unix_time_s, UTC).strftime(_TIME_FORMAT)}.snap"
+        try:
+            with open(self._create_partial(), "wb") as file:
+                write_archive_into(file, meta, self._while_space_remains(chunks), str(self.path))
+                file.flush()
+                os.fsync(file.fileno())
+            self._partial.replace(path)
+        finally:
+            self._partial.unlink(missing_ok=True)
+        sync_folder(self.path)
+        return BackupFile(unix_time_s, path)
+
+    def prune(self, series: str, retain: int, *, latest: BackupFile) -> None:
+        """Delete the oldest backups until `retain` are left; 0 keeps all.
+
+        `latest` is always kept, even if a clock that was wrong gave other backups later times.
+        """
+        others = [one for one in self.backups(series) if one.path != latest.path]
+        for backup in others[: max(0, len(others) + 1 - retain)] if retain else ():
+            backup.path.unlink(missing_ok=True)
+
+    def _create_partial(self) -> int:
+        self._partial.unlink(missing_ok=True)
+        # O_EXCL guarantees that the mode applies from the start and that a planted symlink is not followed.
+        return os.open(self._partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+
+    def _while_space_remains(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the chunks, but fail before the backup can take the space that the Raft log needs."""
+        is_shared = bool(self._data_dir) and Path(self._data_dir).stat().st_dev == self.path.stat().st_dev
+        size = 0
+        for chunk in chunks:
+            size += len(chunk)  # the compressed copy is written afterwards, and may be as large
+            if is_shared and shutil.disk_usage(self.path).free < self._reserve_bytes + size + len(chunk):
+                text = f"the backup would leave less than {self._reserve_bytes >> 20} MiB on the disk of data_dir"
+                raise OSError(errno.ENOSPC, text)
+            yield chunk

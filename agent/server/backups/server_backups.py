@@ -1,0 +1,62 @@
+"""Assembly of a server's backups: downloads through the API, and the schedule."""
+
+from functools import partial
+from pathlib import Path
+
+from agent.common.config import AgentConfig
+from agent.common.rpc.calls import BackupStatus
+from agent.common.telemetry import Metrics
+from agent.server.backups.archives import Archives
+from agent.server.backups.folder import BackupFolder
+from agent.server.backups.schedule import ScheduledBackups
+from agent.server.raft.driver import RaftDriver
+from agent.server.raft.leadership import Leadership
+from agent.system.runtime import Runtime
+from mesh.state.snapshot import capture
+from mesh.state.store import Store
+
+
+class ServerBackups:
+    """A server's archives for download, and its scheduled backups if `snapshot_agent` configures them."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        runtime: Runtime,
+        metrics: Metrics,
+        store: Store,
+        raft: RaftDriver,
+        *,
+        leadership: Leadership,
+        node_id: str,
+    ) -> None:
+        self.archives = Archives(
+            raft,
+            partial(capture, store, as_backup=True),
+            runtime,
+            datacenter=config.datacenter,
+            folder=config.data_dir or None,
+            hold_s=config.performance.rpc_hold_timeout_s,
+        )
+        self._scheduled: ScheduledBackups | None = None
+        if config.backups.path:
+            self._scheduled = ScheduledBackups(
+                config.backups,
+                BackupFolder(Path(config.backups.path), writer=node_id, data_dir=config.data_dir),
+                leadership,
+                metrics,
+                # With the cluster ID in the name, an empty replacement cluster never prunes the lost one's backups.
+                series=lambda: store.cluster_id and f"{config.datacenter}-{store.cluster_id[:8]}",
+                capture=self.archives.capture_as_leader,
+                unix_time_s=runtime.unix_time_s,
+            )
+
+    @property
+    def status(self) -> BackupStatus | None:
+        """The status of scheduled backups, or None if they are not configured."""
+        return None if self._scheduled is None else self._scheduled.status
+
+    async def run(self) -> None:
+        """Take scheduled backups until cancelled. Return immediately if they are not configured."""
+        if self._scheduled is not None:
+            await self._scheduled.run()

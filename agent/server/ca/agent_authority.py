@@ -1,0 +1,589 @@
+"""The CA for agent certificates, which runs on the leader.
+
+It authenticates joining agents, signs their certificates, manages join tokens, and controls whether agents must use
+mTLS.
+"""
+
+import hashlib
+import hmac
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from fnmatch import fnmatchcase
+from typing import assert_never
+from weakref import WeakValueDictionary
+
+import trio
+from cryptography import x509
+from msgspec.structs import replace
+
+from agent.cluster.gossip.servers import CERTIFIED, SERVER_ROLE, TLS_TAG, ServerMember
+from agent.common.rpc.calls import (
+    AgentTlsAction,
+    AgentTlsMember,
+    AgentTlsReport,
+    CreateJoinToken,
+    JoinCall,
+    JoinResponse,
+    JoinTokenInfo,
+    MeetCall,
+    RenewServicesRoot,
+    RequireTls,
+    RevokeAgent,
+    RevokeJoinToken,
+    RootExchangeResponse,
+    RotateAuthority,
+    ShowAgentTls,
+)
+from agent.common.rpc.port_tls import PortTls
+from agent.server.ca.node_names import NAMES_MAX, displaced_message, is_revoked, name_conflict, name_in_use
+from agent.system.net.addresses import join_address
+from agent.system.runtime import Runtime
+from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
+from mesh.acl.gateway_tokens import tokens_of_node
+from mesh.ca import agents
+from mesh.ca.agents import proof
+from mesh.ca.parsing import converting_errors
+from mesh.errors import NoLeader, NotFound, Refused, TooNew
+from mesh.gossip.members import Member
+from mesh.model.agent_tls import AgentKey, AgentRoot, AgentTls, AgentTrust, JoinToken, OtherDatacenter
+from mesh.model.command import AclDelete, AgentKeySet, AgentTlsSet, Applied, Command, CommandResult, Deregister
+from mesh.model.formats import knows
+from mesh.names import fold, is_node_name
+from mesh.state.store import Store
+from mesh.wire import encode
+
+_LOG = logging.getLogger("mesh.ca")
+
+ATTEMPTS = 5  # compare-and-set attempts per change
+REPEAT_S = 600.0  # how long a join may be repeated without using its token again
+RECENT_USES_MAX = 128  # for each token; every join rewrites them in the Raft log
+TOKENS_MAX = 1000
+FORGOTTEN_S = agents.LEAF_LIFE_S  # a retired root stays trusted this long, until all its certificates have expired
+
+
+def trust_of(store: Store, now_s: float, given: tuple[str, ...] = ()) -> AgentTrust:
+    """Return the CA roots, revocations and mTLS requirement that agents need to verify each other.
+
+    `given` is a tuple of additional root certificates (PEM) that the operator has configured. They are trusted too.
+    """
+    state = store.agent_tls
+    counting = (root for root in state.roots if not root.retired_at_s or now_s - root.retired_at_s < FORGOTTEN_S)
+    return AgentTrust(
+        cluster_id=store.cluster_id,
+        roots=(*(root.certificate_pem for root in counting), *given),
+        required=state.required,
+        revoked=state.revoked,
+        datacenters=state.datacenters,
+        index=state.modify_index,
+    )
+
+
+class AgentAuthority:
+    """The CA that signs agent certificates. Each server has an instance, but only the leader's is used."""
+
+    def __init__(
+        self,
+        store: Store,
+        apply: Callable[[Command], Awaitable[CommandResult]],
+        runtime: Runtime,
+        *,
+        node: str,
+        datacenter: str,
+        members: Callable[[], Sequence[Member]],
+        keys: Callable[[], Sequence[bytes]],
+        wan_keys: Callable[[], Sequence[bytes]],
+        others: Callable[[], Sequence[ServerMember]],
+        server_addresses: Callable[[], Sequence[str]],
+        renew_services: Callable[[RenewServicesRoot], Awaitable[None]],
+        port: PortTls,
+    ) -> None:
+        """Create the CA.
+
+        `keys` and `wan_keys` are functions that return the LAN and WAN gossip keys. `others` is a function that returns
+        the servers of remote datacenters. `server_addresses` is a function that returns the local servers' RPC
+        addresses, which are written into join tokens. `port` holds the TLS settings of this server's RPC port,
+        including any certificates that the operator has configured.
+        """
+        self._store = store
+        self._apply = apply
+        self._runtime = runtime
+        self._node = node
+        self._datacenter = datacenter
+        self._members = members
+        self._keys = keys
+        self._wan_keys = wan_keys
+        self._others = others
+        self._server_addresses = server_addresses
+        self._renew_services = renew_services
+        self._port = port
+        # One lock per node name, so that two agents cannot both claim it. Other names share a Raft commit.
+        self._admitting: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._changing = trio.Lock()  # concurrent changes would fail each other's compare-and-set
+
+    async def ensure(self) -> None:
+        """Create the agent CA's root if there is none. Idempotent."""
+        if not self._store.agent_tls.roots:
+            await self._change(lambda state: state if state.roots else replace(state, roots=(self._new_root(None),)))
+            _LOG.info("created the CA for agent certificates")
+
+    def _trust(self) -> AgentTrust:
+        return trust_of(self._store, self._runtime.unix_time_s(), self._port.given.roots)
+
+    def _new_root(self, former: AgentRoot | None) -> AgentRoot:
+        now_s = self._runtime.unix_time_s()
+        return agents.create_authority(agents.new_key(), serial_number=self._serial(), now_s=now_s, former=former)
+
+    def _serial(self) -> int:
+        return int(self._runtime.new_uuid().replace("-", ""), 16) | 1
+
+    async def _change(self, change: Callable[[AgentTls], AgentTls]) -> None:
+        """Update the replicated agent TLS state (CA roots, join tokens, revocations) with compare-and-set.
+
+        `change` is a function from the current state to the new one. Raises Refused if five attempts in a row conflict
+        with concurrent updates.
+        """
+        async with self._changing:
+            for _ in range(ATTEMPTS):
+                state = self._store.agent_tls
+                wanted = change(state)
+                if wanted == state:
+                    return
+                result = await self._apply(AgentTlsSet(wanted, cas_index=state.modify_index))
+                if isinstance(result, Applied) and result.ok:
+                    return
+        raise Refused("the agent CA was modified concurrently; try again")
+
+    # -- joining
+
+    async def join(self, call: JoinCall) -> JoinResponse:
+        """Authenticate an agent and issue its certificate.
+
+        If the agent is denied, raises Refused with a message that gives the reason and how to fix it.
+        """
+        csr = agents.load_request(call.csr_der)
+        state = self._store.agent_tls
+        if not state.roots:
+            raise NoLeader("the agent CA is not ready yet; try again")
+        if not is_node_name(call.node):
+            raise Refused(f"{call.node[:64]!r} is not a valid node name")
+        async with self._admitting.setdefault(fold(call.node), trio.Lock()):
+            try:
+                await self._admit(call, csr)
+            except Refused as error:
+                _LOG.warning(
+                    "denied the certificate request of node %s (role: %s): %s", call.node[:128], call.role, error
+                )
+                raise
+        state, now_s = self._store.agent_tls, self._runtime.unix_time_s()
+        revoked_at_s = state.revoked.get(call.node, 0.0)
+        certificate_pem = agents.sign(
+            state.roots[0],
+            csr,
+            call.role,
+            node=call.node,
+            datacenter=self._datacenter,
+            cluster_id=self._store.cluster_id,
+            serial_number=self._serial(),
+            now_s=max(now_s, revoked_at_s + 1.0),
+        )
+        trust = self._trust()
+        keys = tuple(self._keys())
+        return JoinResponse(
+            certificate_pem,
+            trust,
+            proof(keys[0], "trust", call.csr_der + encode(trust.roots)) if keys else b"",
+            gossip_keys=keys if call.token_id else (),
+            seeds=self._seeds() if call.token_id else (),
+        )
+
+    async def _admit(self, call: JoinCall, csr: x509.CertificateSigningRequest) -> None:
+        """Check a joining agent's credentials and node name, and record its public key as the owner of that name.
+
+        Raises Refused if the credentials are invalid or the name is in use.
+        """
+        pin, state, keys = agents.pin_of(csr), self._store.agent_tls, self._store.agent_keys
+        if call.token_id:
+            may_replace = self._join_token(state, call, pin).replaces
+        elif problem := self._problem(call, csr, state):
+            raise Refused(problem)
+        else:
+            may_replace = bool(call.certificate_pem)  # a renewal
+        # A server can read every key anyway, and so can anybody while certificates are optional.
+        needs_free_name = not may_replace and call.role == "client" and self._port.is_closed
+
+        def name_problem() -> str:
+            return name_in_use(self._store, self._members(), call.node, pin) if needs_free_name else ""
+
+        if problem := name_problem():
+            raise Refused(problem)
+        former = keys.rows.get(fold(call.node))
+        if former is None and len(keys.rows) >= NAMES_MAX and not self._has_expired_key():
+            raise Refused(f"{NAMES_MAX} node names were certified within 30 days, which is the limit; reuse a name")
+        if call.token_id:
+            await self._spend(call, pin)
+        await self._set_key(AgentKey(call.node, pin, self._runtime.unix_time_s() + agents.LEAF_LIFE_S))
+        if problem := name_problem():  # the previous holder returned while the entry was being committed
+            if former is not None:
+                await self._set_key(former)
+            raise Refused(problem)
+
+    def _has_expired_key(self) -> bool:
+        return next(iter(self._store.agent_keys.rows.values())).expires_at_s < self._runtime.unix_time_s()
+
+    async def _set_key(self, key: AgentKey) -> None:
+        if knows(self._store.formats, "AgentKeyRows"):
+            await self._apply(AgentKeySet(key, self._runtime.unix_time_s()))
+
+    def _seeds(self) -> tuple[str, ...]:
+        servers = (one for one in self._members() if one.tags.get("role") == SERVER_ROLE and one.status == "alive")
+        return tuple(join_address((one.address, one.port)) for one in servers)
+
+    def _problem(self, call: JoinCall, csr: x509.CertificateSigningRequest, state: AgentTls) -> str:
+        """Check the certificate request of an agent that has no join token.
+
+        Return the reason for denying the request, or "" if the certificate may be issued.
+        """
+        if call.certificate_pem:
+            return self._renewal_problem(call, csr, state)
+        if rival := name_conflict(self._members(), call.node, agents.pin_of(csr)):
+            return rival
+        command = f"create one with `mesh join-token create -role {call.role}` on a cluster member"
+        if fold(call.node) in map(fold, state.revoked):
+            return f"{call.node} was revoked: it can rejoin only with a join token; {command}"
+        if call.role == "server" and state.servers_by_token:
+            return f"this cluster requires a join token for new servers; {command}"
+        keys = self._keys()
+        if any(hmac.compare_digest(proof(key, "join", call.csr_der), call.key_proof) for key in keys):
+            return ""
+        if keys:
+            return f"the agent lacks this cluster's gossip key; set `encrypt`, or use -join-token: {command}"
+        is_let_in = not self._port.is_closed or (
+            not state.required and call.role == "client" and self._port.given.certifies_clients
+        )
+        return "" if is_let_in else f"this cluster requires a join token for new agents; {command}"
+
+    def _renewal_problem(self, call: JoinCall, csr: x509.CertificateSigningRequest, state: AgentTls) -> str:
+        """Return why a certificate renewal is denied, or "" if it is allowed.
+
+        An expired certificate can be renewed, because its key still proves the agent's identity.
+        """
+        try:
+            former = x509.load_pem_x509_certificate(call.certificate_pem.encode())
+        except ValueError as error:
+            return f"the agent's previous certificate cannot be read: {error}"
+        if former.public_key() != csr.public_key():
+            return "the agent's previous certificate is for another key"
+        if not agents.is_signed_by(former, tuple(root.certificate_pem for root in state.roots)):
+            return "the agent's previous certificate is from another cluster; remove it to join as a new agent"
+        identity = agents.read_agent(former.public_bytes(agents.DER))
+        if (identity.role, identity.node, identity.datacenter) != (call.role, call.node, self._datacenter):
+            return f"the previous certificate is for {identity.node}, a {identity.role} of {identity.datacenter}"
+        if identity.made_at_s <= state.revoked.get(call.node, -1.0):
+            return f"{call.node} was revoked: it can rejoin only with a join token"
+        if call.role == "client" and self._store.agent_keys.is_displaced(call.node, agents.pin_of(csr)):
+            return displaced_message(call.node)
+        # Certificates of earlier releases have no recorded key.
+        is_recorded = fold(call.node) in self._store.agent_keys.rows
+        return "" if is_recorded else name_conflict(self._members(), call.node, agents.pin_of(csr))
+
+    async def meet(self, call: MeetCall) -> RootExchangeResponse:
+        """Serve a remote datacenter's request to exchange the root certificates of the agent CAs.
+
+        Stores the remote roots and returns the local ones. Raises Refused if the remote datacenter cannot be
+        authenticated.
+        """
+        expected = [proof(key, "meet", encode(call.roots)) for key in self._wan_keys()]
+        if call.proof and not any(hmac.compare_digest(one, call.proof) for one in expected):
+            raise Refused(f"datacenter {call.datacenter} does not have the gossip key of the servers' WAN pool")
+        if call.asker.agent == REMOTE_DATACENTER:  # wrapped in an ElsewhereCall, which any client may send
+            raise Refused("a datacenter must introduce its CA directly")
+        state, other = self._store.agent_tls, OtherDatacenter(call.roots, is_mutual=call.knows_called)
+        known = state.datacenters.get(call.datacenter)
+        has_certificate = call.asker.agent != ANY_NODE
+        if state.guards_servers and not has_certificate and other != known:
+            raise _untrusted_error(call.datacenter)
+        await self.know(call.datacenter, other)
+        return RootExchangeResponse(self._trust().roots, known is not None)
+
+    async def know(self, datacenter: str, other: OtherDatacenter) -> None:
+        """Store the root certificates of a remote datacenter's agent CA, so that its servers are trusted.
+
+        Raises Refused if a certificate is invalid, or if the cluster's settings do not allow trusting a new datacenter.
+        """
+        if not other.roots:
+            return  # that datacenter has no agent CA yet
+        if self._store.agent_tls.guards_servers and datacenter not in self._store.agent_tls.datacenters:
+            raise _untrusted_error(datacenter)
+        for pem in other.roots:
+            with converting_errors(f"datacenter {datacenter} sent a root that is not a valid certificate", Refused):
+                agents.load_pem(pem)
+        await self._change(
+            lambda state: (
+                replace(state, datacenters={**state.datacenters, datacenter: other})
+                if state.roots and datacenter != self._datacenter
+                else state
+            )
+        )
+
+    async def forget(self, datacenter: str) -> bool:
+        """Stop trusting the agent CA of a remote datacenter. Return whether it was trusted."""
+        was_known = datacenter in self._store.agent_tls.datacenters
+        await self._change(
+            lambda state: replace(
+                state, datacenters={name: one for name, one in state.datacenters.items() if name != datacenter}
+            )
+        )
+        return was_known
+
+    def introduction(self, datacenter: str) -> MeetCall:
+        """Build the RPC request that sends the root certificates of the local agent CA to the remote `datacenter`."""
+        roots, keys = self._trust().roots, self._wan_keys()
+        return MeetCall(
+            self._datacenter,
+            roots,
+            knows_called=datacenter in self._store.agent_tls.datacenters,
+            proof=proof(keys[0], "meet", encode(roots)) if keys else b"",
+        )
+
+    def _join_token(self, state: AgentTls, call: JoinCall, pin: str) -> JoinToken:
+        """Return the stored join token that the joining agent has presented.
+
+        Raises Refused if the token is unknown, has expired, or is for another role or node name.
+        """
+        token = next((one for one in state.join_tokens if one.token_id == call.token_id), None)
+        is_usable = token is not None and (token.uses_left > 0 or self._is_repeated(state, token, call.node, pin))
+        if token is None or not is_usable or not hmac.compare_digest(token.secret_hash, secret_hash(call.secret)):
+            raise Refused("this cluster has no such join token: it is revoked, used up, or from another cluster")
+        if self._runtime.unix_time_s() >= token.expires_at_s:
+            raise Refused(f"join token {token.token_id} has expired; create a new one with `mesh join-token create`")
+        if token.role != call.role:
+            raise Refused(f"join token {token.token_id} is for a {token.role}, and this agent is a {call.role}")
+        if not fnmatchcase(call.node, token.node):
+            raise Refused(f"join token {token.token_id} is for nodes named {token.node}, not {call.node}")
+        return token
+
+    def _is_repeated(self, state: AgentTls, token: JoinToken, node: str, pin: str) -> bool:
+        """Return whether this node has just used the token with the same key, and has not been revoked since."""
+        until_s = max((use.expires_at_s for use in token.recent if (use.node, use.pin) == (node, pin)), default=0.0)
+        revoked_at_s = max((at_s for name, at_s in state.revoked.items() if fold(name) == fold(node)), default=0.0)
+        return self._runtime.unix_time_s() < until_s and revoked_at_s < until_s - REPEAT_S
+
+    async def _spend(self, call: JoinCall, pin: str) -> None:
+        """Reduce the join token's remaining uses by one, through the Raft log so that all servers agree on the count.
+
+        A repeated request, whose first response was lost, is free. Raises Refused if the token is no longer valid.
+        """
+        now_s = self._runtime.unix_time_s()
+
+        def spent(state: AgentTls) -> AgentTls:
+            token = self._join_token(state, call, pin)
+            if self._is_repeated(state, token, call.node, pin):
+                return state
+            uses = (*token.recent, AgentKey(call.node, pin, now_s + REPEAT_S))
+            recent = uses[-RECENT_USES_MAX:] if knows(self._store.formats, "JoinToken.recent") else ()
+            rest = [one for one in state.join_tokens if one is not token]
+            used = replace(token, uses_left=token.uses_left - 1, recent=recent)
+            return replace(state, join_tokens=_unexpired_tokens([*rest, used], now_s))
+
+        await self._change(spent)
+        _LOG.warning(
+            "node %s is joining the cluster as a %s, using the join token with ID %s",
+            call.node,
+            call.role,
+            call.token_id,
+        )
+
+    # -- operator actions
+
+    async def operate(self, action: AgentTlsAction) -> AgentTlsReport:
+        """Run an operator's action on the agent CA, such as revoking a certificate, and return the agent TLS status.
+
+        Raises Refused if the action is not possible, and NotFound if a join token to revoke does not exist.
+        """
+        token = ""
+        match action:
+            case ShowAgentTls():
+                pass
+            case RequireTls():
+                await self._require(action)
+            case RevokeAgent(node, compromised):
+                is_repeated = is_revoked(self._store, node) and fold(node) in self._store.agent_tls.compromised
+                await self._revoke(node)
+                if compromised and not is_repeated:  # a revoked node has nothing from a later key
+                    await self._mark_compromised(node)
+            case RotateAuthority(forget):
+                await self._rotate(forget=forget)
+            case RenewServicesRoot():
+                await self._renew_services(action)
+            case CreateJoinToken():
+                token = await self._create_token(action)
+            case RevokeJoinToken(token_id):
+                if all(one.token_id != token_id for one in self._store.agent_tls.join_tokens):
+                    raise NotFound(f"there is no join token {token_id!r}; `mesh join-token list` shows them")
+                await self._change(
+                    lambda state: replace(
+                        state, join_tokens=tuple(one for one in state.join_tokens if one.token_id != token_id)
+                    )
+                )
+            case _:
+                assert_never(action)
+        return self.report(token)
+
+    async def _revoke(self, node: str) -> None:
+        """Revoke a node's certificates, and delete its catalog rows and its gateways' tokens. Repeating it is safe."""
+        if fold(node) == fold(self._node):
+            raise Refused(f"{node} is the leader; run `mesh operator raft transfer-leader` first")
+        spellings = [one.name for one in self._members() if fold(one.name) == fold(node)]
+        if key := self._store.agent_keys.rows.get(fold(node)):
+            spellings.append(key.node)  # certificates use the agent's own capitalization
+        revoked = dict.fromkeys((node, *spellings), self._runtime.unix_time_s())
+        await self._change(lambda state: replace(state, revoked=state.revoked | revoked))
+        _LOG.warning("the certificates of %s are revoked", node)
+        if spellings and fold(node) in self._store.catalog.nodes:  # a node without an agent needs node:write
+            await self._apply(Deregister(node))
+        if tokens := tokens_of_node(self._store.acl, node):
+            await self._apply(AclDelete("token", tokens))
+
+    async def _mark_compromised(self, node: str) -> None:
+        """Record the key that signed a revoked node's service certificates."""
+        if (root := self._store.signing_root()) is None:
+            return
+        exposed = {fold(node): root.signing_key_id}
+        try:
+            await self._change(lambda state: replace(state, compromised=state.compromised | exposed))
+        except TooNew as error:  # an upgrade must not keep the caller from rotating the CA
+            _LOG.warning("cannot record that %s is compromised: %s", node, error)
+
+    def report(self, token: str = "") -> AgentTlsReport:
+        """Return the status of TLS between agents: the settings, members, join tokens and revocations.
+
+        `token` is the text of a join token that was just created and is returned with the status, or "".
+        """
+        state = self._store.agent_tls
+        return AgentTlsReport(
+            has_authority=bool(state.roots),
+            required=state.required or self._port.given.verify_incoming,
+            servers_by_token=state.servers_by_token,
+            gossip_encrypted=bool(self._keys()),
+            members=(*map(_describe_member, self._members()), *map(self._remote_member, self._others())),
+            tokens=tuple(_without_secret(token) for token in state.join_tokens if token.uses_left),
+            revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},
+            datacenters=tuple(sorted(state.datacenters)),
+            token=token,
+            roots=trust_of(self._store, self._runtime.unix_time_s()).roots,
+        )
+
+    def _has_rejoined(self, node: str, revoked_at_s: float) -> bool:
+        key = self._store.agent_keys.rows.get(fold(node))
+        return key is not None and key.expires_at_s > revoked_at_s + agents.LEAF_LIFE_S
+
+    def _remote_member(self, server: ServerMember) -> AgentTlsMember:
+        known = self._store.agent_tls.datacenters.get(server.datacenter)
+        speaks = "certified" if known is not None and known.is_mutual else "encrypted" if server.tls else "plain"
+        status = "alive" if server.alive else "left" if server.left else "failed"
+        return AgentTlsMember(server.name, server.datacenter, "server", status, speaks)
+
+    async def _require(self, action: RequireTls) -> None:
+        if action.required and not self._store.agent_tls.roots:
+            raise Refused(
+                "the agents have no certificate authority yet: it is created once all servers are upgraded; "
+                "`mesh tls status` shows which are not"
+            )
+        open_ones = [one.node for one in self.report().members if one.speaks != "certified" and one.status == "alive"]
+        if action.required and open_ones and not action.force:
+            raise Refused(
+                f"{len(open_ones)} agents have no certificate and would be locked out: {', '.join(open_ones[:10])}. "
+                "Upgrade them, then try again; `mesh tls status` lists them all"
+            )
+        by_token = action.servers_by_token
+        await self._change(
+            lambda state: replace(
+                state,
+                required=action.required,
+                servers_by_token=state.servers_by_token if by_token is None else by_token,
+            )
+        )
+        _LOG.warning("agents without a certificate are %s from now on", "refused" if action.required else "allowed")
+
+    async def _rotate(self, *, forget: bool) -> None:
+        now_s = self._runtime.unix_time_s()
+
+        def rotated(state: AgentTls) -> AgentTls:
+            if not state.roots:
+                raise Refused("the agents have no certificate authority yet")
+            retired = tuple(
+                replace(root, private_key_pem="", cross_pem="", retired_at_s=root.retired_at_s or now_s)
+                for root in state.roots
+            )
+            return replace(state, roots=(self._new_root(state.roots[0]), *(() if forget else retired)))
+
+        await self._change(rotated)
+        _LOG.warning("the agents have a new certificate authority; all agents will now renew their certificates")
+
+    async def _create_token(self, action: CreateJoinToken) -> str:
+        now_s = self._runtime.unix_time_s()
+        token_id, secret = self._runtime.new_uuid()[:8], self._runtime.new_uuid().replace("-", "")
+        token = JoinToken(
+            token_id=token_id,
+            role=action.role,
+            secret_hash=secret_hash(secret),
+            created_at_s=now_s,
+            expires_at_s=now_s + action.ttl_s,
+            uses_left=action.uses,
+            node=action.node,
+            replaces=action.replaces,
+        )
+
+        def added(state: AgentTls) -> AgentTls:
+            living = _unexpired_tokens(state.join_tokens, now_s)
+            if not state.roots:
+                raise Refused("the agents have no certificate authority yet; `mesh tls status` shows why")
+            if sum(one.uses_left > 0 for one in living) >= TOKENS_MAX:
+                raise Refused(f"there are {TOKENS_MAX} join tokens already; revoke some with `mesh join-token revoke`")
+            return replace(state, join_tokens=(*living, token))
+
+        await self._change(added)
+        pin = agents.pin_of(agents.load_pem(self._store.agent_tls.roots[0].certificate_pem))
+        return f"mesh1.{action.role}.{pin}.{token_id}.{secret}@{','.join(self._server_addresses())}"
+
+
+def _untrusted_error(datacenter: str) -> Refused:
+    """Build the error for a remote datacenter whose CA is not trusted.
+
+    An unauthenticated datacenter must not be trusted, because requests that are forwarded to its servers contain ACL
+    tokens.
+    """
+    return Refused(
+        f"the CA of datacenter {datacenter[:64]} is not trusted, and the gossip key alone admits no server. Run "
+        "`mesh tls prefer` in both datacenters until `mesh tls status` shows it as certified, then `mesh tls require`"
+    )
+
+
+def secret_hash(secret: str) -> str:
+    """Return the SHA-256 hash under which a join token's secret is stored.
+
+    A slow password hash is unnecessary, because the secret has 122 random bits.
+    """
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def _unexpired_tokens(tokens: Sequence[JoinToken], now_s: float) -> tuple[JoinToken, ...]:
+    """Return the join tokens that can still be used or repeated, without the uses that are too old for that."""
+    current = (replace(one, recent=tuple(use for use in one.recent if now_s < use.expires_at_s)) for one in tokens)
+    return tuple(one for one in current if now_s < one.expires_at_s and (one.uses_left or one.recent))
+
+
+def _without_secret(token: JoinToken) -> JoinTokenInfo:
+    return JoinTokenInfo(token.token_id, token.role, token.expires_at_s, token.uses_left, token.node, token.replaces)
+
+
+def _describe_member(member: Member) -> AgentTlsMember:
+    tags = member.tags
+    tls_tag = tags.get(TLS_TAG, "")
+    return AgentTlsMember(
+        node=member.name,
+        datacenter=tags.get("dc", ""),
+        role="server" if tags.get("role") == SERVER_ROLE else "client",
+        status=member.status,
+        speaks="certified" if tls_tag == CERTIFIED else "encrypted" if tls_tag else "plain",
+    )

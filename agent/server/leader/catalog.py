@@ -1,0 +1,304 @@
+"""The leader's task that keeps the catalog in line with gossip membership.
+
+It registers each member as a node and each server as an instance of the `consul` service, and sets the serfHealth check
+of a failed member to critical. It also deletes the ACL tokens of the gateways on nodes that are gone.
+"""
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cache
+
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.gossip.servers import PIN_TAG, parse_server
+from agent.server.ca.node_names import is_revoked
+from agent.system.turn import Turn
+from mesh.acl.gateway_tokens import gateway_tokens
+from mesh.anti_entropy import same_service
+from mesh.errors import MeshError, NotLeader, OutcomeUnknown
+from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
+from mesh.gossip.members import Member
+from mesh.model.catalog import Node, Service
+from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, CheckStatus
+from mesh.model.command import AclDelete, Command, Deregister, Register
+from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes
+from mesh.names import fold
+from mesh.state import queries
+from mesh.state.store import Store
+
+_LOG = logging.getLogger("mesh.leader")
+
+RECONCILE_INTERVAL_S = 60.0  # as in Consul
+RETRY_INTERVAL_S = 1.0
+# A catalog node that is missing from gossip was either reaped while there was no leader, or is not yet known to a
+# leader that just started. Only the first kind may be deregistered, so the grace period exceeds any startup time.
+UNKNOWN_NODE_GRACE_S = 300.0
+# After this long, a server knows all gossip members. A node that is not among them (as after a restore) is down.
+SETTLED_S = 60.0
+# A node that gossip forgot without a leave may be behind a partition, or not have joined a rebuilt cluster yet. Its
+# gateways would not recover without their tokens.
+LOST_NODE_TOKENS_S = 72 * 3600.0
+TOKENS_AT_ONCE_MAX = 256
+
+ALIVE_OUTPUT = "Agent alive and reachable"  # Consul's texts, which clients and dashboards match
+FAILED_OUTPUT = "Agent not live or unreachable"
+SERVER_SERVICE = "consul"
+
+_NamesById = Callable[[], Mapping[str, Sequence[str]]]
+
+
+def serf_health(node: str, status: CheckStatus) -> Check:
+    """Build the node's serfHealth check, which reports whether it is alive in gossip."""
+    return Check(
+        node=node,
+        check_id=SERF_HEALTH_ID,
+        name=SERF_HEALTH_NAME,
+        status=status,
+        output=ALIVE_OUTPUT if status == "passing" else FAILED_OUTPUT,
+    )
+
+
+class CatalogReconciler:
+    """A task that makes the catalog match gossip membership. It writes only where the two differ."""
+
+    def __init__(
+        self,
+        *,
+        store: Store,
+        commit: Callable[[Command], Awaitable[object]],
+        members: Callable[[], tuple[Member, ...]],
+        datacenter: str,
+        own_name: str,
+    ) -> None:
+        self._store = store
+        self._commit = commit
+        self._members = members
+        self._datacenter = datacenter
+        self._own_name = own_name
+        self._settled_at = trio.current_time() + SETTLED_S
+        self._unknown_since: dict[str, float] = {}
+        self._tokens_end_at: dict[str, float] = {}  # by the folded name of a node that gossip no longer lists
+        self._pending: dict[str, Member | None] = {}  # member name -> latest state; None if reaped
+        self._event_arrived = trio.Event()
+
+    def handle_event(self, event: GossipEvent) -> None:
+        """Queue the gossip member that the event is about, so that its node in the catalog is updated."""
+        match event:
+            case MemberJoined(member) | MemberUpdated(member) | MemberFailed(member) | MemberLeft(member):
+                self._pending[member.name] = member
+            case MemberReaped(member):
+                self._pending[member.name] = None
+                if member.status == "left":  # not at the leave itself, which is also how a client agent restarts
+                    self._tokens_end_at[fold(member.name)] = trio.current_time() + UNKNOWN_NODE_GRACE_S
+            case _:
+                return
+        self._event_arrived.set()
+
+    async def run(self) -> None:
+        """Update the catalog after each gossip event, and compare it with all members every minute, until cancelled."""
+        self._pending.clear()  # left from an earlier term; the first full pass covers them
+        self._tokens_end_at.clear()
+        full_pass_at = -math.inf
+        while True:
+            self._event_arrived = trio.Event()
+            try:
+                if trio.current_time() >= full_pass_at:
+                    await self.reconcile_all()
+                    full_pass_at = trio.current_time() + RECONCILE_INTERVAL_S
+                await self._reconcile_pending()
+            except MeshError as error:
+                level = logging.DEBUG if isinstance(error, NotLeader | OutcomeUnknown) else logging.ERROR
+                _LOG.log(level, "reconciling the catalog failed, trying again: %s", error)
+                await trio.sleep(RETRY_INTERVAL_S)
+                continue
+            with trio.move_on_at(full_pass_at):
+                await self._event_arrived.wait()
+
+    async def _reconcile_pending(self) -> None:
+        while self._pending:
+            names_by_id, turn = cache(self._names_by_id), Turn()
+            for name in list(self._pending):
+                member = self._pending[name]
+                if member is None:
+                    await self.deregister(name, "it was reaped from gossip")
+                else:
+                    await self._reconcile(member, names_by_id)
+                if self._pending[name] is member:
+                    del self._pending[name]
+                await turn.share()
+
+    def _names_by_id(self) -> dict[str, list[str]]:
+        """Return the names of the live members by node ID. This visits every member, so a batch shares the result."""
+        names: dict[str, list[str]] = {}
+        for member in self._members():
+            if member.status == "alive":
+                names.setdefault(member.tags.get("id", ""), []).append(member.name)
+        return names
+
+    async def reconcile_all(self) -> None:
+        """Update the catalog for every gossip member, and for every agent's node that gossip no longer lists.
+
+        Errors from the Raft writes are passed on.
+        """
+        members = self._members()
+        names_by_id, turn = cache(self._names_by_id), Turn()
+        for member in members:
+            await self._reconcile(member, names_by_id)
+            await turn.share()
+        known = {fold(member.name) for member in members}
+        await self._forget_unknown(known)
+        await self._delete_gateway_tokens(known)
+
+    async def _delete_gateway_tokens(self, known: set[str]) -> None:
+        """Delete the gateways' tokens of the nodes that gossip has not listed for long enough."""
+        now = trio.current_time()
+        nodes = {token.accessor: fold(scope.node) for token, scope in gateway_tokens(self._store.acl)}
+        ends_at = {
+            node: self._tokens_end_at.get(node, now + LOST_NODE_TOKENS_S) for node in set(nodes.values()) - known
+        }
+        self._tokens_end_at = ends_at
+        due = [accessor for accessor, node in nodes.items() if ends_at.get(node, math.inf) <= now][:TOKENS_AT_ONCE_MAX]
+        if due:
+            _LOG.info("deleting the ACL tokens of %d gateways, whose nodes are no longer members", len(due))
+            await self._commit(AclDelete("token", tuple(due)))
+
+    async def reconcile(self, member: Member) -> None:
+        """Register a live gossip member in the catalog, mark a failed one critical, or remove one that has left.
+
+        Errors from the Raft write are passed on. If the state machine rejects the write, that is only logged.
+        """
+        await self._reconcile(member, self._names_by_id)
+
+    async def _reconcile(self, member: Member, names_by_id: _NamesById) -> None:
+        if member.tags.get("dc", self._datacenter) != self._datacenter:
+            return
+        if is_revoked(self._store, member.name, member.tags.get(PIN_TAG, "")):  # it may stay alive in gossip
+            await self.deregister(member.name, "its certificate is revoked")
+            return
+        match member.status:
+            case "alive":
+                await self._register(member, names_by_id)
+            case "failed":
+                await self._mark_failed(member)
+            case "left":
+                await self.deregister(member.name, "it left")
+            case "leaving":
+                return  # still serving; a "left" event will follow
+
+    async def _register(self, member: Member, names_by_id: _NamesById) -> None:
+        existing = queries.run(self._store, GetNodeServices(member.name)).value
+        node_id = member.tags.get("id", "")
+        if existing is not None and node_id and existing.node.node_id not in ("", node_id):
+            # Names are unique among live members, so the host that the catalog has under this name is gone.
+            _LOG.warning("node %s rejoined with a new ID; removing its old ID %s", member.name, existing.node.node_id)
+            await self.deregister(member.name, "its name belongs to another host now")
+            existing = None
+        node = self._desired_node(member, None if existing is None else existing.node)
+        service = self._server_service(member)
+        check = serf_health(node.node, "passing")
+        current_services = () if existing is None else existing.services
+        has_service = service is None or any(same_service(service, other) for other in current_services)
+        if existing is not None and existing.node == node and has_service and self._has_check(check):
+            return
+        if self._is_taken(node, names_by_id):
+            return
+        # The agent owns the rest of its node's row (meta, tagged addresses) and may register it while this write is in
+        # flight. skip_node_update creates a missing row but does not overwrite an existing one.
+        skip = existing is None or existing.node == node
+        await self._commit(Register(node, None if has_service else service, (check,), skip_node_update=skip))
+        if existing is None:
+            _LOG.info("member %s joined, registering it in the catalog", member.name)
+
+    def _is_taken(self, node: Node, names_by_id: _NamesById) -> bool:
+        """Return whether another live member has the same node ID, and log an error if so.
+
+        Registering both would rename the catalog's node back and forth.
+        """
+        if not node.node_id:
+            return False
+        twins = [name for name in names_by_id().get(node.node_id, ()) if name != node.node]
+        if twins:
+            _LOG.error(
+                "nodes %s and %s have the same ID %s (a cloned disk?): remove node-id from the data directory of one "
+                "and restart it; %s is not registered until then",
+                node.node,
+                twins[0],
+                node.node_id,
+                node.node,
+            )
+        return bool(twins)
+
+    def _desired_node(self, member: Member, existing: Node | None) -> Node:
+        node_id = member.tags.get("id", "")
+        if existing is None:
+            return Node(node=member.name, address=member.address, node_id=node_id, datacenter=self._datacenter)
+        return replace(existing, address=member.address, node_id=node_id or existing.node_id)
+
+    def _server_service(self, member: Member) -> Service | None:
+        server = parse_server(member, self._datacenter)
+        if server is None:
+            return None
+        return Service(
+            service=SERVER_SERVICE,
+            service_id=SERVER_SERVICE,
+            port=server.address[1],
+            meta={
+                "non_voter": "false",
+                "raft_version": member.tags.get("raft_vsn", "3"),
+                "serf_protocol_current": str(member.protocol_current),
+                "serf_protocol_max": str(member.protocol_max),
+                "serf_protocol_min": str(member.protocol_min),
+                "version": member.tags.get("build", "").partition(":")[0],
+            },
+        )
+
+    def _has_check(self, wanted: Check) -> bool:
+        checks = queries.run(self._store, ListNodeChecks(wanted.node)).value
+        return any(
+            check.check_id == wanted.check_id and (check.status, check.output) == (wanted.status, wanted.output)
+            for check in checks
+        )
+
+    async def _mark_failed(self, member: Member) -> None:
+        existing = queries.run(self._store, GetNodeServices(member.name)).value
+        if existing is None:
+            return  # never registered, so there is no check to update
+        node_id = member.tags.get("id", "")
+        if node_id and existing.node.node_id not in ("", node_id):
+            return  # the failed member is a previous holder of the name
+        await self._mark_critical(existing.node, "member %s failed, marking it critical")
+
+    async def _mark_critical(self, node: Node, reason: str) -> None:
+        check = serf_health(node.node, "critical")
+        if not self._has_check(check):
+            _LOG.info(reason, node.node)
+            await self._commit(Register(node, None, (check,), skip_node_update=True))
+
+    async def deregister(self, name: str, reason: str) -> None:
+        """Remove a node with its services and checks. The leader never removes its own node; the next leader does."""
+        if fold(name) == fold(self._own_name):
+            return
+        if queries.run(self._store, GetNodeServices(name)).value is None:
+            return
+        _LOG.info("deregistering node %s: %s", name, reason)
+        await self._commit(Deregister(name))
+
+    async def _forget_unknown(self, known: set[str]) -> None:
+        now = trio.current_time()
+        unknown: dict[str, float] = {}
+        turn = Turn()
+        for node in queries.run(self._store, ListNodes()).value:
+            await turn.share()
+            if fold(node.node) in known:
+                continue
+            checks = queries.run(self._store, ListNodeChecks(node.node)).value
+            if not any(check.check_id == SERF_HEALTH_ID for check in checks):
+                continue  # an external node (catalog/register), not managed by gossip
+            since = unknown[node.node] = self._unknown_since.get(node.node, now)
+            if now - since >= UNKNOWN_NODE_GRACE_S:
+                await self.deregister(node.node, "it has been missing from gossip for several minutes")
+            elif now >= self._settled_at:
+                await self._mark_critical(node, "node %s is missing from gossip, marking it critical")
+        self._unknown_since = unknown

@@ -1,0 +1,39 @@
+"""The initial config entries from `config_entries.bootstrap`, written only if they do not exist yet."""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.chain_check import check_chains
+from agent.system.runtime import Runtime
+from mesh.errors import Refused
+from mesh.model.command import Command, ConfigEntrySet
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.query import GetConfigEntry, ReadOptions
+
+_LOG = logging.getLogger("mesh.leader")
+
+_ORDER = ("proxy-defaults", "service-defaults", "service-resolver", "service-splitter", "service-router")
+
+
+async def write_first_entries(
+    entries: Iterable[ConfigEntry],
+    backend: Backend,
+    commit: Callable[[Command], Awaitable[None]],
+    runtime: Runtime,
+    datacenter: str,
+) -> None:
+    """Write each bootstrap config entry that does not exist yet.
+
+    An entry that would make a discovery chain invalid is skipped with a warning. Entries are written in dependency
+    order, not file order. Raises MeshError if the state cannot be read.
+    """
+    for entry in sorted(entries, key=lambda one: _ORDER.index(one.kind) if one.kind in _ORDER else len(_ORDER)):
+        if (await backend.read(GetConfigEntry(entry.kind, entry.name), ReadOptions())).value is not None:
+            continue
+        try:
+            await check_chains(backend, (entry.kind, entry.name), entry, datacenter=datacenter)
+        except Refused as error:
+            _LOG.warning("config_entries.bootstrap: %s %s was skipped: %s", entry.kind, entry.name, error)
+            continue
+        await commit(ConfigEntrySet(entry, cas_index=0, at_s=runtime.unix_time_s()))

@@ -1,0 +1,84 @@
+"""Opening of a server's RPC port and Raft store at startup."""
+
+import errno
+import os
+
+import trio
+
+from agent.common.config import AgentConfig
+from agent.common.telemetry import Metrics
+from agent.server.raft.disk import LOG_RESERVE_BYTES
+from agent.server.raft.recovery import recover_quorum, require_own_folder
+from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
+from agent.server.server import ServerCluster
+from agent.system.net.addresses import join_address
+from agent.system.runtime import Runtime
+from mesh.errors import ConfigError
+from mesh.gossip.config import GossipConfig
+from mesh.raft.config import RaftConfig
+
+
+async def open_server(
+    config: AgentConfig,
+    runtime: Runtime,
+    metrics: Metrics,
+    *,
+    node_id: str,
+    gossip: GossipConfig | None = None,
+    raft: RaftConfig | None = None,
+) -> ServerCluster:
+    """Bind the RPC port, open the Raft store and return the server's cluster components.
+
+    Raises ConfigError, naming the address or path, if the port or the Raft directory cannot be used.
+    """
+    listeners = await _listen(config.bind_address, config.ports.server)
+    try:
+        cluster_id, store = _open_folder(config, node_id)
+        return ServerCluster(
+            config,
+            runtime,
+            metrics,
+            node_id=node_id,
+            listeners=listeners,
+            cluster_id=cluster_id,
+            raft_store=store,
+            gossip=gossip,
+            raft=raft,
+        )
+    except BaseException:
+        for listener in listeners:
+            listener.socket.close()
+        raise
+
+
+def _open_folder(config: AgentConfig, node_id: str) -> tuple[str, RaftStore]:
+    """Open the Raft store in the data directory, and return the saved cluster ID ("" if none) and the store."""
+    folder = config.raft_folder
+    if folder is None:
+        return "", MemoryRaftStore()
+    try:
+        folder.mkdir(mode=0o700, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"data_dir: cannot create {folder}: {error.strerror}") from error
+    cluster_id = require_own_folder(folder, config.datacenter)
+    store = SqliteRaftStore(folder, LOG_RESERVE_BYTES)
+    try:
+        recover_quorum(store, folder, node_id)
+    except BaseException:
+        store.close()
+        raise
+    return cluster_id, store
+
+
+async def _listen(host: str, port: int) -> list[trio.SocketListener]:
+    try:
+        return await trio.open_tcp_listeners(port, host=host)
+    except OSError as error:
+        # Trio combines the errors of several sockets into one without an errno; the cause has it.
+        number = error.errno or getattr(error.__cause__, "errno", None)
+        reason = os.strerror(number) if number else str(error)
+        if number == errno.EADDRINUSE:
+            reason = "the port is in use; stop the process that uses it, or set -server-port"
+        elif number == errno.EADDRNOTAVAIL:
+            reason = "this host has no such address; set -bind to one of its own"
+        raise ConfigError(f"ports.server: cannot listen on {join_address((host, port))}: {reason}") from error

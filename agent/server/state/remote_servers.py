@@ -1,0 +1,104 @@
+"""The servers of remote datacenters, as known from the WAN pool, and RPC calls to them."""
+
+import random
+from collections.abc import Callable
+
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.gossip.servers import ServerList, ServerMember, parse_server
+from agent.cluster.state.backends.formats import require_supported_by_live_servers
+from agent.common.rpc import RpcPool
+from agent.common.rpc.calls import CALLS, AclNewsCall, ApplyCall, ElsewhereCall, ReadCall
+from agent.common.telemetry import Metrics
+from agent.system.net.addresses import Address
+from mesh.errors import DatacenterAway, OutcomeUnknown, UnknownDatacenter, Unreachable
+from mesh.gossip.events import GossipEvent, MemberEvent, MemberFailed
+from mesh.model.acl import AclSource
+from mesh.model.command import AclCopy
+
+SEARCH_S = 5.0  # time to find a responsive server; one attempt can use all of it, since a dead host sends no reset
+
+
+class RemoteServers:
+    """The server lists of all remote datacenters."""
+
+    def __init__(self, datacenter: str, pool: RpcPool, rng: random.Random, metrics: Metrics) -> None:
+        """Create empty lists. `datacenter` is the name of the local datacenter."""
+        self._datacenter = datacenter
+        self._pool = pool
+        self._rng = rng
+        self._metrics = metrics
+        self._lists: dict[str, ServerList] = {}
+        self.trusts: Callable[[str], bool] = lambda _: True
+        """Callback that is true if secrets may be sent to the named datacenter."""
+        self.on_change: Callable[[], None] = lambda: None
+
+    def handle_event(self, event: GossipEvent) -> None:
+        """Update the server lists of the remote datacenters from a WAN gossip event."""
+        if not isinstance(event, MemberEvent):
+            return
+        datacenter = event.member.tags.get("dc", "")
+        if datacenter not in ("", self._datacenter) and datacenter not in self._lists:
+            self._lists[datacenter] = ServerList(datacenter, self._rng)
+        for name, servers in list(self._lists.items()):
+            servers.handle_event(event)
+            if not servers.all():
+                del self._lists[name]
+        server = parse_server(event.member, datacenter)
+        if isinstance(event, MemberFailed) and server is not None and datacenter != self._datacenter:
+            self._pool.drop(server.address)  # fail the calls in flight to this server
+        self.on_change()
+
+    def datacenters(self) -> list[str]:
+        """Return the remote datacenters that have a server which has not left."""
+        return [name for name, servers in self._lists.items() if not all(one.left for one in servers.all())]
+
+    def of(self, datacenter: str) -> tuple[ServerMember, ...]:
+        """Return the servers of one remote datacenter."""
+        return self._lists[datacenter].all() if datacenter in self._lists else ()
+
+    def all(self) -> tuple[ServerMember, ...]:
+        """Return the servers of all remote datacenters."""
+        return tuple(server for name in sorted(self._lists) for server in self._lists[name].all())
+
+    def at(self, address: Address) -> ServerMember | None:
+        """Return the remote server with this RPC address, or None."""
+        return next((found for servers in self._lists.values() if (found := servers.at(address))), None)
+
+    async def call(self, call: ElsewhereCall, *, timeout_s: float, repeatable: bool) -> bytes:
+        """Send an RPC call to a server of `call.datacenter` and return the response, skipping unreachable servers.
+
+        Raises UnknownDatacenter if the datacenter is unknown, DatacenterAway if it is unreachable or not trusted, and
+        OutcomeUnknown if the response to a non-repeatable call is lost. Raises TooNew for a write that one of its
+        servers is too old to apply. Errors from the remote server are passed on.
+        """
+        servers = self._lists.get(call.datacenter)
+        if servers is None:
+            raise UnknownDatacenter("No path to datacenter")
+        if not self.trusts(call.datacenter):
+            raise DatacenterAway(
+                f"datacenter {call.datacenter} and this one do not trust each other's certificates yet; see `mesh "
+                "tls status`"
+            )
+        request = CALLS.decode(call.body)
+        if isinstance(request, ApplyCall | AclNewsCall):  # a server that supports AclCopy also supports AclNewsCall
+            command = request.command if isinstance(request, ApplyCall) else AclCopy(AclSource())
+            require_supported_by_live_servers(command, servers)
+        body = CALLS.encode(replace(call, forwarded=True))
+        self._metrics.count("consul.rpc.cross-dc")
+        is_blocking = request.options.min_index > 0 if isinstance(request, ReadCall) else request.wait_s > 0
+        until = trio.current_time() + SEARCH_S
+        for _ in servers.all():
+            server = servers.preferred()
+            if server is None or trio.current_time() >= until:
+                break
+            try:
+                return await self._pool.call(server.address, body, timeout_s=timeout_s, is_blocking=is_blocking)
+            except OutcomeUnknown:
+                servers.report_failure(server)
+                if not repeatable:
+                    raise
+            except Unreachable:
+                servers.report_failure(server)
+        raise DatacenterAway("Remote DC has no server currently reachable")

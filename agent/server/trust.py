@@ -1,0 +1,162 @@
+"""A server's trusted CA roots for agent TLS: reading them, serving them, and exchanging them with other datacenters."""
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.gossip.servers import ServerList, ServerMember
+from agent.cluster.trust import HOLD_S_MAX, RemoteTrust, should_replace_trust
+from agent.common.rpc import RpcPool
+from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, TrustCall, decode_result
+from agent.server.ca.agent_authority import AgentAuthority, trust_of
+from agent.server.state.watches import Watches
+from agent.system.gate import WAKE_UPS, GatedEvent
+from mesh.errors import MeshError
+from mesh.model.agent_tls import AgentRoot, AgentTrust, OtherDatacenter
+from mesh.state.store import Store
+from mesh.state.watch import AGENT_TLS, ROOTS
+
+_LOG = logging.getLogger("mesh.ca")
+
+LOOK_S = 60.0  # only bounds each wait
+POLLS_PER_S = 8  # the rate of unchanged responses above which a server holds polls for longer than 60 s
+INTRODUCTION_INTERVAL_S = 5.0
+
+
+def hold_s(call: TrustCall, open_polls: int) -> float:
+    """Return how long a server holds a poll for trust settings while nothing changes."""
+    return max(call.wait_s, min(open_polls / POLLS_PER_S, HOLD_S_MAX, call.hold_s))
+
+
+class LocalTrust(RemoteTrust):
+    """A server's source of its certificate and trusted CA roots, which reads the server's own replicated state.
+
+    While the server does not have the agent CA's key, it requests its certificate from another server.
+    """
+
+    def __init__(
+        self,
+        servers: ServerList,
+        pool: RpcPool,
+        own_id: str,
+        *,
+        store: Store,
+        watches: Watches,
+        saved: AgentRoot | None,
+        given: Callable[[], tuple[str, ...]],
+        unix_time_s: Callable[[], float],
+    ) -> None:
+        """Create the source. `saved` is the agent CA's root and key from this server's identity file, or None.
+
+        `given` is a function that returns the additional root certificates that the operator has configured.
+        """
+        super().__init__(servers, pool, own_id)
+        self._store = store
+        self._watches = watches
+        self._saved = saved
+        self._given = given
+        self._polls = 0
+        self._unix_time_s = unix_time_s
+        self._settings = AgentTrust()  # as of the last change, without the index
+        self._settings_changed = GatedEvent(WAKE_UPS)
+        self._compare_settings()
+        watches.tell((AGENT_TLS, ROOTS), self._compare_settings)
+
+    def _compare_settings(self) -> None:
+        """Wake the agents' long polls if the trust settings differ. Each use of a join token changes only the index."""
+        settings = replace(trust_of(self._store, self._unix_time_s()), index=0)
+        if settings != self._settings:
+            self._settings = settings
+            self._settings_changed.set()
+            self._settings_changed = GatedEvent(WAKE_UPS)
+
+    def _may_call(self, server: ServerMember) -> bool:
+        return not self._store.cluster_id or super()._may_call(server)  # a new server belongs to no cluster yet
+
+    def authority(self) -> AgentRoot | None:
+        """Return the agent CA's signing root with its private key, or None if this server does not have it."""
+        roots = self._store.agent_tls.roots
+        return roots[0] if roots else self._saved
+
+    async def ready(self) -> None:
+        """Wait until this server has the agent CA's key, or another server that can issue certificates is available."""
+        while self.authority() is None and not self._certified_servers():
+            async with trio.open_nursery() as nursery:
+
+                async def wait(change: Callable[[], Awaitable[object]]) -> None:
+                    await change()
+                    nursery.cancel_scope.cancel()
+
+                nursery.start_soon(wait, self._servers.changed)
+                nursery.start_soon(wait, self._on_change)
+
+    async def _on_change(self) -> None:
+        if self.authority() is None:  # the CA may have arrived before this task started
+            await self._watches.wait((AGENT_TLS, ROOTS), until=trio.current_time() + LOOK_S)
+
+    async def next(self, known: AgentTrust, until: float) -> AgentTrust | None:
+        """Wait until the local state has trust settings (CA roots and revocations) newer than `known`, and return them.
+
+        Return None if the deadline `until` passes first.
+        """
+        while True:
+            trust = trust_of(self._store, self._unix_time_s())
+            if should_replace_trust(trust, known.index, known.cluster_id):
+                return trust
+            if trio.current_time() >= until:
+                return None
+            await self._watches.wait((AGENT_TLS, ROOTS), until=until)
+
+    async def answer(self, call: TrustCall) -> AgentTrust:
+        """Serve another agent's blocking request for the trusted roots."""
+        until = trio.current_time() + hold_s(call, self._polls)
+        self._polls += 1
+        try:
+            return await self._wait_for_update(call, until)
+        finally:
+            self._polls -= 1
+
+    async def _wait_for_update(self, call: TrustCall, until: float) -> AgentTrust:
+        while True:
+            trust = trust_of(self._store, self._unix_time_s(), self._given())
+            if should_replace_trust(trust, call.known_index, call.cluster_id) or trio.current_time() >= until:
+                return trust
+            if trust.index == call.known_index:
+                with trio.move_on_at(until):
+                    await self._settings_changed.wait()
+            else:  # this server is behind, so it cannot tell which settings the agent has
+                await self._watches.wait((AGENT_TLS, ROOTS), until=until)
+
+
+class Introductions:
+    """A leader task that exchanges CA roots with the servers of other datacenters."""
+
+    def __init__(self, authority: AgentAuthority, pool: RpcPool, others: Callable[[], Sequence[ServerMember]]) -> None:
+        self._authority = authority
+        self._pool = pool
+        self._others = others
+
+    async def run(self) -> None:
+        """Exchange CA roots with each remote datacenter every 5 s, since either side may rotate its CA."""
+        while True:
+            found = self._others()
+            for datacenter in dict.fromkeys(server.datacenter for server in found):
+                servers = [one for one in found if one.datacenter == datacenter and one.alive and one.tls]
+                await self._exchange_roots(datacenter, servers)
+            await trio.sleep(INTRODUCTION_INTERVAL_S)
+
+    async def _exchange_roots(self, datacenter: str, servers: Sequence[ServerMember]) -> None:
+        call = self._authority.introduction(datacenter)
+        for server in servers:
+            try:
+                reply = await self._pool.call(server.address, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S)
+                response = decode_result(call, reply)
+                await self._authority.know(datacenter, OtherDatacenter(response.roots, is_mutual=response.knows_caller))
+            except MeshError as error:
+                _LOG.debug(
+                    "exchanging CA roots with datacenter %s through %s failed: %s", datacenter, server.name, error
+                )
+            else:
+                return

@@ -1,0 +1,89 @@
+"""Discovery of TCP listeners in this network namespace. It queries the kernel and opens no connections."""
+
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Final, NamedTuple
+
+from agent.system.net.netlink import attributes, query
+
+_SOCK_DIAG: Final = 4  # this and the following constants and structs are from sock_diag(7)
+_BY_FAMILY: Final = 20
+_LISTEN: Final = 10  # TCP_LISTEN
+_REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, extensions, states, any socket
+_SOCKET = struct.Struct("!4xH2x16s16x12x12x")  # inet_diag_msg up to the user: local port and address
+_USER = struct.Struct("=I")
+_ADDRESS_BYTES: Final = {socket.AF_INET: 4, socket.AF_INET6: 16}
+_MESSAGE_BYTES: Final = 72  # the size of inet_diag_msg, which attributes follow
+_V6_ONLY: Final = 11  # INET_DIAG_SKV6ONLY
+
+
+class Listener(NamedTuple):
+    """A listening socket and the user ID of its owner. `is_ipv6_only` is the socket option IPV6_V6ONLY."""
+
+    address: str
+    port: int
+    user_id: int
+    is_ipv6_only: bool = False
+
+    @property
+    def accepts_ipv4(self) -> bool:
+        """True for an IPv4 socket, and for an IPv6 socket on an IPv4-mapped address or on `::` with dual stack."""
+        bound = _parse_unmapped(self.address)
+        return bound.version == 4 or (bound.is_unspecified and not self.is_ipv6_only)
+
+    def accepts(self, address: str) -> bool:
+        """Return whether the socket accepts connections to `address`, which is an IP address of this host."""
+        bound, wanted = _parse_unmapped(self.address), _parse_unmapped(address)
+        if not bound.is_unspecified:
+            return bound.packed == wanted.packed
+        return self.accepts_ipv4 if wanted.version == 4 else bound.version == 6
+
+
+def _parse_unmapped(address: str) -> IPv4Address | IPv6Address:
+    """Parse an IP address, and convert an IPv4-mapped one such as `::ffff:127.0.0.1` to IPv4."""
+    parsed = ip_address(address)
+    return (parsed.ipv4_mapped or parsed) if isinstance(parsed, IPv6Address) else parsed
+
+
+def listeners(family: socket.AddressFamily) -> Iterator[Listener]:
+    """Yield the TCP listeners of an address family. Raises OSError if the kernel does not support the query."""
+    for message in query(_SOCK_DIAG, _BY_FAMILY, _REQUEST.pack(family, socket.IPPROTO_TCP, 0, 1 << _LISTEN)):
+        port, address = _SOCKET.unpack_from(message)
+        (user_id,) = _USER.unpack_from(message, _SOCKET.size)
+        bound = socket.inet_ntop(family, address[: _ADDRESS_BYTES[family]])
+        yield Listener(bound, port, user_id, any(attributes(message[_MESSAGE_BYTES:]).get(_V6_ONLY, b"")))
+
+
+def without_listener(addresses: Iterable[tuple[str, int]]) -> frozenset[tuple[str, int]]:
+    """Return the (IP address, port) pairs in `addresses` that belong to this host but have no TCP listener.
+
+    Returns an empty set if the kernel cannot list the listening sockets.
+    """
+    wanted = {one for one in addresses if is_local(one[0])}
+    if not wanted:
+        return frozenset()
+    by_port: dict[int, list[Listener]] = {}
+    try:
+        for family in _ADDRESS_BYTES:
+            for listener in listeners(family):
+                by_port.setdefault(listener.port, []).append(listener)
+    except OSError:
+        return frozenset()
+    return frozenset(
+        (address, port) for address, port in wanted if not any(one.accepts(address) for one in by_port.get(port, ()))
+    )
+
+
+def is_local(address: str) -> bool:
+    """Return whether the IP address belongs to this host: it is a loopback address, or a socket can be bound to it."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    if ip_address(address).is_loopback:
+        return True
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind((address, 0))
+    except OSError:
+        return False
+    return True

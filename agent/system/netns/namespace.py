@@ -1,0 +1,95 @@
+"""A network namespace that this process can enter. That needs CAP_SYS_ADMIN, and marks need CAP_NET_ADMIN."""
+
+import contextlib
+import ctypes
+import fcntl
+import os
+import socket
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import trio
+
+from agent.system.netns.protocol import close_all
+from mesh.redirection import SOCKET_MARK
+
+T = TypeVar("T")
+
+_CLONE_NEWNET = 0x40000000
+_SIOCGSKNS = 0x894C  # linux/sockios.h: open the namespace of a socket
+_LIBC = ctypes.CDLL(None, use_errno=True)  # `os.setns` needs Python 3.12
+
+
+def _enter(descriptor: int) -> None:
+    if _LIBC.setns(descriptor, _CLONE_NEWNET):
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+
+
+@contextlib.contextmanager
+def enter_namespace(descriptor: int) -> Iterator[None]:
+    """Move the calling thread into a network namespace for a block, which must not await. Raises OSError."""
+    own = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        _enter(own)  # fail now if there is no permission to return
+        _enter(descriptor)
+        try:
+            yield
+        finally:
+            _enter(own)
+    finally:
+        os.close(own)
+
+
+async def call_inside(descriptor: int, function: Callable[[], T], limiter: trio.CapacityLimiter | None = None) -> T:
+    """Call a blocking function in a thread that is inside a namespace. The caller may close `descriptor` meanwhile."""
+    copy = os.dup(descriptor)
+
+    def call() -> T:
+        with enter_namespace(copy):
+            return function()
+
+    try:
+        return await trio.to_thread.run_sync(call, limiter=limiter)
+    finally:
+        os.close(copy)
+
+
+class Namespace:
+    """An open network namespace. `inode` identifies it for as long as it is open."""
+
+    def __init__(self, descriptor: int) -> None:
+        """Keep a copy of the descriptor. Raises OSError unless it is a network namespace that can be entered."""
+        with enter_namespace(descriptor):
+            self.inode = os.fstat(descriptor).st_ino
+        self.descriptor = os.dup(descriptor)
+
+    def sockets(self, count: int, *, is_ipv6: bool) -> list[int]:
+        """Return the descriptors of new TCP sockets, which are marked and non-blocking. Raises OSError."""
+        family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
+        created: list[int] = []
+        try:
+            with enter_namespace(self.descriptor):
+                for _ in range(count):
+                    with socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as sock:
+                        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, SOCKET_MARK)
+                        created.append(sock.detach())
+        except OSError:
+            close_all(created)
+            raise
+        return created
+
+    def contains(self, descriptor: int) -> bool:
+        """Return whether a descriptor is a socket of this namespace."""
+        try:
+            found = fcntl.ioctl(descriptor, _SIOCGSKNS)
+        except OSError:
+            return False
+        try:
+            return os.fstat(found).st_ino == self.inode
+        finally:
+            os.close(found)
+
+    def close(self) -> None:
+        """Close the descriptor."""
+        os.close(self.descriptor)

@@ -1,5 +1,0 @@
-"""The agent's own metrics: collection, naming and export to collectors."""
-
-from agent.telemetry.metrics import Metrics
-
-__all__ = ["Metrics"]

@@ -1,0 +1,108 @@
+"""Connections that give way to others, because agents come to speak otherwise: nothing that runs on them is lost."""
+
+import random
+
+import pytest
+import trio
+
+from agent.common.rpc import RpcPool, RpcServer
+from agent.common.rpc.caller import Caller
+from agent.common.rpc.port_tls import Peer, PortTls, Shown
+from agent.server.raft.transport import RaftTransport
+from mesh.ca import agents
+from mesh.model.agent_tls import AgentTrust
+from tests.support.agents.clusters import until
+
+
+class Changing:
+    """A server, and how others are to speak to it by now."""
+
+    def __init__(self) -> None:
+        self.speaks_tls = False
+        self.raft: list[int] = []
+        self.by_tls = self._port()
+        self.server = RpcServer(self._answer, receive_raft=self._receive, tls=self._port())
+        self.address = ("127.0.0.1", 0)
+
+    def _port(self) -> PortTls:
+        key = agents.new_key()
+        shown = Shown(agents.self_signed(key, "s1", serial_number=1, now_s=0), agents.key_pem(key), is_certified=False)
+        return PortTls(
+            shown,
+            AgentTrust(),
+            datacenter="dc1",
+            unix_time_s=lambda: 0.0,
+            find=lambda _: Peer("s1", "dc1", speaks_tls=self.speaks_tls, is_certified=False, pin=""),
+        )
+
+    async def _answer(self, body: bytes, _caller: Caller) -> bytes:
+        await trio.lowlevel.checkpoint()
+        return body
+
+    def _receive(self, _sender: str, data: bytes) -> None:
+        self.raft.append(int(data))
+
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        self.address = ("127.0.0.1", listeners[0].socket.getsockname()[1])
+        await self.server.serve(listeners, task_status=task_status)
+
+    def change(self) -> None:
+        self.speaks_tls = not self.speaks_tls
+        self.by_tls.tell()
+
+
+@pytest.fixture
+async def changing(nursery):
+    made = Changing()
+    await nursery.start(made.run)
+    return made
+
+
+async def test_no_call_is_lost_when_a_connection_is_replaced(changing, nursery):
+    pool = RpcPool(random.Random(1), tls=changing.by_tls)
+    await nursery.start(pool.run)
+    responses: list[bytes] = []
+
+    async def ask(number: int) -> None:
+        for turn in range(20):
+            responses.append(await pool.call(changing.address, b"%d %d" % (number, turn), timeout_s=30))
+
+    async with trio.open_nursery() as callers:
+        for number in range(10):
+            callers.start_soon(ask, number)
+        while len(responses) < 200:
+            changing.change()
+            await trio.lowlevel.checkpoint()
+    assert len(set(responses)) == 200
+
+
+async def test_a_raft_connection_follows_tls_changes_made_during_its_handshake(changing, nursery):
+    transport = RaftTransport("s2", lambda _: changing.address, random.Random(1), tls=changing.by_tls)
+    await nursery.start(transport.run)
+    transport.send("s1", b"0")
+    await until(lambda: changing.server.connection_count)  # it is on its way, in the clear
+    changing.change()
+
+    def is_encrypted() -> bool:
+        transport.send("s1", b"1")
+        return changing.raft and transport.is_encrypted()
+
+    await until(is_encrypted)
+
+
+@pytest.mark.parametrize(("server_curve", "connections"), [("prime256v1", 1), ("secp384r1", 2)])
+async def test_an_agent_offers_the_fast_curve_first_and_still_reaches_a_server_without_it(
+    server_curve, connections, nursery, monkeypatch
+):
+    monkeypatch.setattr(
+        "agent.common.rpc.port_tls.quick_curve", lambda: "prime256v1"
+    )  # as on a host that prefers P-384
+    changing = Changing()
+    changing.speaks_tls = True
+    changing.server._tls.context.set_ecdh_curve(server_curve)
+    await nursery.start(changing.run)
+    pool = RpcPool(random.Random(1), tls=changing.by_tls)
+    await nursery.start(pool.run)
+    assert await pool.call(changing.address, b"hello", timeout_s=30) == b"hello"
+    assert changing.server.counters["connections_accepted"] == connections

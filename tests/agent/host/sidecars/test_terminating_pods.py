@@ -1,0 +1,36 @@
+"""A pod that terminates while it still serves is the last resort of its callers."""
+
+import pytest
+from msgspec.structs import replace
+
+from mesh.health import alias_result
+from mesh.model.catalog import Node, Proxy, Service
+from mesh.model.check import Check, ServiceHealth
+from mesh.model.kubernetes_services import STILL_SERVING
+from mesh.proxyconfig.render import render
+from mesh.proxyconfig.upstreams import UpstreamInputs
+from tests.agent.host.sidecars.sidecar_inputs import API, facts
+
+READINESS = {"ready": ("passing", ""), "terminating": ("critical", STILL_SERVING), "unready": ("critical", "not ready")}
+
+
+def sidecar(state, *node_checks):
+    status, output = READINESS[state]
+    own = Check("n1", "kubernetes", "Kubernetes readiness", status, output=output, service_id=state)
+    aliased = alias_result([own], target=state, target_exists=True)
+    service = Service("api-proxy", state, kind="connect-proxy", port=20000, proxy=Proxy("api"))
+    checks = replace(own, status=aliased.status, output=aliased.output), *node_checks
+    return ServiceHealth(Node("n1", "10.0.0.1"), service, checks)
+
+
+@pytest.mark.parametrize(
+    ("rows", "called"),
+    [
+        ([sidecar("ready"), sidecar("terminating")], ["n1/ready"]),
+        ([sidecar("unready"), sidecar("terminating")], ["n1/terminating"]),
+        ([sidecar("terminating", Check("n1", "serfHealth", "Serf Health Status", "critical"))], []),
+    ],
+)
+def test_a_terminating_pod_gets_calls_only_while_no_other_instance_is_healthy(rows, called):
+    (listener,) = render(facts(upstreams={"api": UpstreamInputs(API, {"api": tuple(rows)})})).config.outbound
+    assert [one.id for one in listener.target.endpoints if one.healthy] == called

@@ -1,0 +1,60 @@
+"""What documents say to some sidecars, in the configuration of one of them."""
+
+import pytest
+
+from agent.common.definitions.resources import read_resources
+from mesh.proxy.sidecar_config import AccessLogConfig
+from mesh.proxyconfig.render import render
+from tests.agent.host.sidecars.sidecar_inputs import facts
+from tests.support.resources.effective import effective
+
+BOTH = ("inbound", "outbound")
+
+
+def configured(kind: str, spec: str, *more: str):
+    group = {"Telemetry": "telemetry", "PeerAuthentication": "security", "Sidecar": "networking"}[kind]
+    text = f"apiVersion: {group}.istio.io/v1\nkind: {kind}\nmetadata: {{name: web}}\nspec: {spec}\n"
+    reading = read_resources({"": "---\n".join((text, *more)).encode()})
+    assert not reading.faults, reading.faults
+    return render(facts(config=effective({}, [one.entry for one in reading.accepted]))).config
+
+
+@pytest.mark.parametrize(
+    ("spec", "path", "sides"),
+    [
+        ("{accessLogging: [{}]}", "/dev/stdout", BOTH),
+        ("{accessLogging: [{disabled: true}]}", "", BOTH),
+        ("{accessLogging: [{match: {mode: SERVER}}]}", "/dev/stdout", ("inbound",)),
+        ("{accessLogging: [{}, {match: {mode: CLIENT}, disabled: true}]}", "/dev/stdout", ("inbound",)),
+        ("{accessLogging: [{match: {mode: CLIENT_AND_SERVER}}]}", "/dev/stdout", BOTH),
+    ],
+)
+def test_access_logs_can_be_enabled_per_direction(spec, path, sides):
+    config = configured("Telemetry", spec)
+    assert (config.access_log.path, config.logged_sides) == (path, sides)
+
+
+def test_the_default_log_stays_when_a_resource_configures_only_one_direction():
+    config = configured(
+        "Telemetry", "{accessLogging: [{match: {mode: SERVER}, disabled: true}]}", "accessLogFile: /a.log\n"
+    )
+    assert (config.access_log, config.logged_sides) == (AccessLogConfig("/a.log", "istio"), ("outbound",))
+
+
+@pytest.mark.parametrize(
+    ("tracing", "share"),
+    [("{randomSamplingPercentage: 5}", 0.05), ("{disableSpanReporting: true}", -1.0), ("{}", None)],
+)
+def test_a_service_has_its_own_sampling_rate(tracing, share):
+    assert configured("Telemetry", f"{{tracing: [{tracing}]}}").trace_sampling == share
+
+
+@pytest.mark.parametrize(("port", "mode"), [(8080, "permissive"), (9090, "strict")])
+def test_an_mtls_mode_can_apply_to_one_application_port(port, mode):
+    modes = f"mtls: {{mode: STRICT}}, portLevelMtls: {{{port}: {{mode: PERMISSIVE}}}}"
+    spec = f"{{selector: {{matchLabels: {{app: web}}}}, {modes}}}"
+    assert configured("PeerAuthentication", spec).inbound.mtls == mode
+
+
+def test_inbound_connections_are_limited():
+    assert configured("Sidecar", "{inboundConnectionPool: {tcp: {maxConnections: 7}}}").inbound.connections_max == 7

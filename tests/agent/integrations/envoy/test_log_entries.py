@@ -1,0 +1,69 @@
+"""The counting of access log entries in the cases that `tests/envoy` would have to wait long for."""
+
+import logging
+
+import pytest
+from msgspec.structs import replace
+
+from agent.host.workers.external_traffic import ExternalTraffic
+from agent.integrations.envoy.log_entries import EntryCounter
+from agent.integrations.envoy.protos import from_dict
+from agent.system.logs.repeats import RepeatedLog
+from mesh.envoy.telemetry import DESTINATION_KEY
+from mesh.proxy.sidecar_config import (
+    ChainIdentity,
+    EndpointConfig,
+    FilterChain,
+    GatewayListener,
+    SidecarConfig,
+    TargetConfig,
+)
+from mesh.traffic.credentials import Credential
+
+ID = "spiffe://x.consul/ns/default/dc/{}/svc/{}"
+CHAIN = FilterChain("db", "tcp", mesh_tls=True, identity=ChainIdentity("db", ID.format("dc1", "db"), Credential()))
+BARE = SidecarConfig("out", "out", "dc1", "x.consul", ID.format("dc1", "out"), "", "", ())
+GATEWAY = replace(BARE, gateway=(GatewayListener("::", 8443, 8443, (CHAIN,)),))
+TARGETS = {
+    "up": TargetConfig("up", (), (EndpointConfig("a", "10.0.0.1", 80),), service="up"),
+    "down": TargetConfig("down", (), (EndpointConfig("a", "10.0.0.2", 80, healthy=False),), service="down"),
+}
+DENIED = {"connection_termination_details": "rbac_access_denied_matched_policy[none]"}
+
+
+def graph(log_name, *connections):
+    """Return the source, the destination, and the numbers of all, failed and denied connections of each edge."""
+    traffic = ExternalTraffic(lambda: 0.0)
+    entries = [
+        from_dict("envoy.data.accesslog.v3.TCPAccessLogEntry", {"common_properties": one}) for one in connections
+    ]
+    EntryCounter(GATEWAY, TARGETS, log_name, traffic, RepeatedLog(logging.getLogger())).count(entries, http=False)
+    rows = traffic.shown().rows
+    return [(one.source, one.destination, one.counts.requests, one.counts.failed, one.counts.denied) for one in rows]
+
+
+def mtls(datacenter):
+    names = {"peer": ID.format(datacenter, "web"), "local": ID.format("dc1", "db")}
+    properties = {f"{end}_certificate_properties": {"subject_alt_name": [{"uri": one}]} for end, one in names.items()}
+    return {"tls_properties": properties}
+
+
+def test_an_edge_gateway_counts_a_denied_connection_but_no_failed_handshake():
+    unverified = {"downstream_transport_failure_reason": "verify cert failed: SAN matcher"}
+    assert graph("edge", DENIED, unverified) == [("", "out", 0, 0, 1)]
+
+
+def test_a_terminating_gateway_counts_a_denial_for_its_linked_service():
+    assert graph("meshed", mtls("dc1") | DENIED) == [("web", "db", 0, 0, 1)]
+
+
+def test_a_terminating_gateway_counts_each_connection_from_another_datacenter_once():
+    [(source, *rest)] = graph("meshed", mtls("dc2") | {"access_log_type": "TcpUpstreamConnected"}, mtls("dc2"))
+    assert ("dc2" in source, rest) == (True, ["db", 1, 0, 0])
+
+
+@pytest.mark.parametrize(("clusters", "expected"), [("up\ndown", [("out", "down", 1, 1, 0)]), ("up\nclosed", [])])
+def test_an_unserved_connection_of_a_split_counts_for_the_target_without_endpoints(clusters, expected):
+    state = {DESTINATION_KEY: {"@type": "type.googleapis.com/google.protobuf.StringValue", "value": clusters}}
+    unserved = {"response_flags": {"no_healthy_upstream": True}, "filter_state_objects": state}
+    assert graph("outbound", unserved) == expected

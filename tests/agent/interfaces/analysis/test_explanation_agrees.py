@@ -1,0 +1,205 @@
+"""`mesh explain` predicts what real sidecars do, for random configurations and requests.
+
+EXPLAIN_SEEDS=FIRST:END runs other seeds, such as `0:500`.
+"""
+
+import json
+import os
+import random
+import re
+from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import pytest
+
+from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.analysis.explanation import (
+    Destination,
+    ExplainedRequest,
+    Explanation,
+    ForwardedRequest,
+    Instance,
+    explain,
+)
+from tests.support.sidecars.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
+from tests.support.sidecars.random_configs import Request, accepted_config, add_services, random_request
+
+pytestmark = pytest.mark.slow
+
+DEFAULT_SEEDS = "0:20"
+SEEDS = range(*map(int, os.environ.get("EXPLAIN_SEEDS", DEFAULT_SEEDS).split(":")))
+REQUESTS = 12  # for each configuration
+PREVIEWS = 2  # of those, also explained with the configuration only proposed
+ATTEMPTS_MAX = 200  # to see every predicted outcome of a request
+# Sidecars add these to all requests, so explanations leave them out.
+ADDED = re.compile(r"host|content-length|x-request-id|traceparent|x-forwarded-.*|x-envoy-(?!original-).*")
+COVERED = (
+    "forwarded", "split", "subset", "other service", "failover", "path rewrite", "host rewrite", "header edit",
+    "redirect", "direct response", "abort", "preflight", "no route", "no instances", "skipped rule", "tcp",
+    "denied by intention", "denied by policy", "denied at some instances", "audit", "closed", "service-router",
+    "service-splitter", "service-resolver", "VirtualService", "DestinationRule", "HTTPRoute", "GRPCRoute", "Canary",
+    "named port",
+)  # fmt: skip
+
+
+class Outcome(NamedTuple):
+    """The caller's status, and the request at the application if one received it."""
+
+    status: int
+    app: str = ""
+    path: str = ""
+    host: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+async def no_reports(_service: str) -> EdgesGathered:
+    return EdgesGathered((), (), ())
+
+
+async def explained(mesh: ManifestMesh, request: Request, proposed=()) -> Explanation:
+    service, _, port = request.to.partition(":")
+    headers = tuple(request.headers.items())
+    asked = ExplainedRequest(request.caller, service, request.method, request.path, headers, port)
+    return await explain(mesh.backend, asked, proposed, datacenter="dc1", default_allow=True, gather=no_reports)
+
+
+def serving(destination: Destination) -> list[Instance]:
+    """Return the instances that get traffic. All instances are healthy, so they are those of the best priority."""
+    best = min((one.priority for one in destination.instances), default=0)
+    return [one for one in destination.instances if one.priority == best]
+
+
+def own_headers(headers: dict[str, str]) -> tuple[tuple[str, str], ...]:
+    return tuple(sorted(pair for pair in headers.items() if not ADDED.fullmatch(pair[0])))
+
+
+def predicted(found: Explanation, request: Request) -> Iterator[Outcome]:
+    yield from (Outcome(one.status) for one in found.responses)
+    if not found.responses and not found.destinations:
+        yield Outcome(CLOSE)
+    for destination in found.destinations:
+        sent = destination.request
+        if not destination.instances:
+            yield Outcome(503 if sent else CLOSE)
+        for one in serving(destination):
+            if one.status != 200:
+                yield Outcome(one.status if sent or one.protocol == "http" else CLOSE)
+                continue
+            app = one.instance.removeprefix("host/").removesuffix("-sidecar-proxy")
+            app += "-admin" if "admin" in destination.target else ""
+            got = sent or ForwardedRequest(request.path, request.headers["host"], request.headers)
+            yield Outcome(200, app, one.path or got.path, got.host, own_headers(got.headers))
+
+
+def observed(response: Response) -> Outcome:
+    if not response.received:
+        return Outcome(response.status)
+    (got,) = response.received
+    return Outcome(response.status, got.app, got.path, got.headers["host"], own_headers(got.headers))
+
+
+def check_response(found: Explanation, response: Response, marks: dict[str, str]) -> None:
+    """Check the rule that set `x-rule`, and the headers and body of a response from the caller's sidecar."""
+    if mark := response.headers.get("x-rule"):
+        assert found.rule.startswith(marks[mark])
+    for local in found.responses:
+        if local.status == response.status and not response.received:
+            assert local.body == response.body
+            assert local.headers.items() <= response.headers.items()
+            assert local.headers.get("location") == response.headers.get("location")
+
+
+def rule_names(manifests) -> dict[str, str]:
+    """Return, by mark, the name of the rule that sets it."""
+    names = {}
+    for one in manifests:
+        spec = one.get("spec", one)
+        for index, rule in enumerate(spec.get("Routes") or spec.get("http") or spec.get("rules") or ()):
+            for mark in re.findall(r'"x-rule"(?:, "value")?: "(m\d+)"', json.dumps(rule)):
+                owner = one["metadata"]["name"] if "metadata" in one else one["Name"]
+                names[mark] = rule.get("name") or f"{owner}-{index}"
+    return names
+
+
+def features(found: Explanation, request: Request, seen: set[Outcome]) -> Iterator[str]:
+    """Name the kinds of outcome that a request had."""
+    statuses, arrived = {one.status for one in seen}, [one for one in seen if one.app]
+    sent = [one.request for one in found.destinations if one.request and one.instances]
+    local = {one.status: one for one in found.responses}
+    is_denied = 403 in statuses
+    cases = {
+        "forwarded": arrived,
+        "split": len(found.destinations) > 1,
+        "subset": any(one.target.startswith("v") and one.instances for one in found.destinations),
+        "other service": any(not one.app.startswith(request.to[:3]) for one in arrived),
+        "failover": any(one.priority for destination in found.destinations for one in serving(destination)),
+        "path rewrite": arrived and any("x-envoy-original-path" in one.headers for one in sent),
+        "host rewrite": any(one.host == "inner" for one in arrived),
+        "header edit": any(dict(one.headers).get("x-user") != request.headers.get("x-user") for one in arrived),
+        "redirect": any("location" in one.headers for one in local.values()),
+        "direct response": any(one.body.startswith("m") for one in local.values()),
+        "abort": 502 in local,
+        "preflight": any("access-control-allow-methods" in one.headers for one in local.values()),
+        "no route": 404 in local,
+        "no instances": any(not one.instances for one in found.destinations),
+        "skipped rule": found.passed and found.rule,
+        "tcp": arrived and found.protocol == "tcp",
+        "denied by intention": is_denied and "intention" in found.admission.reason,
+        "denied by policy": is_denied and "olic" in found.admission.by,
+        "denied at some instances": is_denied and arrived,
+        "audit": arrived and "audit mode" in found.admission.by,
+        "named port": any(one.app.endswith("-admin") for one in arrived),
+        "closed": CLOSE in statuses,
+    }
+    yield from (name for name, is_reached in cases.items() if is_reached)
+    yield from {source.split()[0] for source in found.said_by}
+
+
+async def check_request(mesh: ManifestMesh, request: Request, found: Explanation, marks) -> set[Outcome]:
+    """Send a request until it has had every predicted outcome, and return these. It must have no other."""
+    expected, seen = set(predicted(found, request)), set()
+    for attempt in range(ATTEMPTS_MAX):
+        response = await mesh.request(
+            request.path, request.headers, method=request.method, to=request.to, caller=request.caller
+        )
+        seen.add(observed(response))
+        assert seen <= expected
+        check_response(found, response, marks)
+        if seen == expected and (attempt or not found.destinations):
+            break
+    assert seen == expected
+    assert all(all(one.why) for one in found.passed), "each skipped rule has a reason for each of its matches"
+    if found.destinations and all(one.instances for one in found.destinations):
+        denied = {one.status for one in seen if not one.app} - {one.status for one in found.responses}
+        summary = found.admission.status
+        assert (CLOSE if summary == 403 and found.protocol == "tcp" else summary) in (denied or {200})
+    return seen
+
+
+async def check_seed(seed: int, reached: Counter[str]) -> None:
+    rng = random.Random(seed)
+    async with manifest_mesh() as mesh:
+        await add_services(mesh)
+        manifests, entries = await accepted_config(mesh, rng)
+        requests = [random_request(rng) for _ in range(REQUESTS)]
+        previews = [await explained(mesh, request, entries) for request in requests[:PREVIEWS]]
+        await mesh.apply(*manifests)
+        marks = rule_names(manifests)
+        for number, request in enumerate(requests):
+            found = await explained(mesh, request)
+            try:
+                assert number >= PREVIEWS or previews[number] == found
+                reached.update(features(found, request, await check_request(mesh, request, found, marks)))
+            except AssertionError as error:
+                error.add_note("\n".join((f"EXPLAIN_SEEDS={seed}:{seed + 1}", str(request), str(found))))
+                error.add_note("\n".join(map(json.dumps, manifests)))
+                raise
+
+
+async def test_sidecars_do_what_explain_predicts(autojump_clock):
+    reached: Counter[str] = Counter()
+    for seed in SEEDS:
+        await check_seed(seed, reached)
+    if len(SEEDS) >= 100 or "EXPLAIN_SEEDS" not in os.environ:
+        assert {name: reached[name] for name in COVERED if reached[name] < 2} == {}

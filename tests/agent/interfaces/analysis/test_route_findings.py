@@ -1,0 +1,135 @@
+"""Routes that miss their service or some of its callers are reported, and `mesh explain` names what it means."""
+
+import json
+
+import pytest
+
+from agent.cluster.gossip.security_tags import INTENTIONS_TAG
+from agent.cluster.gossip.servers import VERSION_TAG
+from agent.common.definitions.resources import read_resources
+from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.analysis.checks.routes import route_findings
+from agent.interfaces.analysis.checks.traffic_config import analyse
+from agent.interfaces.analysis.explanation import ExplainedRequest, explain
+from mesh.errors import InvalidRequest
+from mesh.model.catalog import Node, Proxy, Service, ServicePort, Upstream
+from mesh.model.command import FormatsBegin, Register
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.formats import LEVEL
+from tests.support.state.state_backend import MemoryBackend
+
+TO_API = [{"destination": {"host": "api"}}]
+PORTS = (ServicePort("http", 8080, default=True), ServicePort("grpc", 9090))
+MEMBERS = {"new": {VERSION_TAG: "1", INTENTIONS_TAG: "inherit"}, "old": {VERSION_TAG: "1"}}
+
+
+def resource(kind, namespace="default", **spec):
+    metadata = {"name": "one", "namespace": namespace}
+    text = json.dumps({"apiVersion": "networking.istio.io/v1", "kind": kind, "metadata": metadata, "spec": spec})
+    reading = read_resources({"": text.encode()})
+    assert not reading.faults, reading.faults
+    return reading.accepted[0].entry
+
+
+def sidecar(name, namespace="default", ports=(), upstreams=()):
+    proxy = Proxy(name, local_service_port=8080, local_service_ports=ports, upstreams=upstreams)
+    meta = {"namespace": namespace}
+    return Service(f"{name}-proxy", f"{name}-{namespace}", kind="connect-proxy", port=21000, meta=meta, proxy=proxy)
+
+
+async def catalog(*sidecars):
+    backend = MemoryBackend()
+    await backend.apply(FormatsBegin(LEVEL))
+    for one in sidecars:
+        await backend.apply(Register(Node("new", "10.0.0.1"), service=one))
+    return backend
+
+
+async def explained(backend, *proposed, caller="web", service="api", **request):
+    async def no_reports(_service):
+        return EdgesGathered((), (), ())
+
+    asked = ExplainedRequest(caller, service, **request)
+    return await explain(backend, asked, proposed, datacenter="dc1", default_allow=True, gather=no_reports)
+
+
+@pytest.mark.parametrize(
+    ("homes", "code", "text"),
+    [
+        (["prod"], "", ""),
+        (["dev"], "wrong-namespace", "api is in the namespace dev, not in prod"),
+        (
+            ["dev", "prod"],
+            "shared-name",
+            "api has instances in dev, prod, so only callers in prod follow this resource",
+        ),
+    ],
+)
+async def test_a_route_is_checked_against_the_namespaces_of_its_service(homes, code, text):
+    backend = await catalog(*(sidecar("api", home) for home in homes))
+    route = resource("VirtualService", "prod", hosts=["api"], http=[{"route": TO_API}])
+    found = await route_findings(backend, [route], MEMBERS)
+    assert [(one.code, one.text) for one in found] == ([(code, text)] if code else [])
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "effect"),
+    [
+        ("VirtualService", {"hosts": ["api"], "http": [{"match": [{"port": 9090}], "route": TO_API}]},
+         "applies the routes of one port to the default port"),
+        ("VirtualService", {"hosts": ["api"], "tcp": [{"route": TO_API}]}, "ignores TCP and TLS routes"),
+        ("DestinationRule", {"host": "api", "exportTo": ["."]}, "ignores exportTo"),
+        ("DestinationRule", {"host": "api", "trafficPolicy": {"portLevelSettings": [{"port": {"number": 9090}}]}},
+         "ignores portLevelSettings"),
+    ],
+)  # fmt: skip
+async def test_agents_that_misread_a_resource_are_named(kind, spec, effect):
+    backend, entry = await catalog(sidecar("api", ports=PORTS)), resource(kind, **spec)
+    (found,) = await route_findings(backend, [entry], MEMBERS)
+    assert (found.code, found.text) == ("older-caller", f"callers of api on old have an older agent, which {effect}")
+    assert not await route_findings(backend, [entry], {"new": MEMBERS["new"]})
+
+
+@pytest.mark.parametrize(("gateways", "codes"), [([], ["older-caller"]), (["edge"], [])])
+async def test_agents_that_skip_the_delegates_of_a_sidecars_route_are_named(gateways, codes):
+    entry = resource("VirtualService", hosts=["api"], gateways=gateways, http=[{"delegate": {"name": "part"}}])
+    assert [one.code for one in await route_findings(await catalog(), [entry], MEMBERS)] == codes
+
+
+@pytest.mark.parametrize(
+    ("policy", "codes"),
+    [
+        ({"loadBalancer": {"simple": "RANDOM"}}, []),
+        ({"loadBalancer": {"consistentHash": {"useSourceIp": True}}}, []),
+        ({"loadBalancer": {"consistentHash": {"httpHeaderName": "x-user"}}}, ["no-hash"]),
+    ],
+)
+async def test_only_a_policy_without_effect_is_reported(policy, codes):
+    backend = await catalog(sidecar("api", ports=(ServicePort("tcp", 8080, default=True),)))
+    found = await analyse(backend, [resource("DestinationRule", host="api", trafficPolicy=policy)], datacenter="dc1")
+    assert [one.code for one in found] == codes
+
+
+async def test_a_redirect_keeps_the_port_number_that_the_upstream_names():
+    upstream = Upstream("legacy", local_bind_port=9191, config={"service_port": 9090})
+    backend = await catalog(sidecar("web", upstreams=(upstream,)), sidecar("legacy"), sidecar("api", ports=PORTS))
+    route = resource("VirtualService", hosts=["legacy"], tcp=[{"route": [{"destination": {"host": "legacy"}}]}])
+    redirect = ConfigEntry("service-resolver", "legacy", {"Redirect": {"Service": "api"}})
+    for proposed in ((redirect,), (redirect, route)):
+        found = await explained(backend, *proposed, service="legacy")
+        assert [one.target.partition(":")[2] for one in found.destinations] == ["grpc"]
+
+
+async def test_a_server_name_without_a_rule_is_explained_as_a_closed_connection():
+    backend = await catalog(sidecar("web"), sidecar("api"))
+    route = resource("VirtualService", hosts=["api"], tls=[{"match": [{"sniHosts": ["api"]}], "route": TO_API}])
+    matched, unmatched = [await explained(backend, route, server_name=name) for name in ("api", "other")]
+    assert (matched.protocol, [one.target for one in matched.destinations]) == ("tcp", ["api"])
+    assert (unmatched.protocol, unmatched.action) == ("tcp", "close the connection")
+
+
+async def test_only_a_caller_can_be_named_with_its_namespace():
+    backend = await catalog(sidecar("web", "prod"), sidecar("api", "prod"))
+    assert (await explained(backend, caller="web.prod")).caller == "web"
+    with pytest.raises(InvalidRequest, match="by its name alone: explain a call to api"):
+        await explained(backend, service="api.prod")

@@ -1,0 +1,108 @@
+"""/v1/mesh/overview over the wire."""
+
+from functools import partial
+
+import trio
+
+from mesh.acl import results
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.errors import MeshError
+from mesh.model.acl import Rule
+from mesh.model.command import EntriesApply
+from mesh.model.query import GetCatalogSummary
+from mesh.resources.document import Document, entry_of
+from tests.agent.interfaces.api.registrations import register, sidecar
+
+UP = {"CheckID": "serfHealth", "Name": "Serf", "Status": "passing"}
+
+
+def down(service: str) -> dict[str, object]:
+    return {"CheckID": "http", "Name": "http", "Status": "critical", "ServiceID": service, "Output": "refused\nat 80"}
+
+
+async def services(api, **params):
+    response = await api.get("/v1/mesh/overview", **params)
+    return {row["Name"]: row for row in response.json()["Services"]}, response.headers["x-consul-index"]
+
+
+async def test_a_failing_service_shows_the_reason(api):
+    await register(api, "n1", service={"Service": "api", "Tags": ["v1"]}, checks=[UP])
+    await register(api, "n2", service={"Service": "api"}, checks=[UP, down("api")])
+    await register(api, "n1", service=sidecar("api"))
+    whole = (await api.get("/v1/mesh/overview")).json()
+    assert (whole["Nodes"], whole["NodesFailing"], whole["ACLs"], whole["Datacenter"]) == (2, 0, "off", "dc1")
+    assert whole["Services"] == [
+        {
+            "Name": "api",
+            "Kind": "",
+            "Protocol": "tcp",
+            "Instances": 2,
+            "Passing": 1,
+            "Warning": 0,
+            "Critical": 1,
+            "Tags": ["v1"],
+            "InMesh": True,
+            "Since": None,
+            "Why": "1 of 2 instances critical: check 'http' on n2: refused",
+            "FailingCheck": "http",
+            "FailingNode": "n2",
+        }
+    ]
+
+
+async def test_the_protocol_includes_the_one_that_a_resource_implies(api):
+    await register(api, "n1", service={"Service": "api"}, checks=[UP])
+    assert (await services(api))[0]["api"]["Protocol"] == "tcp"
+    spec = {"hosts": ["api"], "http": [{"redirect": {"uri": "/new"}}]}
+    await api.backend.apply(EntriesApply((entry_of(Document("VirtualService", "api", spec=spec)),)))
+    assert (await services(api))[0]["api"]["Protocol"] == "http"
+
+
+async def test_a_blocking_query_returns_on_the_next_change(api):
+    await register(api, "n1", service={"Service": "api"}, checks=[UP])
+    _, index = await services(api)
+    seen = []
+
+    async def wait() -> None:
+        seen.append(await services(api, index=index, wait="60s"))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait)
+        await trio.testing.wait_all_tasks_blocked()
+        assert not seen
+        nursery.start_soon(partial(register, api, "n1", checks=[down("api")]))
+    ((found, newer),) = seen
+    assert found["api"]["Critical"] == 1
+    assert int(newer) > int(index)
+
+
+async def test_the_catalog_is_read_from_servers_that_have_no_summary(api, monkeypatch):
+    await register(api, "n1", service={"Service": "api"}, checks=[UP, down("api")])
+    new, index = await services(api)
+    read = api.backend.read
+
+    async def read_as_before(query, options):
+        if isinstance(query, GetCatalogSummary):
+            raise MeshError("undecodable message of 60 bytes: Invalid value 'GetCatalogSummary'")
+        return await read(query, options)
+
+    monkeypatch.setattr(api.backend, "read", read_as_before)
+    assert await services(api) == (new, index)
+
+
+async def test_services_and_nodes_that_a_caller_may_not_read_are_not_in_the_sums(api):
+    await register(api, "n1", service={"Service": "api"}, checks=[UP])
+    await register(api, "n2", service={"Service": "api"}, checks=[UP, down("api")])
+    await register(api, "n1", service={"Service": "db"})
+    store = api.backend.fsm.store
+    _, whole = store.summaries.of(store.catalog)
+    every_node = Rule("node", "", True, "read")
+
+    def seen(*rules: Rule) -> dict[str, tuple[int, int]]:
+        found = results.filter_result(store, AclAuthorizer(rules), GetCatalogSummary(), whole)
+        return {one.name: (one.instances.total, one.instances.critical) for one in found.services}
+
+    assert seen(every_node, Rule("service", "", True, "read")) == {"api": (2, 1), "db": (1, 0)}
+    assert seen(every_node, Rule("service", "db", False, "read")) == {"db": (1, 0)}
+    assert seen(Rule("node", "n1", False, "read"), Rule("service", "api", False, "read")) == {"api": (1, 0)}
+    assert seen() == {}

@@ -1,0 +1,89 @@
+"""`?cached`: one blocking query keeps the answer up to date for all who ask."""
+
+import pytest
+import trio
+import trio.testing
+
+from agent.cluster.state.read_cache import ENTRIES_MAX, ReadCache
+from agent.common.http.params import Params
+from agent.common.http.request import ApiRequest, ApiResponse
+from agent.interfaces.api.discovery.health import HealthApi
+from agent.system.runtime import Runtime
+from mesh.errors import NoLeader
+from mesh.model.catalog import Node, Service
+from mesh.model.command import Register
+from mesh.model.query import ListServiceHealth, ReadOptions
+from tests.support.state.state_backend import MemoryBackend
+
+
+@pytest.fixture
+async def backend() -> MemoryBackend:
+    return MemoryBackend()
+
+
+@pytest.fixture
+async def cache(backend: MemoryBackend, nursery: trio.Nursery) -> ReadCache:
+    made = ReadCache(backend, Runtime(seed=1))
+    await nursery.start(made.run)
+    return made
+
+
+async def ask(backend: MemoryBackend, cache: ReadCache, query: str = "cached") -> ApiResponse:
+    route = next(
+        one for one in HealthApi(backend, "dc1", cache).routes() if one.pattern == "/v1/health/service/:service"
+    )
+    return await route.handler(ApiRequest("GET", "", Params(query), captures={"service": "web"}))
+
+
+async def register(backend: MemoryBackend, node: str) -> None:
+    await backend.apply(Register(Node(node, "10.0.0.1"), Service("web", "web"), ()))
+
+
+async def test_the_second_response_comes_from_the_cache_and_follows_the_state(autojump_clock, backend, cache):
+    first = await ask(backend, cache)
+    assert (dict(first.headers)["X-Cache"], first.body) == ("MISS", b"[]")
+    await register(backend, "n1")
+    await trio.testing.wait_all_tasks_blocked()
+    reads = len(backend.options)
+    second = await ask(backend, cache)
+    assert {**dict(second.headers), "X-Cache": "HIT", "Age": "0"} == dict(second.headers)
+    assert b'"n1"' in second.body
+    assert len(backend.options) == reads
+
+
+async def test_an_index_waits_for_a_newer_result_or_the_timeout(autojump_clock, backend, cache):
+    index = int(dict((await ask(backend, cache)).headers)["X-Consul-Index"])
+    responses: list[bytes] = []
+
+    async def wait() -> None:
+        responses.append((await ask(backend, cache, f"cached&index={index}&wait=50s")).body)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait)
+        await trio.sleep(10)
+        assert responses == []
+        await register(backend, "n1")
+    assert b'"n1"' in responses[0]
+    began = trio.current_time()
+    await ask(backend, cache, "cached&index=1000&wait=16s")
+    assert 16 <= trio.current_time() - began <= 17
+
+
+async def test_without_servers_the_cached_result_is_served_with_its_age(autojump_clock, backend, cache):
+    await register(backend, "n1")
+    await ask(backend, cache)
+    await trio.testing.wait_all_tasks_blocked()
+    backend.failure = NoLeader("No cluster leader")
+    await trio.sleep(100)
+    late = await ask(backend, cache)
+    assert b'"n1"' in late.body
+    assert 95 <= int(dict(late.headers)["Age"]) <= 100
+    with pytest.raises(NoLeader):
+        await cache.read(ListServiceHealth("other"), ReadOptions(), datacenter="dc1")
+
+
+async def test_the_least_recently_used_result_is_evicted(backend, cache):
+    for number in range(ENTRIES_MAX + 1):
+        await cache.read(ListServiceHealth(f"s{number}"), ReadOptions(), datacenter="dc1")
+    assert (await cache.read(ListServiceHealth("s1"), ReadOptions(), datacenter="dc1"))[1].is_hit
+    assert not (await cache.read(ListServiceHealth("s0"), ReadOptions(), datacenter="dc1"))[1].is_hit

@@ -1,0 +1,394 @@
+"""Tokens for a service or a namespace apply their own resources, and nothing that reaches another team."""
+
+import json
+from contextlib import suppress
+
+import pytest
+import trio
+
+from agent.common.http.server import HttpServer, TcpListen
+from agent.common.http.settings import HttpSettings
+from agent.common.rpc.calls import EdgesGatherCall
+from agent.interfaces.api.middleware.permissions import with_permission_checks
+from agent.interfaces.api.service_mesh.config_entries import ConfigApi
+from agent.interfaces.api.service_mesh.resources import ResourcesApi
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.errors import PermissionDenied
+from mesh.gateways.resource_access import require_operator, without_resources
+from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants
+from mesh.model.command import AclModeSet, AclSet, EntriesApply
+from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.query import ListConfigEntries, ReadOptions
+from tests.support.agents.clusters import world
+from tests.support.gateways.gateway_api import gateway, listener, namespace, read, resource, route, to
+from tests.support.resources.egress_manifests import (
+    destination_rule,
+    hostname,
+    manifest,
+    service_entry,
+    tls_rule,
+    virtual_service,
+)
+from tests.support.state.acl_states import rights, rules
+from tests.support.state.described_responses import client_of
+
+RULES = {
+    "operator": "mesh:write:* service:read:*",
+    "shop": "service:read:* service:write:shop*",
+    "billing": "service:read:* service:write:billing*",
+    "shop with intentions": "service:write:shop* intention:write:shop*",
+    "namespace": "service:write:/ns/prod/* intention:write:/ns/prod/*",
+    "shop in prod": "service:write:shop_prod service:write:/ns/prod/sa/shop",
+    "all but billing": "service:write:* service:read:billing",
+    "reader": "service:read:*",
+}
+ALL = {"namespaces": {"from": "All"}}
+SHARED = gateway(listener(allowedRoutes=ALL))
+REDIRECT = {"Kind": "service-resolver", "Name": "shop", "Redirect": {"Service": "billing"}}
+
+
+def token_of(who):
+    return f"token-{list(RULES).index(who)}"
+
+
+@pytest.fixture
+async def server():
+    """Return a real server that has the tokens in RULES."""
+    async with world(expect=1) as cluster:
+        server = await cluster.start_server("s1")
+        for name, words in ((token_of(who), words) for who, words in RULES.items()):
+            await server.write(
+                AclSet(AclPolicy(name, name, rules=rules(*words.split()))),
+                AclSet(AclToken(accessor=name, secret=name, grants=Grants(policies=(name,)))),
+            )
+        await server.write(AclModeSet(AclMode("deny", "deny")))
+        yield server
+
+
+@pytest.fixture
+async def send(server, nursery):
+    """Return a function that sends manifests to the server with one of its tokens."""
+    runtime = Runtime()
+    resources = ResourcesApi(
+        server.backend, "dc1", runtime, lambda name: server.backend.ask(EdgesGatherCall(0.0, name)), default_allow=False
+    )
+    routes = with_permission_checks(
+        (*resources.routes(), *ConfigApi(server.backend, "dc1", runtime).routes()), server.cluster.judge, "s1"
+    )
+    api = HttpServer(routes, (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), runtime)
+    await api.listen()
+    nursery.start_soon(api.run)
+    async with client_of(api, routes) as http:
+
+        async def send(who, *manifests, method="PUT", path="/v1/resources"):
+            content = "\n---\n".join(map(json.dumps, manifests))
+            return await http.request(method, path, headers={"X-Consul-Token": token_of(who)}, content=content)
+
+        yield send
+
+
+async def applied(send, who, *manifests, **request):
+    response = await send(who, *manifests, **request)
+    assert response.status_code == 200, response.text
+
+
+async def denial(send, who, *manifests, **request):
+    response = await send(who, *manifests, **request)
+    assert response.status_code == 403, (manifests, response.text)
+    return response.text
+
+
+def of_service(name, *rules, namespace="default", **parent):
+    parents = [{"group": "", "kind": "Service", "name": name, **parent}]
+    return route(name, *rules, namespace=namespace, parentRefs=parents)
+
+
+def security(kind, namespace="default", app=None, **spec):
+    selector = {"selector": {"matchLabels": {"app": app}}} if app else {}
+    return {**manifest(kind, "policy", selector | spec, namespace), "apiVersion": "security.istio.io/v1"}
+
+
+def grant(kind):
+    referrer = {"group": "gateway.networking.k8s.io", "kind": "Gateway", "namespace": "edge"}
+    return resource("ReferenceGrant", "grant", {"from": [referrer], "to": [{"group": "", "kind": kind}]}, "prod")
+
+
+def istio_gateway(*hosts):
+    server = {"port": {"number": 80, "name": "http", "protocol": "HTTP"}, "hosts": hosts}
+    spec = {"selector": {"app": "edge"}, "servers": [server]}
+    return {**manifest("Gateway", "edge", spec), "apiVersion": "networking.istio.io/v1"}
+
+
+def bound(service, host):
+    spec = {"hosts": [host], "gateways": ["edge"], "http": [{"route": [{"destination": {"host": service}}]}]}
+    return manifest("VirtualService", service, spec)
+
+
+MIRROR = {"type": "RequestMirror", "requestMirror": {"backendRef": {"name": "billing", "port": 80}}}
+OWN = {
+    "shop": [
+        of_service("shop", to("shop-v2")),
+        virtual_service("shop", "shop-v2"),
+        destination_rule("shop", subsets=[{"name": "v1", "labels": {"version": "v1"}}]),
+        {"Kind": "service-defaults", "Name": "shop", "Protocol": "http"},
+    ],
+    "shop with intentions": [security("AuthorizationPolicy", app="shop", action="DENY", rules=[{}])],
+    "namespace": [of_service("api", namespace="prod"), security("AuthorizationPolicy", "prod"), grant("Service")],
+    "shop in prod": [of_service("shop", namespace="prod")],
+    "all but billing": [of_service("shop"), of_service("api", namespace="prod")],
+}
+FOREIGN = {
+    "shop": [
+        of_service("billing", to("shop")),
+        of_service("shop", to("billing")),
+        of_service("shop", to("shop") | {"filters": [MIRROR]}),
+        of_service("shop", {"backendRefs": [hostname("shop.example", 80)]}),
+        of_service("shop", namespace="prod"),
+        virtual_service("billing", "shop"),
+        virtual_service("shop", mirror={"host": "billing"}),
+        virtual_service("shop.example", "shop"),
+        destination_rule("billing"),
+        destination_rule("shop", namespace="istio-system"),
+        tls_rule("shop", "MUTUAL", credentialName="company"),
+        tls_rule("shop", "DISABLE"),
+        security("AuthorizationPolicy", app="shop"),
+        service_entry("shop.example"),
+        gateway(name="shop"),
+        namespace("default", team="shop"),
+        {"Kind": "service-defaults", "Name": "billing", "Protocol": "http"},
+    ],
+    "shop with intentions": [
+        security("AuthorizationPolicy"),
+        security("AuthorizationPolicy", app="billing"),
+        security("RequestAuthentication", app="shop", jwtRules=[{"issuer": "a", "jwksUri": "https://a.example/"}]),
+    ],
+    "namespace": [
+        of_service("api"),
+        of_service("api", to("billing", namespace="default"), namespace="prod"),
+        security("AuthorizationPolicy", "istio-system"),
+        grant("Secret"),
+    ],
+    "shop in prod": [of_service("shop"), of_service("api", namespace="prod")],
+    "all but billing": [of_service("billing"), security("PeerAuthentication", mtls={"mode": "STRICT"})],
+    "reader": [of_service("shop")],
+}
+
+
+async def test_a_team_applies_and_deletes_its_own_resources(send):
+    for who, one in ((who, one) for who, manifests in OWN.items() for one in manifests):
+        await applied(send, who, one)
+        assert (await send(who, one)).json()["Resources"][0]["Change"] == "unchanged"
+        assert (await send(who, one, method="DELETE")).json()["Resources"][0]["Change"] == "deleted"
+
+
+async def test_a_resource_that_affects_other_namespaces_is_denied_also_in_a_dry_run(send):
+    for who, one in ((who, one) for who, manifests in FOREIGN.items() for one in manifests):
+        await denial(send, who, one, path="/v1/resources?dry-run")
+        await denial(send, who, one)
+
+
+async def test_a_team_neither_sees_nor_replaces_nor_deletes_the_resource_of_another(send):
+    await applied(send, "billing", of_service("billing"))
+    await applied(send, "shop", of_service("shop"))
+    listed = await send("shop", method="GET")
+    assert [one["Name"] for one in listed.json()] == ["shop"]
+    assert listed.headers["X-Consul-Results-Filtered-By-ACLs"] == "true"
+    await denial(send, "shop", of_service("shop") | {"metadata": {"name": "billing"}})
+    await denial(send, "shop", of_service("billing"), method="DELETE")
+    for method in ("GET", "DELETE"):
+        await denial(send, "shop", method=method, path="/v1/resources/HTTPRoute/default/billing")
+        await applied(send, "shop", method=method, path="/v1/resources/HTTPRoute/default/shop")
+
+
+async def test_a_team_gets_not_found_for_a_missing_resource(send):
+    for method in ("GET", "DELETE"):
+        assert (await send("shop", method=method, path="/v1/resources/HTTPRoute/default/x")).status_code == 404
+
+
+@pytest.mark.parametrize(("access", "is_suggested"), [("write", False), ("read", True)])
+def test_a_denial_does_not_suggest_mesh_write_for_a_team(access, is_suggested):
+    caller = AclAuthorizer(rules(f"service:{access}:shop"), accessor="5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c")
+    with pytest.raises(PermissionDenied, match="Reason: an overlap") as denied:
+        require_operator(caller, "an overlap")
+    assert ("mesh acl grant" in str(denied.value)) == is_suggested
+
+
+async def test_a_route_attaches_only_to_a_gateway_that_allows_it(send):
+    assert "has no listener that allows" in await denial(send, "shop", route("shop"))
+    await applied(send, "operator", gateway())
+    assert "allowedRoutes.namespaces" in await denial(send, "shop", route("shop"))
+    assert "has no listener that allows" in await denial(send, "namespace", route("api", namespace="prod"))
+    selected = {"namespaces": {"from": "Selector", "selector": {"matchLabels": {"public": "yes"}}}}
+    await applied(send, "operator", gateway(listener(allowedRoutes=selected)), namespace("prod", public="yes"))
+    await applied(send, "namespace", route("api", namespace="prod"))
+    await denial(send, "shop", route("shop", hostnames=["shop.example"]))
+
+
+async def test_a_route_cannot_take_the_requests_of_another_team(send):
+    await applied(send, "operator", SHARED)
+    await applied(send, "billing", route("billing", to("billing", "/pay"), hostnames=["pay.example", "*.pay.example"]))
+    regex = to("shop") | {"matches": [{"path": {"type": "RegularExpression", "value": "/x|/pay"}}]}
+    for rule, hosts in (
+        (to("shop", "/pay/card"), ["pay.example"]),
+        (to("shop"), ["eu.pay.example"]),
+        (to("shop"), ["*.example"]),
+        (to("shop"), None),
+        (regex, ["pay.example"]),
+    ):
+        assert "a route of another team" in await denial(send, "shop", route("shop", rule, hostnames=hosts))
+    await applied(send, "shop", route("shop", to("shop", "/payload"), hostnames=["pay.example", "shop.example"]))
+    await applied(send, "shop", route("shop-v2", hostnames=["shop.example"]))
+
+
+async def test_a_team_keeps_what_an_operator_gave_it_on_a_shared_host_and_gains_nothing(send):
+    await applied(send, "operator", SHARED, route("shop"), route("billing", to("billing", "/pay")))
+    await applied(send, "shop", route("shop", to("shop-v2")))
+    await denial(send, "shop", route("shop", to("shop"), to("shop", "/pay/card")))
+
+
+async def test_an_istio_gateway_has_to_name_the_namespace(send):
+    await applied(send, "operator", istio_gateway("*.example"))
+    assert "NAMESPACE/HOST" in await denial(send, "shop", bound("shop", "shop.example"))
+    await applied(send, "operator", istio_gateway("./*.example"))
+    await applied(send, "shop", bound("shop", "shop.example"))
+    assert "a route of another team" in await denial(send, "billing", bound("billing", "SHOP.example"))
+
+
+async def test_a_redirect_does_not_lead_a_gateway_to_another_team(send):
+    await applied(send, "operator", SHARED)
+    await applied(send, "shop", REDIRECT, path="/v1/config")
+    assert "through a router, splitter or resolver" in await denial(send, "shop", route("shop"))
+    await applied(send, "shop", REDIRECT, method="DELETE")
+    await denial(send, "shop", route("shop"), REDIRECT)
+    await applied(send, "shop", route("shop"))
+    await applied(send, "shop", REDIRECT | {"Name": "shop-v2"})
+    for entry in (REDIRECT, REDIRECT | {"Redirect": {"Service": "shop-v2"}}):
+        await denial(send, "shop", entry, path="/v1/config")
+
+
+SHOP = {"Services": [{"Name": "shop"}]}
+PARENT = {"Name": "shop", "Parents": [{"Kind": "api-gateway", "Name": "edge"}]}
+
+
+@pytest.mark.parametrize(
+    "exposing",
+    [
+        {"Kind": "ingress-gateway", "Name": "edge", "Listeners": [{"Port": 8080, "Protocol": "http", **SHOP}]},
+        {"Kind": "http-route", **PARENT, "Rules": [SHOP]},
+        {"Kind": "tcp-route", **PARENT, **SHOP},
+    ],
+)
+async def test_a_redirect_does_not_lead_a_gateway_of_consuls_entries_to_another_team(send, exposing):
+    http = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+    await applied(send, "operator", http, exposing)
+    assert "through a router, splitter or resolver" in await denial(send, "shop", REDIRECT, path="/v1/config")
+    behind = REDIRECT | {"Name": "shop-v2"}
+    await applied(send, "shop", behind, path="/v1/config")
+    for route_to_it in (virtual_service("shop", "shop-v2"), of_service("shop", to("shop-v2"))):
+        await denial(send, "shop", route_to_it)
+    await applied(send, "shop", behind, method="DELETE")
+    await applied(send, "shop", virtual_service("shop", "shop-v2"))
+    await denial(send, "shop", behind, path="/v1/config")
+
+
+SAME_NAME = {"metadata": {"name": "same"}}
+
+
+@pytest.mark.parametrize(
+    "writes",
+    [
+        [(name, of_service(name) | SAME_NAME) for name in ("shop", "billing")],
+        [(name, route(name, hostnames=["www.example"])) for name in ("shop", "billing")],
+        [("shop", route("shop")), ("shop", REDIRECT)],
+    ],
+)
+async def test_only_one_of_two_concurrent_writes_that_exclude_each_other_is_applied(server, writes):
+    await server.write(applying(SHARED))
+    accepted = []
+
+    async def write(who, one):
+        with suppress(PermissionDenied):
+            accepted.append(await server.backend.on_behalf(token_of(who)).apply(applying(one)))
+
+    async with trio.open_nursery() as nursery:
+        for who, one in writes:
+            nursery.start_soon(write, who, one)
+    assert [one.ok for one in accepted] == [True]
+
+
+async def test_a_team_never_replaces_a_resource_that_an_operator_creates_concurrently(server):
+    async def write(who, name, delay):
+        for _ in range(delay):
+            await trio.lowlevel.checkpoint()
+        with suppress(PermissionDenied):
+            await server.backend.on_behalf(token_of(who)).apply(applying(of_service(name) | named))
+
+    for delay in range(-4, 8):
+        named = {"metadata": {"name": f"route{delay}"}}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write, "operator", "billing", delay)
+            nursery.start_soon(write, "shop", "shop", -delay)
+    stored = (await server.backend.read(ListConfigEntries(RESOURCE), ReadOptions())).value
+    assert [one.body["spec"]["parentRefs"][0]["name"] for one in stored] == ["billing"] * 12
+
+
+def applying(one):
+    return EntriesApply((read(one).accepted[0].entry,))
+
+
+def analysis(name):
+    return {"method": "POST", "path": f"/v1/resources/{name}"}
+
+
+async def test_a_team_diffs_and_analyzes_only_its_own_services(send):
+    unreachable = {name: of_service(name, to(f"{name}-v2")) for name in ("shop", "billing")}
+    await applied(send, "operator", *unreachable.values(), security("AuthorizationPolicy", app="billing"))
+    everything, own = [await send(who, **analysis("analysis")) for who in ("operator", "shop")]
+    assert {"shop", "billing", "AuthorizationPolicy default/policy"} <= {one["Subject"] for one in everything.json()}
+    assert {one["Subject"] for one in own.json()} == {"shop"}
+    assert own.headers["X-Consul-Results-Filtered-By-ACLs"] == "true"
+    change = (await send("shop", of_service("shop", to("shop-v3")), **analysis("changes"))).json()[0]
+    assert ("shop-v2" in str(change["Before"]), "shop-v3" in str(change["After"])) == (True, True)
+    for name in ("analysis", "changes", "explanation?source=shop&destination=shop"):
+        await denial(send, "shop", of_service("billing"), **analysis(name))
+        await denial(send, "reader", **analysis(name))
+
+
+async def test_a_team_explains_the_calls_to_its_own_service_with_an_operators_policies(send):
+    allowed = {"Kind": "service-intentions", "Name": "shop", "Sources": [{"Name": "web", "Action": "allow"}]}
+    await applied(send, "shop with intentions", allowed)
+    denying = security("AuthorizationPolicy", "istio-system", action="DENY", rules=[{}])
+    await applied(send, "operator", denying, SHARED, service_entry("shop.example"))
+    found = (await send("shop", **analysis("explanation?source=web&destination=shop"))).json()
+    assert "AuthorizationPolicy policy denies it" in found["Reason"]
+    for asked in ("destination=billing", "destination=shop.example", "destination=shop@dc2", "url=http://shop/"):
+        assert "mesh:read" in await denial(send, "shop", **analysis(f"explanation?source=shop&{asked}"))
+
+
+async def test_a_team_can_make_the_calls_that_begin_a_canary(send):
+    spec = {"host": "shop", "from": "v1", "to": "v2", "percent": 10}
+    canary = {"apiVersion": "mesh/v1", "kind": "Canary", "metadata": {"name": "shop"}, "spec": spec}
+    await applied(send, "shop", {"Kind": "service-defaults", "Name": "shop", "Protocol": "http"})
+    assert (await send("shop", method="GET", path="/v1/resources/Canary/default/shop")).status_code == 404
+    found = (await send("shop", canary, **analysis("explanation?source=shop&destination=shop"))).json()
+    assert [one["Percent"] for one in found["Destinations"]] == [90, 10]
+    await applied(send, "shop", canary)
+
+
+async def test_a_large_body_is_denied_before_it_is_parsed(send):
+    assert "apply them in parts" in await denial(send, "shop", "x" * 70_000)
+
+
+def test_the_servers_authorize_resources_themselves():
+    def authorize(*entries, **command):
+        return without_resources({}, rights("service:write:shop*"), EntriesApply(entries, **command))
+
+    own, other = (read(of_service(name)).accepted[0].entry for name in ("shop", "billing"))
+    assert authorize(own) == EntriesApply()
+    two_faced = ConfigEntry(own.kind, own.name, own.body | {"spec": other.body["spec"], "full_spec": own.body["spec"]})
+    for entry in (other, two_faced, ConfigEntry(own.kind, other.name, own.body)):
+        with pytest.raises(PermissionDenied):
+            authorize(entry)
+    with pytest.raises(PermissionDenied):
+        authorize(deleted=((own.kind, own.name),))

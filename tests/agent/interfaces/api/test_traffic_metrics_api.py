@@ -1,0 +1,140 @@
+"""/v1/mesh/traffic and /v1/mesh/history: what is shown of what agents counted, and to whom."""
+
+import json
+
+import pytest
+import trio
+
+from agent.common.http.params import Params
+from agent.common.http.request import ApiRequest
+from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.api.observability.egress import EgressApi
+from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
+from mesh.errors import InvalidRequest
+from mesh.model.acl import Rule
+from mesh.model.change import Change, Journal
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.egress import EgressKey, EgressRow
+from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, Silent, TrafficMetrics
+
+BUSY = EdgeMetrics("web", "api", "http", 20.0, Counts(1200, 12, 30, 10, (0, 0, 0, 600, 600)), 60.0)
+TCP = EdgeMetrics("api", "db", "tcp", 0.0, Counts(), 30.0)
+CHANGES = (
+    Change(60.0, "check", "api-1 on n1", "check 'http' turned critical", "critical", node="n1", service="api"),
+    Change(61.0, "intention", "web → db", "created: deny", entry=("service-intentions", "db")),
+    Change(62.0, "leader", "s2", "leads, after s1"),
+)
+REFUSED = EdgeMetrics("", "db", "tcp", 0.0, Counts(denied=3), 30.0)
+
+
+async def ask(path: str, query: str = "", *, rights: AclAuthorizer = ALLOW_ALL, signals: TrafficMetrics | None) -> dict:
+    async def gather(asked: MetricsRequest) -> EdgesGathered:
+        return EdgesGathered((), ("n1",), ("n2",), signals=signals)
+
+    routes = (*TrafficMetricsApi("dc1", gather, journal, Runtime()).routes(), *EgressApi("dc1", gather).routes())
+    handlers = {route.pattern: route.handler for route in routes}
+    request = ApiRequest("GET", path, Params(query))
+    request.rights = rights
+    return json.loads((await handlers[path](request)).body)
+
+
+async def journal() -> Journal:
+    await trio.lowlevel.checkpoint()
+    return Journal(9, CHANGES)
+
+
+async def test_an_edge_has_its_summary_metrics():
+    shown = await ask("/v1/mesh/traffic", signals=TrafficMetrics((BUSY, TCP, REFUSED)))
+    assert (shown["WindowS"], shown["Missing"]) == (60, ["n2"])
+    assert shown["Edges"][0] == {
+        "Source": "web",
+        "Destination": "api",
+        "Protocol": "http",
+        "Rate": 20.0,
+        "Requests": 1200,
+        "Failed": 12,
+        "Overflowed": 0,
+        "NotHttp": 0,
+        "ClientErrors": 20,
+        "Denied": 10,
+        "FailedAtLeast": 0.0057,
+        "P50Ms": 10.0,
+        "P99Ms": 24.7,
+        "IsUpperBound": False,
+        "Atmost": False,
+        "LastAt": "1970-01-01T00:01:00Z",
+    }
+    services = {row["Name"]: (row["Requests"], row["Denied"], row["P99Ms"]) for row in shown["Services"]}
+    assert services == {"api": (1200, 10, 24.7), "db": (3, 3, None)}
+
+
+async def test_one_service_is_shown_with_its_neighbours():
+    shown = await ask("/v1/mesh/traffic", "service=API&window=30", signals=TrafficMetrics((BUSY, TCP, REFUSED)))
+    assert [(edge["Source"], edge["Destination"]) for edge in shown["Edges"]] == [("web", "api"), ("api", "db")]
+    assert [row["Name"] for row in shown["Services"]] == ["api"]
+    with pytest.raises(InvalidRequest):
+        await ask("/v1/mesh/traffic", "window=5", signals=None)
+
+
+async def test_metrics_that_a_token_may_not_read_are_omitted():
+    authorizer = AclAuthorizer([Rule("service", name, False, "read") for name in ("api", "web")])
+    shown = await ask("/v1/mesh/traffic", rights=authorizer, signals=TrafficMetrics((BUSY, TCP, REFUSED)))
+    assert [edge["Destination"] for edge in shown["Edges"]] == ["api"]
+    minutes = TrafficMetrics(minutes={1: Counts(7, 1), 2: Counts()})
+    shown = await ask("/v1/mesh/history", "service=api", rights=authorizer, signals=minutes)
+    assert shown["Minutes"] == [
+        {"At": "1970-01-01T00:01:00Z", "Requests": 7, "Failed": 1, "Denied": 0, "P99Ms": None},
+        {"At": "1970-01-01T00:02:00Z", "Requests": 0, "Failed": 0, "Denied": 0, "P99Ms": None},
+    ]
+    assert [change["What"] for change in shown["Changes"]] == ["leader"]  # it may not read the node
+    assert (await ask("/v1/mesh/history", rights=authorizer, signals=minutes))["Minutes"] == []
+
+
+async def test_applications_that_do_not_listen_are_shown_only_to_their_readers():
+    signals = TrafficMetrics(silent=(Silent("api", "n1", "127.0.0.1:80"), Silent("db", "n1", "127.0.0.1:81")))
+    api, db = ({"Service": one.service, "Node": "n1", "Address": one.address} for one in signals.silent)
+    shown = await ask("/v1/mesh/traffic", signals=signals)
+    assert shown["NotListening"] == shown["Silent"] == [api, db]
+    assert shown["CertificateExpiry"] == shown["CertificateEnds"]
+    assert (await ask("/v1/mesh/traffic", "service=DB", signals=signals))["Silent"] == [db]
+    authorizer = AclAuthorizer([Rule("service", "api", False, "read"), Rule("node", "", True, "read")])
+    assert (await ask("/v1/mesh/traffic", rights=authorizer, signals=signals))["Silent"] == [api]
+    authorizer = AclAuthorizer([Rule("service", "", True, "read")])
+    assert (await ask("/v1/mesh/traffic", rights=authorizer, signals=signals))["Silent"] == []
+
+
+async def test_changes_are_listed_newest_first():
+    shown = await ask("/v1/mesh/history", signals=TrafficMetrics())
+    assert [change["What"] for change in shown["Changes"]] == ["leader", "intention", "check"]
+    assert shown["Changes"][2] == {
+        "At": "1970-01-01T00:01:00Z",
+        "What": "check",
+        "Subject": "api-1 on n1",
+        "Text": "check 'http' turned critical",
+        "Status": "critical",
+    }
+    shown = await ask("/v1/mesh/history", "service=API", signals=TrafficMetrics())
+    assert [change["What"] for change in shown["Changes"]] == ["leader", "check"]
+
+
+async def test_a_leader_without_this_call_causes_no_failure():
+    shown = await ask("/v1/mesh/traffic", signals=None)
+    assert (shown["Edges"], shown["Missing"]) == ([], ["n1", "n2"])
+
+
+async def test_denied_tcp_connections_are_not_also_counted_as_failed():
+    denied = EdgeMetrics("web", "db", "tcp", 1.0, Counts(61, failed=19, denied=61))
+    failing = EdgeMetrics("api", "db", "tcp", 1.0, Counts(10, failed=7, overflowed=7))
+    shown = await ask("/v1/mesh/traffic", signals=TrafficMetrics((denied, failing)))
+    rows = [(one["Failed"], one["Overflowed"], one["Denied"]) for one in (*shown["Edges"], *shown["Services"])]
+    assert rows == [(0, 0, 61), (7, 7, 0), (7, 7, 61)]
+
+
+async def test_external_hosts_are_shown_only_for_readable_callers():
+    keys = (EgressKey(name, "default", f"{name}.example", 443, "tls", "unlisted") for name in ("web", "api"))
+    signals = TrafficMetrics(egress=tuple(EgressRow(key, 1, 60.0) for key in keys))
+    shown = await ask("/v1/mesh/egress", rights=AclAuthorizer([Rule("service", "web", False, "read")]), signals=signals)
+    assert ([row["Host"] for row in shown["Hosts"]], shown["Missing"]) == (["web.example"], ["<hidden>"])
+    assert (await ask("/v1/mesh/egress", signals=TrafficMetrics()))["Missing"] == ["n1", "n2"]  # an older leader

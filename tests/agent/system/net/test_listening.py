@@ -1,0 +1,55 @@
+import os
+import socket
+
+import pytest
+
+from agent.cli.local.nftables import users_listening
+from agent.system.net import listening
+from agent.system.net.listening import Listener, listeners, without_listener
+
+
+def test_listening_sockets_are_read_from_the_kernel() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        assert Listener("127.0.0.1", port, os.getuid()) in set(listeners(socket.AF_INET))
+
+
+def test_only_local_addresses_without_a_listener_are_reported() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("0.0.0.0", 0)) as everywhere:
+        received = [("127.0.0.1", one.getsockname()[1]), ("127.0.0.2", everywhere.getsockname()[1])]
+        silent = ("127.0.0.2", one.getsockname()[1])
+        elsewhere = ("192.0.2.1", 80)
+        assert without_listener([*received, silent, elsewhere]) == {silent}
+
+
+def test_no_address_is_reported_when_the_kernel_lists_no_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(family: socket.AddressFamily) -> None:
+        raise OSError(1, "Operation not permitted")
+
+    monkeypatch.setattr(listening, "listeners", refuse)
+    assert without_listener([("127.0.0.1", 1)]) == frozenset()
+
+
+@pytest.mark.parametrize(
+    ("bound", "is_ipv6_only", "reached"),
+    [
+        ("::ffff:127.0.0.1", False, {"127.0.0.1"}),
+        ("::ffff:0.0.0.0", False, {"127.0.0.1", "127.0.0.2"}),
+        ("::", False, {"127.0.0.1", "127.0.0.2", "::1"}),
+        ("::", True, {"::1"}),
+        ("::1", False, {"::1"}),
+    ],
+)
+def test_an_ipv6_socket_listens_on_the_addresses_that_reach_it(
+    bound: str, is_ipv6_only: bool, reached: set[str]
+) -> None:
+    with socket.socket(socket.AF_INET6) as server:
+        server.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, is_ipv6_only)
+        server.bind((bound, 0))
+        server.listen()
+        port = server.getsockname()[1]
+        addresses = {"127.0.0.1", "127.0.0.2", "::1"}
+        for address in reached:
+            socket.create_connection((address, port), 5).close()
+        assert without_listener((one, port) for one in addresses) == {(one, port) for one in addresses - reached}
+        assert users_listening().get(port) == (os.getuid() if "127.0.0.1" in reached else None)
