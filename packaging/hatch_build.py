@@ -2,6 +2,14 @@
 
 The sources stay the only truth: an editable installation runs them, and so does a host without a compiler.
 MESH_COMPILE=1 in the environment makes a build fail that cannot compile, MESH_COMPILE=0 leaves compiling out.
+
+Compiling halves the instructions per request. `.ci/run compiled` tests the result. In a compiled module:
+
+- Define no msgspec Struct, and keep type annotations true at run time.
+- Derive from its classes only in another compiled module.
+- Annotate values that come from Trio, because the build does not see its types and would box them.
+- Do not rely on a comparison with None for a field that a later call changes.
+- Do not read a variable after a cancellable `with` block if it was set inside that block.
 """
 
 import contextlib

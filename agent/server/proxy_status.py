@@ -3,6 +3,9 @@
 An agent that is cut off cannot report that, but it is still alive in gossip. Each server therefore compares the gossip
 members with the subscription streams of all servers, and keeps its own record, which survives a change of leader.
 Agents send nothing for this at rest. The leader asks them about their proxies only when a caller wants the list.
+
+Servers find stale agents from TCP's acknowledgements of their heartbeats. A report from each of 5,000 agents would cost
+the leader hundreds of calls a second.
 """
 
 import logging

@@ -6,6 +6,8 @@ stays open for 3 ms per round and queues the rest for later rounds. Raft and gos
 
 Each kind of work has its own gate, so that a request does not queue behind thousands of handshakes or wake-ups. Pass
 the gate directly before the costly step, because work after the next `await` runs in a later round.
+
+Any code that can wake many tasks at once must use a gate.
 """
 
 import time

@@ -1,4 +1,7 @@
-"""The rules for callers from cluster peers. A listener denies every such caller that has no rule."""
+"""The rules for callers from cluster peers. A listener denies every such caller that has no rule.
+
+An export is such a rule, so removing it also denies open connections.
+"""
 
 from collections.abc import Collection, Sequence
 from typing import Final, Literal

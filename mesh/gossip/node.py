@@ -2,6 +2,9 @@
 
 The driver calls `start` once, then `receive_*` for input and `handle_timer` at `next_deadline()`. After each call it
 executes `take_outputs()`. Calls never block, and `now` (monotonic seconds) must never decrease.
+
+Peers that agree exchange a digest instead of their whole state. memberlist takes the digest for a small state, and
+responds with its own state.
 """
 
 import math

@@ -2,6 +2,8 @@
 
 A sidecar reads only its own scopes, so `scopes_of` may name too many but never too few. A resource of an unknown kind
 or shape is mesh-wide. Servers and agents of different versions must agree on the name of each scope.
+
+Servers derive the index from the stored entries, and all agents that need a scope share one query.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,7 @@
-"""The routes of a discovery chain for one port of its service, with a port chosen for every target."""
+"""The routes of a discovery chain for one port of its service, with a port chosen for every target.
+
+The agent resolves every port in a route, so workers match no service ports.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

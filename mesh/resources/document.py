@@ -1,4 +1,7 @@
-"""The stored form of resources: config entries of kind `resource`, named by kind, namespace and name."""
+"""The stored form of resources: config entries of kind `resource`, named by kind, namespace and name.
+
+Agents translate them. The state machine does not validate them, so servers of different versions agree.
+"""
 
 import msgspec
 

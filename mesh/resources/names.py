@@ -6,6 +6,9 @@ for the instances in that namespace. `mesh.traffic.service_resources` parses bot
 
 Kubernetes' services have qualified names. If `api_shop` is in the namespace `shop`, it is the target for `api` there,
 unless the service `api` is in that namespace too.
+
+ACLs, intentions, SPIFFE IDs and virtual IPs are all by name, so qualified names separate namespaces in each of them
+without a new format.
 """
 
 from collections.abc import Collection, Iterable, Mapping

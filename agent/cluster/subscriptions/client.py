@@ -1,4 +1,8 @@
-"""A client agent's subscription stream: the choice of a server, the connection, and reconnecting."""
+"""A client agent's subscription stream: the choice of a server, the connection, and reconnecting.
+
+The stream has a connection of its own. TCP then provides the backpressure, and a server can drop a slow subscriber
+without dropping that agent's writes.
+"""
 
 import hashlib
 import logging

@@ -1,4 +1,9 @@
-"""The one place that composes a listener's acceptor from the parts that its configuration names."""
+"""The one place that composes a listener's acceptor from the parts that its configuration names.
+
+An acceptor keeps its parts, connections and pools while its proxy, role, protocol and address stay the same. A new
+configuration updates the parts in place. Parts are plain classes with single inheritance, because mypyc calls their
+methods directly. Protocols and multiple inheritance would add a lookup to each call.
+"""
 
 import random
 from collections.abc import Callable

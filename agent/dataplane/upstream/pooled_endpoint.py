@@ -1,4 +1,9 @@
-"""The HTTP connections to one endpoint: assigning them to requests, queueing requests, and opening new ones."""
+"""The HTTP connections to one endpoint: assigning them to requests, queueing requests, and opening new ones.
+
+A request plans a TLS connection before it opens one, so in a burst most requests get a connection that another has
+released. The requests of CPU-heavy callers stay on the same connections, because the next sidecar can only schedule by
+connection.
+"""
 
 from typing import NamedTuple
 

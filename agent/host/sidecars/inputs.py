@@ -1,4 +1,9 @@
-"""The cluster state that this host's sidecars depend on. Each query has one watch, while any sidecar needs it."""
+"""The cluster state that this host's sidecars depend on. Each query has one watch, while any sidecar needs it.
+
+Config entries are watched by scope. The changes of all scopes are applied together, and after an outage only once every
+scope is current. That needs a subscription stream, so servers watch all entries by kind for their own sidecars. So does
+a client while a server is too old.
+"""
 
 import itertools
 import random

@@ -1,4 +1,8 @@
-"""The scopes of config entries (`mesh.model.scopes`) that a sidecar or a discovery chain needs."""
+"""The scopes of config entries (`mesh.model.scopes`) that a sidecar or a discovery chain needs.
+
+A sidecar needs the scopes of its service and its labels, and of every entry that its discovery chains look up. It keeps
+its previous configuration until all of them have arrived.
+"""
 
 from collections.abc import Iterable, Iterator
 

@@ -1,4 +1,7 @@
-"""A gRPC server for one HTTP/2 connection. Messages are bytes, and each call has a task of its own."""
+"""A gRPC server for one HTTP/2 connection. Messages are bytes, and each call has a task of its own.
+
+It runs on Mesh's HTTP/2 codec, because grpcio needs threads or asyncio.
+"""
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping

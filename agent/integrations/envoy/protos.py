@@ -1,4 +1,8 @@
-"""Envoy's protobuf types. They have a private pool, so that they cannot conflict with those of other packages."""
+"""Envoy's protobuf types. They have a private pool, so that they cannot conflict with those of other packages.
+
+They come from a generated descriptor set (`make descriptors`), because the package `xds-protos` overwrites files of
+other packages.
+"""
 
 import gzip
 from functools import cache

@@ -5,4 +5,7 @@
 - A node agent or a sidecar presents its service account token to the controller, and receives the workloads of its node
   or its pod, each with an ACL token for that workload alone. It registers them with the agent that it runs.
 - In node mode, a privileged process redirects each pod's traffic, and creates sockets in its network namespace.
+
+Nodes watch nothing in Kubernetes, so the API server's load does not grow with them. `mesh.kubernetes` has the same
+folders, and `charts/mesh` installs the programs.
 """

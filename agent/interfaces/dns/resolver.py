@@ -1,4 +1,7 @@
-"""The DNS resolver: decodes a query, looks up the records and encodes the response."""
+"""The DNS resolver: decodes a query, looks up the records and encodes the response.
+
+Responses are not cached, because every client would then get the same instance.
+"""
 
 import logging
 import random

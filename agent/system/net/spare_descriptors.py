@@ -2,6 +2,8 @@
 
 A spare is closed only for one call that has just failed, and is opened again as soon as a descriptor is free. Releasing
 all of them at once would hand them to whatever has used up the others.
+
+Code that an emergency action needs must open its files through `with_spares`.
 """
 
 import errno
