@@ -77,14 +77,18 @@ class RemoteTrust:
     async def _call_servers(self, call: Call[QueryResultT], timeout_s: float) -> QueryResultT:
         """Send the RPC call to the live servers with a CA-signed certificate in turn, and return the first response.
 
-        Raises the last error if no server responds.
+        A failure changes the preferred server, so that the long poll and the agent's other calls keep sharing one
+        connection. Raises the last error if no server responds.
         """
         failure: MeshError = Unreachable("no server has a certificate yet")
-        for server in self._certified_servers():
+        tried: set[str] = set()
+        while server := next((one for one in self._certified_servers() if one.node_id not in tried), None):
+            tried.add(server.node_id)
             try:
                 response = await self._pool.call(server.address, CALLS.encode(call), timeout_s=timeout_s)
                 return decode_result(call, response)
             except (Unreachable, OutcomeUnknown) as error:
+                self._servers.report_failure(server)
                 failure = error
         raise failure
 

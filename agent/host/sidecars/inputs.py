@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
+from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.chains import Chains, Outdated
 from agent.host.sidecars.registrations import Replaced
 from agent.host.sidecars.remote_reads import REMOTE_CLUSTERS, REMOTE_QUERIES, RemoteRead, awaits_import, with_result
@@ -23,6 +24,7 @@ from agent.host.sidecars.rule_index import RuleIndex
 from agent.host.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merge_entries, supports_scopes
 from agent.system.backoff import with_jitter
 from agent.system.turn import Turn
+from mesh.errors import MeshError
 from mesh.model.catalog import TERMINATING_KIND, Service, VirtualIp
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
@@ -126,7 +128,7 @@ class ClusterInputs:
         self._batch_moves = batch_moves
         self._moved: set[bytes] = set()  # queries for instances whose namespace is not in `chains` yet
         self._taken: list[tuple[ConfigEntry, ...]] = []  # the results that `chains` was built from
-        self._scope_failed = trio.Event()
+        self._scope_unknown = trio.Event()
         self._results: dict[bytes, tuple[ConfigEntry, ...]] = {}  # the non-empty results of entry queries
         self._arrived: set[bytes] = set()  # entry queries whose first result is not in `chains` yet
         self._interrupted: set[bytes] = set()  # scopes whose query has failed, so that their result may be outdated
@@ -350,6 +352,7 @@ class ClusterInputs:
                 has_result = watch.answer is not None
                 on_wait = answered if self._awaits_import(watch) else None  # other queries must not wait for an import
                 read = RemoteRead(self._backend, watch.query, self._rng, has_result=has_result, on_wait=on_wait)
+            read = partial(self._read_scope, read) if isinstance(watch.query, ListScopedEntries) else read
             read = partial(self._read_as_new, read) if isinstance(watch.query, _RULE_QUERIES) else read
             try:
                 with scope:
@@ -359,6 +362,17 @@ class ClusterInputs:
                 answered()
 
         nursery.start_soon(ask)
+
+    async def _read_scope(
+        self, read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]], options: ReadOptions
+    ) -> IndexedResult[object]:
+        """Read a scope, and note if a server is too old for it. An outage must not make every agent probe for that."""
+        try:
+            return await read(options)
+        except MeshError as error:
+            if is_unknown_to_server(error):
+                self._scope_unknown.set()
+            raise
 
     async def _read_as_new(
         self, read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]], options: ReadOptions
@@ -435,7 +449,6 @@ class ClusterInputs:
         self._to_read.set()
 
     def _interrupt(self, key: bytes, watch: _Watch) -> None:
-        self._scope_failed.set()
         if watch.answer is not None:
             self._interrupted.add(key)
             self._must_retry = True
@@ -519,8 +532,8 @@ class ClusterInputs:
             if self._by_kind:
                 await trio.sleep(with_jitter(OLDER_SERVERS_POLL_S, self._rng))
             else:
-                await self._scope_failed.wait()
-            self._scope_failed = trio.Event()
+                await self._scope_unknown.wait()
+            self._scope_unknown = trio.Event()
             supported = await supports_scopes(self._backend)
             if supported is not None and supported == self._by_kind:
                 self._switch(by_kind=not supported)

@@ -1,5 +1,6 @@
 """A client agent: which server it asks, and what it does when that one does not answer."""
 
+import math
 import random
 from contextlib import asynccontextmanager
 
@@ -7,13 +8,15 @@ import msgspec
 import pytest
 import trio
 
-from agent.cluster.gossip.servers import ServerList, parse_server
+from agent.cluster.gossip.servers import CERTIFIED, TLS_TAG, ServerList, parse_server
 from agent.cluster.state.backends.client import ClientBackend
 from agent.cluster.state.request_limits import CallRate
+from agent.cluster.trust import RemoteTrust
 from agent.common.rpc import RpcPool
 from agent.common.telemetry import Metrics
 from mesh.errors import LimitExceeded, NoLeader, OutcomeUnknown, Throttled, Unreachable
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft, MemberReaped
+from mesh.model.agent_tls import AgentTrust
 from mesh.model.command import Applied, KvSet
 from mesh.model.query import GetKv, ReadOptions
 from tests.support.agents.clusters import three_servers, until
@@ -45,6 +48,16 @@ async def test_a_client_keeps_using_one_server():
         for _ in range(5):
             await client.apply(KvSet("k"))
         assert [len(server.calls) for server in flaky] == [5, 0, 0]
+
+
+async def test_the_trust_poll_and_other_calls_fail_over_to_the_same_server():
+    async with client_of("die", "die", "busy") as (client, servers, flaky):
+        for number, server in enumerate(flaky):
+            plain = member(f"s{number}", server.port)
+            servers.handle_event(MemberJoined(msgspec.structs.replace(plain, tags={**plain.tags, TLS_TAG: CERTIFIED})))
+        with pytest.raises(LimitExceeded):
+            await RemoteTrust(servers, client._pool, "id-c1").next(AgentTrust(), math.inf)
+        assert servers.preferred().name == "s2"
 
 
 async def test_calls_and_writes_fail_over_from_a_server_that_is_draining():

@@ -33,6 +33,7 @@ class Link:
         self.is_old = is_old
         self.is_down = False
         self.received: list[str] = []
+        self.queries: set[str] = set()
         self._known: set[object] = set()
 
     def __getattr__(self, name):
@@ -42,6 +43,7 @@ class Link:
         return None
 
     async def read(self, query, options):
+        self.queries.add(repr(query))
         if self.is_down:
             self._known.clear()
             raise NoLeader("No cluster leader")
@@ -221,6 +223,17 @@ async def test_a_policy_that_moves_between_scopes_during_an_outage_stays_in_effe
         await settle(2 * WAIT_S)
         assert agent.served().outbound[0].protocol == "http"
         assert all(config.sidecars[0].inbound.intentions for config in agent.worker.configs)
+
+
+async def test_an_outage_causes_no_queries_besides_those_that_are_followed(autojump_clock, backend):
+    link = Link(backend)
+    async with running(Agent(link, WEB, WEB_PROXY)):
+        await settle(1)
+        followed = set(link.queries)
+        for is_down in (True, False):
+            link.is_down = is_down
+            await settle(2 * WAIT_S)
+        assert link.queries == followed
 
 
 async def test_an_agent_follows_all_entries_only_while_its_servers_are_too_old(autojump_clock, backend):
