@@ -4,9 +4,11 @@ import time
 from collections.abc import Callable
 from statistics import median
 
+from agent.cluster.subscriptions.views import UNUSED_S
 from benchmarks.fleet import meters, workload
 from benchmarks.fleet.cluster import Fleet, Member
 from benchmarks.fleet.meters import Cost
+from mesh.subscriptions.publisher import LINGER_S
 from tests.support.agents.processes import rss_mib, wait_until
 
 ROUNDS = 4
@@ -15,7 +17,7 @@ CURRENT_S = 120.0  # longest wait for agents to catch up
 HEARTBEAT_BYTES = 64  # heartbeats come in bursts, so a short measurement may include one
 AFTERMATH_S = 15.0  # for further elections and late reconnects to show
 DEPARTED = 20  # services that have left each agent
-SETTLE_S = 30.0
+RELEASE_S = 2 * UNUSED_S + LINGER_S  # until agents have unsubscribed from unused topics, and servers dropped them
 SNAPSHOTS_SENT = 'mesh_subscriptions_sent{kind="snapshots"}'
 
 UPDATES_SENT = 'mesh_subscriptions_sent{kind="updates"}'
@@ -117,7 +119,7 @@ def departed(fleet: Fleet, idle: Cost) -> bool:
     """Measure at rest again, after services have left each agent and the root has been rotated."""
     fleet.run_jobs(DEPARTED)
     fleet.rotate_root()
-    time.sleep(SETTLE_S)
+    time.sleep(RELEASE_S)
     cost = measure(fleet, lambda: time.sleep(idle.seconds))
     cpu, sent = sum(cost.cpu_s) / sum(idle.cpu_s), cost.sent / idle.sent
     return report(
