@@ -16,7 +16,7 @@ from mesh.envoy.routes import add_routes
 from mesh.envoy.telemetry import UNSERVED_FILTER, UNSERVED_MAPPER, logging_fields, logs_destination
 from mesh.envoy.tracing import tracing_fields
 from mesh.filters.cors.envoy import CORS_FILTER
-from mesh.filters.ext_authz.envoy import final_filters, route_tables
+from mesh.filters.ext_authz.envoy import early_mutations, final_filters, route_tables
 from mesh.filters.faults.envoy import FAULT_FILTER
 from mesh.filters.rate_limit.envoy import RATE_LIMIT, ROUTE_LIMIT_FILTER, http_rate_limit
 from mesh.proxy.app_unreachable import UNREACHED
@@ -26,6 +26,7 @@ from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.proxyconfig.listener import ListenerConfig
 
 CONNECTION_MANAGER: Final = "envoy.filters.network.http_connection_manager"
+EARLY_MUTATIONS: Final = "early_header_mutation_extensions"
 
 _ESCAPED_SLASHES: Final = {
     "keep": "KEEP_UNCHANGED",
@@ -95,8 +96,11 @@ def connection_manager(
     elif logs_destination(builder, config):
         fields["local_reply_config"] = {"mappers": [UNSERVED_MAPPER]}
         fields["http_filters"].insert(-1, UNSERVED_FILTER)
+    fields |= settings or {}
+    if early := early_mutations(config):  # first, so that the headers which the others add stay
+        fields[EARLY_MUTATIONS] = [*early, *fields.get(EARLY_MUTATIONS, ())]
     message = "filters.network.http_connection_manager.v3.HttpConnectionManager"
-    return extension(CONNECTION_MANAGER, message, {**fields, **(settings or {})})
+    return extension(CONNECTION_MANAGER, message, fields)
 
 
 def _routing_filters(builder: Builder, config: ListenerConfig) -> list[Json]:

@@ -9,7 +9,7 @@ from typing import Final
 from mesh.envoy.authorization.server_first import DELAYED_CONNECTION
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import GRPC_PREFIX, HTTP_OPTIONS, add_cluster
-from mesh.envoy.http import CONNECTION_MANAGER
+from mesh.envoy.http import CONNECTION_MANAGER, EARLY_MUTATIONS
 from mesh.envoy.listeners import CONNECTION_BALANCE, PUBLIC_LISTENER
 from mesh.envoy.options import UPSTREAM_OVERRIDES
 from mesh.envoy.override_json import NOT_APPLIED, fields_of, parse_override
@@ -22,7 +22,6 @@ from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 from mesh.proxyconfig.listener import ListenerConfig
 
 _ROUTING_FILTERS: Final = (ROUTE_LIMIT_FILTER, CORS_FILTER, FAULT_FILTER, "envoy.filters.http.router")
-_EARLY_MUTATIONS: Final = "early_header_mutation_extensions"
 _COMMON: Final = "common_http_protocol_options"
 _SAFE_CLOSE: Final = "http1_safe_max_connection_duration"
 _AGE: Final = "max_connection_duration"
@@ -134,9 +133,9 @@ def _secured_manager(network_filter: Json, generated: Json) -> Json:
         for one in map(fields_of, manager.get("upgrade_configs") or ())
     ]
     # These remove forged client certificate headers, and end the use of an expired certificate.
-    early = [*generated[_EARLY_MUTATIONS], *(manager.get(_EARLY_MUTATIONS) or ())]
+    early = [*generated[EARLY_MUTATIONS], *(manager.get(EARLY_MUTATIONS) or ())]
     common = {_AGE: generated[_COMMON][_AGE]}
-    guards = {_EARLY_MUTATIONS: early, _COMMON: common | fields_of(manager.get(_COMMON) or {}), _SAFE_CLOSE: True}
+    guards = {EARLY_MUTATIONS: early, _COMMON: common | fields_of(manager.get(_COMMON) or {}), _SAFE_CLOSE: True}
     return _with_settings(
         network_filter, {**paths, **guards, "http_filters": [*ours, *theirs], **set_fields(upgrade_configs=upgrades)}
     )

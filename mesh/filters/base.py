@@ -85,6 +85,7 @@ class Call:
     verdict: Verdict | None = None
     wait: Callable[[Resume], Pending | None] | None = None  # see `HttpFilter.on_request`
     awaited_bytes: int = 0  # `wait` starts when this much of the request's body, or its end, has arrived
+    awaited_s: float = 0.0  # unless 0, the request fails if that takes longer
     body: bytes = b""  # that part, for `wait`
     remaining: "tuple[HttpFilter, ...]" = ()  # the filters after the one that waits
     # Both run in the reverse order of the filters.

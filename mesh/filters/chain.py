@@ -10,7 +10,7 @@ import random
 from mesh.filters.access import AccessControl, AuthorizationFilter, JwtFilter
 from mesh.filters.base import Call, Callouts, HttpFilter
 from mesh.filters.cors.filter import CorsFilter
-from mesh.filters.ext_authz.filter import ExtAuthzFilter
+from mesh.filters.ext_authz.filter import ExtAuthzFilter, ReservedHeaderFilter
 from mesh.filters.faults.filter import FaultFilter
 from mesh.filters.headers.filter import ResponseHeaderFilter
 from mesh.filters.mirror.filter import MirrorFilter
@@ -26,6 +26,9 @@ def listener_filters(access: AccessControl | None, bucket: TokenBucket | None, c
     """Return the filters that every request of a listener passes. `mesh explain` has no `callouts`."""
     filters: list[HttpFilter] = []
     if access is not None:
+        # Before every check, so that one provider's omission does not remove what another has set.
+        if access.ext_authz:
+            filters.append(ReservedHeaderFilter([one.provider for one in access.ext_authz]))
         # First, as in Istio: a provider can turn a session cookie into a JWT, and cannot overrule the later filters.
         first = [one for one in access.ext_authz if not one.provider.after_routing]
         filters += [ExtAuthzFilter(one.provider, one.policies, callouts) for one in first]
@@ -65,9 +68,11 @@ def final_filters(access: AccessControl | None, rule: Rule | None, callouts: Cal
     # Last, as in Consul: a provider gets no request that is denied, over a limit or a CORS preflight.
     delegated = () if access is None or (rule is not None and rule.skips_ext_authz) else access.ext_authz
     providers = [one.provider for one in delegated if one.provider.after_routing]
+    filters: list[HttpFilter] = [ExtAuthzFilter(one, (), callouts) for one in providers]
+    # A rule removes headers only from its own requests, because the gateway's other routes may be another team's.
     if rule is not None and rule.ext_authz is not None:
-        providers.append(rule.ext_authz)
-    return tuple([ExtAuthzFilter(one, (), callouts) for one in providers])
+        filters += [ReservedHeaderFilter((rule.ext_authz,)), ExtAuthzFilter(rule.ext_authz, (), callouts)]
+    return tuple(filters)
 
 
 def run_filters(filters: Filters, call: Call) -> bool:

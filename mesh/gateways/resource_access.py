@@ -4,6 +4,9 @@ A team may write a resource if every service that it configures or routes to is 
 because a route sets its protocol, and calls it with the identity of a gateway or of other callers. The decision never
 uses the catalog, whose namespaces change after the write. It needs the permissions for both the new and the stored
 version.
+
+The provider of an ExternalAuth filter may also be one in the mesh-wide `extensionProviders`, which the team's CUSTOM
+policies can name too. Any other service would get requests of the team's choice with the gateway's identity.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -16,17 +19,19 @@ from msgspec.structs import replace
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.entries import ROUTING_KINDS, require_intentions_kept, services_named_in
 from mesh.errors import ConfigError, PermissionDenied
+from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.gateways.route_claims import ROUTE_PREFIXES, Claim, RouteClaims
 from mesh.model.acl import Resource
 from mesh.model.command import Command, ConfigEntrySet, EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.workload_identity import ACL_PREFIX, acl_name
 from mesh.names import ServiceRef, fold, qualified_name, split_qualified_name
-from mesh.resources.document import Document, document_of, entry_of
-from mesh.resources.gateway_api.backends import backend_references, is_service
+from mesh.resources.document import MESH_CONFIG, Document, document_of, entry_of
+from mesh.resources.gateway_api.backends import backend_references, is_hostname, is_service
 from mesh.resources.gateway_api.parents import ROUTE_KINDS, gateway_parents, service_parents
 from mesh.resources.istio.binding import RULE_FIELDS, applies_to_sidecars, bound_gateways
 from mesh.resources.istio.target_refs import target_services
+from mesh.resources.mesh_wide import workload_policies
 from mesh.resources.names import DEFAULT_NAMESPACE, ROOT_NAMESPACE, is_external_host, service_of
 from mesh.resources.translate import translate
 from mesh.resources.validity import SECURITY_KINDS
@@ -85,6 +90,7 @@ def require_resources(
             name, former = entry.name, stored.get(entry.key)
             had = _require_stored(rights, former, claims) if former is not None else set()
             wanted |= dict.fromkeys(_require_document(rights, _as_applied(entry), claims) - had, name)
+            _require_providers(stored, rights, document_of(entry))
             if len(wanted) > CLAIMS_MAX:
                 raise _NeedsOperator(f"the routes add more than {CLAIMS_MAX} host names; apply them in parts")
         for claim, other in claims.overlapping(wanted):
@@ -96,6 +102,43 @@ def require_resources(
                 )
     except (_NeedsOperator, ConfigError) as error:
         require_operator(rights, f"{name.replace('/', ' ', 1)}: {error}")
+
+
+def _require_providers(stored: Entries, rights: AclAuthorizer, route: Document) -> None:
+    """Require that the provider of each ExternalAuth filter is the team's own, or is shared."""
+    rules = route.table.tables("rules") if route.kind in ROUTE_KINDS else ()
+    filters = [one.table("externalAuth") for rule in rules for one in rule.tables("filters") if "externalAuth" in one]
+    if not filters:
+        return
+    settings = (one for one in stored.values() if one.kind == RESOURCE and one.name.startswith(f"{MESH_CONFIG}/"))
+    shared = workload_policies(map(document_of, sorted(settings, key=lambda one: one.create_index))).ext_authz
+    for given in filters:
+        backend = given.table("backendRef")
+        service = ServiceRef(
+            backend.text("name").rpartition(".")[2], fold(backend.text("namespace") or route.namespace)
+        )
+        if any(_is_provider(given, service.namespace, one) for one in shared):
+            continue
+        with suppress(PermissionDenied):  # its text would advise a permission that includes the provider's identity
+            if is_service(backend):
+                _require_service(rights.actual, "service", service)
+                continue
+        raise _NeedsOperator(
+            f"the authorization provider {backend.text('name')} is not shared; have an operator define it in the "
+            "mesh-wide extensionProviders, with this filter's protocol, port and path"
+        )
+
+
+def _is_provider(given: Table, namespace: str, provider: ExtAuthzProvider) -> bool:
+    """Return whether an ExternalAuth filter, whose backend is in `namespace`, calls a provider as it is defined."""
+    backend = given.table("backendRef")
+    if is_external_host(provider.service):
+        is_named = is_hostname(backend) and fold(backend.text("name")) == fold(provider.service)
+    else:
+        name, own = map(fold, service_of(provider.service, "service"))
+        is_named = is_service(backend) and (fold(backend.text("name")), namespace) == (name, own or DEFAULT_NAMESPACE)
+    called = given.text("protocol") == "GRPC", backend.integer("port"), given.table("http").text("path")
+    return is_named and called == (provider.is_grpc, provider.port, provider.path_prefix)
 
 
 def require_redirects(stored: Entries, rights: AclAuthorizer, written: Sequence[ConfigEntry]) -> None:
@@ -155,7 +198,8 @@ def _hops(entry: ConfigEntry) -> Mapping[str, tuple[str, ...]]:
         elif entry.kind == RESOURCE and entry.name.startswith(ROUTE_PREFIXES):
             with suppress(ConfigError):
                 route = document_of(entry)
-                sources, targets = list(_sources(route)), list(_catalog_names(filter(None, _services(route))))
+                called = filter(None, _services(route, with_providers=True))
+                sources, targets = list(_sources(route)), list(_catalog_names(called))
         cache["hops"] = dict.fromkeys(map(fold, sources), tuple(map(fold, targets)))
     return cache["hops"]
 
@@ -294,7 +338,7 @@ def _operator_field(document: Document) -> str:
     return ""
 
 
-def _services(document: Document) -> Iterator[ServiceRef | None]:
+def _services(document: Document, *, with_providers: bool = False) -> Iterator[ServiceRef | None]:
     """Yield the services that a resource configures or routes to, and None for each external host.
 
     A resource for its whole namespace has none.
@@ -308,7 +352,9 @@ def _services(document: Document) -> Iterator[ServiceRef | None]:
         app = dict(spec.table("selector").text_map("matchLabels")).get("app")
         yield from map(named, target_services(spec) or (() if app is None else (app,)))
     elif document.kind in ROUTE_KINDS:
-        backends = [backend for _keys, backend in backend_references(spec)]
+        backends = [
+            backend for keys, backend in backend_references(spec) if with_providers or "externalAuth" not in keys
+        ]
         if not all(map(is_service, (*service_parents(spec), *backends))):
             yield None
         yield from (named(one.text("name"), one.text("namespace")) for one in service_parents(spec))

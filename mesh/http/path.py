@@ -40,11 +40,13 @@ def _unescape_slash(match: re.Match[bytes]) -> bytes:
 
 
 def _remove_dot_segments(path: bytes) -> bytes:
+    """Also resolve `..;x`, as Envoy does: a servlet container drops a segment's parameters, and then sees `..`."""
     kept: list[bytes] = []
     segments = path.split(b"/")[1:]
     for position, segment in enumerate(segments):
-        if segment in (b".", b".."):
-            if segment == b"..":
+        name = segment.partition(b";")[0]
+        if name in (b".", b".."):
+            if name == b"..":
                 if not kept:
                     raise ProtocolError("the path uses .. to climb above the root")
                 kept.pop()
@@ -106,6 +108,8 @@ def normalize_rule(value: str) -> str:
     """
     if value.rpartition("/")[2] in (".", ".."):
         return value  # a prefix of a name, not a dot segment
+    if "/.;" in value or "/..;" in value:
+        return value  # it matches no request; resolving it would turn `/a/..;/*` into `/*`
     try:
         return normalize_path(value.encode()).decode()
     except (ProtocolError, UnicodeError):

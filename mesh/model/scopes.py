@@ -139,8 +139,6 @@ def _resource_scopes(resource: _Resource) -> Iterator[str]:
             if not kinds.isdisjoint(("ServiceEntry", "Hostname")):
                 spec = whole
                 yield SERVICE_ENTRIES
-            elif spec and resource.provider_spec:
-                spec = whole
             for name in (name for path in _NAME_PATHS for name in _strings(spec, path)):
                 yield service_scope(name)
                 yield service_scope(name.rpartition(".")[2])  # route tables read `a.b` as the subset a of b

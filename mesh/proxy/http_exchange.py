@@ -26,6 +26,7 @@ from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED, ends_w
 from mesh.proxy.interfaces import Attempt, Caller, Channel, Clock, Timer
 from mesh.proxy.relay import Relay
 from mesh.proxy.replies import (
+    BODY_OVERDUE,
     CONNECT_FAILED,
     CONNECT_TIMED_OUT,
     DENIED,
@@ -251,11 +252,11 @@ class Exchange(Attempt):
 
     __slots__ = (
         "_again", "_details", "_early_head", "_held", "_relay", "_request_trailers", "_retained", "_retained_bytes",
-        "_timer", "_waiting", "attempts", "awaited_bytes", "bytes_received", "bytes_sent", "channel", "context",
-        "decision", "delayed_until", "dispatcher", "far", "flags", "forwarded", "hosts_tried", "idle_s", "mirrors",
-        "near", "plan", "replayable", "reply_body", "request", "request_deadline", "request_ended", "request_ended_at",
-        "request_hash", "response_at", "response_head", "response_started", "sent_at", "spare_attempts", "started_at",
-        "status", "trailers", "tried", "upstream_failure", "wait",
+        "_timer", "_waiting", "attempts", "awaited_bytes", "awaited_s", "bytes_received", "bytes_sent", "channel",
+        "context", "decision", "delayed_until", "dispatcher", "far", "flags", "forwarded", "hosts_tried", "idle_s",
+        "mirrors", "near", "plan", "replayable", "reply_body", "request", "request_deadline", "request_ended",
+        "request_ended_at", "request_hash", "response_at", "response_head", "response_started", "sent_at",
+        "spare_attempts", "started_at", "status", "trailers", "tried", "upstream_failure", "wait",
     )  # fmt: skip
 
     def __init__(
@@ -314,6 +315,7 @@ class Exchange(Attempt):
         self.idle_s = plan.idle_s
         self.wait: Callable[[Exchange], Timer] | None = None  # starts the work of a filter, which ends with `resume`
         self.awaited_bytes = 0  # of the body, before `wait` is called
+        self.awaited_s = 0.0  # the time limit for those bytes, unless 0
         self._again: RetryAttempts | None = None
         self._held = False  # reading from the caller is paused
         self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
@@ -370,7 +372,7 @@ class Exchange(Attempt):
         self.plan, self.request, self.forwarded = decided.plan, decided.request, decided.forwarded
         self.decision, self.context, self.request_hash = decided.decision, decided.context, decided.request_hash
         self.idle_s, self.wait, self.awaited_bytes = decided.idle_s, decided.wait, decided.awaited_bytes
-        self.delayed_until = self.dispatcher.reactor.now
+        self.awaited_s, self.delayed_until = decided.awaited_s, self.dispatcher.reactor.now
         self._schedule(self.delayed_until)
 
     def _schedule(self, now: float) -> None:
@@ -385,6 +387,8 @@ class Exchange(Attempt):
             self.request_deadline = self.started_at + self.plan.call_s
         self.near.set_deadline(min(self.request_deadline, now + self.idle_s))
         if self.wait is not None:
+            if self.awaited_s:
+                self.pause(self.awaited_s, self._body_overdue)
             self._await_filter()
         elif delay_s > 0.0:
             self.pause(delay_s, self._start)
@@ -396,12 +400,17 @@ class Exchange(Attempt):
         if self.request_ended or self._retained_bytes >= self.awaited_bytes:
             assert self.wait is not None
             self.awaited_bytes = 0
+            if self._timer is not None:
+                self._timer.cancel()
             self._timer = self.wait(self)
         elif self._held:
             self._held = False
             self.near.resume_reading()
         elif self.request.expects_continue and not self.bytes_received:
             self.informational(ResponseHead(100))
+
+    def _body_overdue(self) -> None:
+        self.fail(BODY_OVERDUE)
 
     def _start(self) -> None:
         response = self.plan.answer

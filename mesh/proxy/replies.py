@@ -93,6 +93,7 @@ TRY_TIMED_OUT = Reply(
     504, b"upstream request timeout", "UT", (), "upstream_per_try_timeout", grpc_status=DEADLINE_EXCEEDED
 )
 # The request is incomplete. gRPC would map 408 to UNKNOWN, but all other idle timeouts are UNAVAILABLE.
+BODY_OVERDUE = Reply(408, b"the body did not arrive in time for authorization", "SI", (), "request_body_timeout")
 REQUEST_IDLE = Reply(408, b"stream timeout", "SI", (), "stream_idle_timeout", grpc_status=UNAVAILABLE)
 RESPONSE_IDLE = Reply(504, b"stream timeout", "SI", (), "stream_idle_timeout")
 NO_ROUTE = Reply(404, b"", "NR", (), "route_not_found")

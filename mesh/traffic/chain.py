@@ -252,24 +252,17 @@ class _Compiler:
         routes = self._own.routes
         table = routes.table
         if not routes.uses_router:
-            graph = self._name_routed(table)
+            graph = self._name_targets(target_names(table))
             chain = Chain(self._service, graph.protocol, self._targets[self._end(graph, graph.start)])
         else:
             chain = self._compiled(compile_graph(self._service, self._config, datacenter=self._called))
             if not table.hosts:
                 return replace(chain, routes=replace(table, hosts=chain.routes.hosts, name=chain.routes.name))
-            self._name_routed(table)
+            self._name_targets(target_names(table))
             last = chain.routes.hosts[0].rules if chain.routes.hosts else (forward_all(chain.target.name),)
             table = prepend_rules(replace(table, hosts=()), (*table.hosts[0].rules, *last), self._service)
         check_routes(table, self._targets.keys())
         return replace(chain, routes=table, service_ports=routes.service_ports)
-
-    def _name_routed(self, table: RouteTable) -> Graph:
-        """Resolve the targets of a table. An authorization service need not have the protocol of the others."""
-        asked = dict.fromkeys(rule.ext_authz.target for host in table.hosts for rule in host.rules if rule.ext_authz)
-        for name in asked:
-            self._name_targets((name,), start=name.rpartition(".")[2])
-        return self._name_targets(name for name in target_names(table) if name not in asked)
 
     def _name_targets(self, names: Iterable[str], start: str = "") -> Graph:
         """Resolve target names (`service` or `subset.service`) and add each to the chain's targets under that name.

@@ -21,7 +21,18 @@ from tests.support.gateways.gateway_agent import WAIT_S, gateway_mesh, listens
 from tests.support.gateways.istio_gateways import SELECTOR, gateway, prefix, routes, to
 from tests.support.host.loopback import loopback_address
 from tests.support.host.needs import needs
-from tests.support.resources.ext_authz import AUTHZ, GRPC, checked_route, custom, extension, external_auth, providers
+from tests.support.resources.ext_authz import (
+    AUTHZ,
+    EDGE,
+    ESCAPING_PATHS,
+    GRPC,
+    checked_route,
+    custom,
+    custom_except,
+    extension,
+    external_auth,
+    providers,
+)
 
 pytestmark = run_on(WORKERS, GATEWAY, BOTH)
 
@@ -86,16 +97,17 @@ def mesh(tmp_path_factory, proxies):
         for name in ("edge", "ingress"):
             proxies.start_gateway(mesh.agent, name)
         proxies.start([(mesh.agent, "web")], [(mesh.agent, "api")])
+        mesh.wait(gateway="web")
         mesh.places = {WORKERS: ("ingress", "api"), GATEWAY: ("ingress",), BOTH: ("api",)}[proxies.name]
-        mesh.callers = {WORKERS: ("edge", "web"), GATEWAY: ("edge",), BOTH: ("web",)}[proxies.name]
+        mesh.gateways = () if proxies.name == BOTH else ("edge",)
         yield mesh
         mesh.provider.server.stop(0)
 
 
 @contextmanager
-def protected(mesh, place, settings, *, until):
+def protected(mesh, place, settings, *, until, policy=None):
     """Ask the provider about /admin at the gateway or at the sidecar. `until` is its status without credentials."""
-    policy = custom("/admin*", app=place)
+    policy = policy or custom("/admin*", app=place)
     mesh.apply(settings, policy)
     try:
         mesh.wait(path="/admin", until=until)
@@ -162,48 +174,120 @@ def test_a_gateway_checks_a_request_that_has_no_route(mesh):
 
 
 @contextmanager
-def routed(mesh, caller, *filters, until):
-    """Give /admin these filters at the Gateway `edge` or in the sidecar of `web`."""
-    parent = {"name": "edge"} if caller == "edge" else None
-    mesh.apply(checked_route(*filters, parent=parent))
+def routed(mesh, name, *filters, until):
+    """Give /admin these filters at a Gateway."""
+    mesh.apply(checked_route(*filters, parent=EDGE))
     try:
-        mesh.wait(path="/admin", gateway=caller, until=until)
+        mesh.wait(path="/admin", gateway=name, until=until)
         yield
     finally:
-        mesh.apply(checked_route(parent=parent), method="DELETE")
-        mesh.wait(
-            path="/admin", gateway=caller, until=404 if parent else lambda one: "x-user" not in one.body and one.backend
-        )
+        mesh.apply(checked_route(parent=EDGE), method="DELETE")
+        mesh.wait(path="/admin", gateway=name, until=404)
 
 
 def test_a_rule_calls_a_grpc_provider(mesh):
     check = external_auth("GRPC", grpc={"allowedHeaders": ["Authorization"]}, forwardBody={"maxSize": 4})
-    for caller in mesh.callers:
-        with routed(mesh, caller, check, until=401):
-            assert (post(mesh, b"12345", caller), post(mesh, b"1234", caller)) == (413, 200)
+    for name in mesh.gateways:
+        with routed(mesh, name, check, until=401):
+            assert (post(mesh, b"12345", name), post(mesh, b"1234", name)) == (413, 200)
             asked = mesh.provider.checks[-1].request.http
             assert (asked.body, set(asked.headers)) == ("1234", {"authorization", "x-envoy-auth-partial-body"})
-            statuses = [mesh.request(path="/admin", gateway=caller, headers={"authorization": "fail"}).status]
-            assert [*statuses, mesh.request(gateway=caller).status] == [403, 200]
+            statuses = [mesh.request(path="/admin", gateway=name, headers={"authorization": "fail"}).status]
+            assert [*statuses, mesh.request(gateway=name).status] == [403, 200]
 
 
 def test_a_rule_copies_all_headers_of_an_approval_but_its_framing(mesh):
-    for caller in mesh.callers:
+    for name in mesh.gateways:
         check = external_auth(name="echo", http={"allowedHeaders": ["x-status"]})
-        with routed(mesh, caller, check, until=lambda one: "echo" in one.body):
-            headers = mesh.request(path="/admin", gateway=caller).received["headers"]
-            assert (headers["x-backend"], headers.get("content-length", "0")) == ("echo", "0")
-            denied = mesh.request(path="/admin", gateway=caller, headers={"x-status": "401"})
+        with routed(mesh, name, check, until=lambda one: "echo" in one.body):
+            headers = mesh.request(path="/admin", gateway=name, headers={"x-own": "a"}).received["headers"]
+            assert (headers["x-backend"], headers.get("content-length", "0"), headers["x-own"]) == ("echo", "0", "a")
+            denied = mesh.request(path="/admin", gateway=name, headers={"x-status": "401"})
             assert (denied.status, denied.backend) == (401, "echo")
 
 
+def test_a_rule_sends_and_passes_on_only_the_listed_headers(mesh):
+    lists = {"path": "/check", "allowedHeaders": ["X-Status"], "allowedResponseHeaders": ["x-user"]}
+    for name in mesh.gateways:
+        with routed(mesh, name, external_auth(name="echo", http=lists), until=200):
+            sent = {"x-user": "forged", "x-other": "own"}
+            check = mesh.request(path="/admin", gateway=name, headers=sent | {"x-status": "401"}).received
+            assert (check["path"], "x-other" in check["headers"]) == ("/check/admin", False)
+            for path, kept in (("/admin", {"x-other"}), ("/", {"x-other", "x-user"})):
+                headers = mesh.request(path=path, gateway=name, headers=sent).received["headers"]
+                assert headers.keys() & {*sent, "x-backend"} == kept
+
+
+def test_a_rule_calls_its_provider_after_cors_and_before_it_redirects(mesh):
+    origin = {"origin": "https://a.example"}
+    cors = {"type": "CORS", "cors": {"allowOrigins": [origin["origin"]], "allowMethods": ["PUT"]}}
+    redirect = {"type": "RequestRedirect", "requestRedirect": {"hostname": "a.example"}}
+    redirecting = checked_route(external_auth("GRPC"), redirect, parent=EDGE)
+    del redirecting["spec"]["rules"][0]["backendRefs"]
+    for name in mesh.gateways:
+        with routed(mesh, name, external_auth("GRPC"), cors, until=401):
+            preflight = origin | {"access-control-request-method": "PUT"}
+            assert mesh.request(path="/admin", gateway=name, headers=preflight, method="OPTIONS").status == 200
+            denied = mesh.request(path="/admin", gateway=name, headers=origin)
+            assert (denied.status, denied.headers["access-control-allow-origin"]) == (401, origin["origin"])
+            mesh.apply(redirecting)
+            mesh.wait(path="/admin", gateway=name, headers={"authorization": "ann"}, until=302)
+            assert mesh.request(path="/admin", gateway=name).status == 401
+
+
+def test_a_caller_cannot_set_the_headers_that_a_provider_passes_on(mesh):
+    listed = ["x-backend", "x-auth-*", "*-id", "*y", "authorization", "co*"]
+    settings = providers(
+        service="echo", headersToUpstreamOnAllow=listed, includeRequestHeadersInCheck=["x-status"], failOpen=True
+    )
+    own = dict.fromkeys(("authorization", "cookie", "x-other"), "own")
+    for place in mesh.places:
+        names = ["x-backend", "x-auth-email", "user-id", "color"]
+        if place == "api":  # a gateway rejects or removes these anyway
+            names += ("x_backend", "x_auth-email", "x-envoy-auth-failure-mode-allowed")
+        with protected(mesh, place, settings, until=lambda one: "echo" in one.body):
+            for path, status in (("/admin", "200"), ("/admin", "500"), ("/public", "200")):
+                sent = dict.fromkeys(names, "forged") | own | {"x-status": status}
+                response = mesh.request(path=path, headers=sent, gateway="web" if place == "api" else "ingress")
+                assert (response.backend, "forged" in response.body) == ("api", False), response
+                assert response.received["headers"].items() >= own.items()
+                assert place == "api" or "x-request-id" in response.received["headers"]
+
+
+def test_a_sidecar_removes_the_other_spelling_of_a_grpc_providers_header(mesh):
+    if "api" in mesh.places:
+        with protected(mesh, "api", providers(GRPC), until=401):
+            response = mesh.request(path="/admin", gateway="web", headers={"authorization": "ann", "x_user": "forged"})
+            assert (response.received["headers"]["x-user"], "forged" in response.body) == ("ann", False)
+
+
+def test_a_path_cannot_leave_an_exception_unchecked(mesh):
+    if "api" in mesh.places:
+        with protected(mesh, "api", providers(GRPC), until=401, policy=custom_except("/open/*")):
+            statuses = {path: mesh.request(path=path, gateway="web").status for path in ESCAPING_PATHS}
+            assert statuses == dict.fromkeys(ESCAPING_PATHS, 401)
+            assert mesh.request(path="/open/a%2Fb..c", gateway="web").status == 200
+
+
+def test_apply_analyze_and_check_report_an_extension_for_another_type_of_proxy(mesh, tmp_path):
+    if mesh.gateways and "api" in mesh.places:
+        file = tmp_path / "edge.json"
+        file.write_text(json.dumps(extension("edge")))
+        try:
+            assert "set ProxyType to api-gateway" in mesh.command("apply", "-f", str(file))
+            for command, status in ((("analyze",), 2), (("check", "-strict"), 1)):
+                assert "ProxyType selects other proxies" in mesh.command(*command, status=status)
+        finally:
+            mesh.apply(extension("edge"), method="DELETE")
+
+
 def test_an_open_connection_is_never_unchecked_after_a_rule_gets_a_provider(mesh):
-    for caller in mesh.callers:
-        connection = http.client.HTTPConnection(mesh.addresses[caller], mesh.port(80), WAIT_S)
-        with routed(mesh, caller, until=200), closing(connection):
+    for name in mesh.gateways:
+        connection = http.client.HTTPConnection(mesh.addresses[name], mesh.port(80), WAIT_S)
+        with routed(mesh, name, until=200), closing(connection):
             assert status_on(connection) == 200
-            mesh.apply(checked_route(external_auth("GRPC"), parent={"name": "edge"} if caller == "edge" else None))
-            mesh.wait(path="/admin", gateway=caller, until=401)
+            mesh.apply(checked_route(external_auth("GRPC"), parent=EDGE))
+            mesh.wait(path="/admin", gateway=name, until=401)
             assert status_on(connection) in (401, 403)
 
 
@@ -224,7 +308,7 @@ def test_consuls_extension_checks_the_requests_of_a_sidecar(mesh):
 
 
 def test_consuls_api_gateway_checks_the_rules_that_do_not_opt_out(mesh):
-    if "edge" not in mesh.callers:
+    if "edge" not in mesh.gateways:
         return
     rule, edge = consul_gateways.rule, consul_gateways.api_gateway()
     switched = (rule("api", path, ExtAuthz={"Enabled": on}) for path, on in (("/on", True), ("/off", False)))

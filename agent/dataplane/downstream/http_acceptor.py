@@ -215,6 +215,7 @@ class HttpAcceptor(BaseAcceptor):
         if call.wait is not None:
             exchange.wait = partial(self._wait, accepted, call, routed, with_body=call.awaited_bytes > 0)
             exchange.awaited_bytes, call.awaited_bytes = call.awaited_bytes, 0
+            exchange.awaited_s, call.awaited_s = call.awaited_s, 0.0
         return exchange
 
     def _loggable(self, request: RequestHead) -> RequestHead:

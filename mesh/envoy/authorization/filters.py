@@ -19,7 +19,7 @@ from mesh.envoy.builder import Builder
 from mesh.envoy.proto import discovered_filter, set_fields, typed_config
 from mesh.envoy.resources import Approximation, Json
 from mesh.envoy.tls import add_restricted_roots
-from mesh.filters.ext_authz.envoy import ext_authz_filters
+from mesh.filters.ext_authz.envoy import ext_authz_filters, needs_check
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 
 DEFAULT_RULE: Final = "none"  # the name of the RBAC policy that stands for the default policy
@@ -94,7 +94,8 @@ def _configurations(
     requests = RequestConditions(approximations, jwt_headers | taken, is_edge=is_edge, addresses=addresses)
     of_rules = Denials(config, callers, requests, http=http)
     denials = list(of_rules)
-    marks = [_deny_rules([Denial(one.provider.name, of_rules.matching(one.policies))]) for one in config.ext_authz]
+    checked = (Denial(one.provider.name, needs_check(of_rules.matching(one.policies))) for one in config.ext_authz)
+    marks = [_deny_rules([one]) for one in checked]
     denials.append(Denial("unverified JWT", unverified_jwt(tokens, requests)))
     if is_strict:  # plaintext connections of a formerly permissive listener stay open while they drain
         denials.append(Denial("mTLS is required", negation(callers.has_certificate)))

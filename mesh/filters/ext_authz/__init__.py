@@ -11,7 +11,7 @@
 """
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 import msgspec
@@ -23,6 +23,14 @@ CONSUL_EXTENSION: Final = "builtin/ext-authz"
 TIMEOUT_S: Final = 10.0  # with Istio's default of 10 minutes, a hung provider would hold every request
 BODY_BYTES_MAX: Final = 1024 * 1024  # of a request's body in a check, which the proxy holds in memory
 PATH_PREFIX: Final = re.compile(r"(?:/(?:[-A-Za-z0-9/._~!$&'()*+,;=:@]|%[0-9a-fA-F]{2})*)?")
+# `..` beside an escaped slash, which normalization keeps by default. An application that decodes it could leave a
+# policy's exceptions, so such a request is always checked.
+HIDDEN_TRAVERSAL: Final = r"(?i)^.*(?:/|%2f|%5c)(?:\.|%2e){2}(?:(?:/|%2f|%5c|;|%3b).*)?$"
+# The credentials that a provider reads, and the proxies' own headers. These are never among the `reserved_headers`.
+NEVER_RESERVED: Final = (
+    "authorization", "cookie", "x-forwarded-for", "x-forwarded-host", "x-forwarded-port", "x-forwarded-proto",
+    "x-request-id",
+)  # fmt: skip
 
 
 class ExtAuthzProvider(msgspec.Struct, frozen=True):
@@ -72,6 +80,15 @@ class ExtAuthzProvider(msgspec.Struct, frozen=True):
 def target_name(provider: str) -> str:
     """Return the name for the target of a listener's provider, which no route can have."""
     return f"{provider}:ext_authz"
+
+
+def reserved_headers(providers: Iterable[ExtAuthzProvider]) -> list[str]:
+    """Return the names and patterns of the headers that a caller must not set, with `-` for `_`.
+
+    An application trusts them as the provider's, also if the provider omits them, fails, or is not asked.
+    """
+    listed = {name.replace("_", "-") for one in providers for name in one.upstream_headers if name != "*"}
+    return sorted(listed | {"x-envoy-auth-failure-mode-allowed"})
 
 
 def is_header_pattern(name: str) -> bool:

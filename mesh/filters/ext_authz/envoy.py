@@ -14,13 +14,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.envoy.authorization.claims import has_metadata
-from mesh.envoy.authorization.logic import Condition, split_wildcard
+from mesh.envoy.authorization.logic import Condition, all_but, any_of, enclosing_pattern, literal, regex, split_wildcard
 from mesh.envoy.builder import Builder
 from mesh.envoy.clusters import Destination, add_cluster
 from mesh.envoy.operators import envoy_format
 from mesh.envoy.proto import ERROR_STATUSES, discovered_filter, duration, extension, set_fields, typed_config
 from mesh.envoy.resources import Json
-from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz import HIDDEN_TRAVERSAL, NEVER_RESERVED, ExtAuthzProvider, reserved_headers
 from mesh.filters.headers.edits import PROTECTED
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
@@ -28,6 +28,10 @@ from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
 _RBAC: Final = "filters.http.rbac.v3.RBAC"
 _EXT_AUTHZ: Final = "filters.http.ext_authz.v3.ExtAuthz"
 _OF_RULES: Final = "mesh.ext_authz"
+_HEADERS_OF_RULES: Final = "mesh.ext_authz_headers"
+_HEADER_MUTATION: Final = "filters.http.header_mutation.v3.HeaderMutation"
+_PSEUDO_HEADERS: Final = (":authority", ":method", ":path", ":protocol", ":scheme")
+_NOT_REMOVED: Final = (*_PSEUDO_HEADERS, *NEVER_RESERVED, *(name.decode() for name in PROTECTED))
 _MUTATION_RULES: Final[Json] = {
     "disallow_system": True,
     "allow_envoy": True,
@@ -43,6 +47,33 @@ def is_checked(provider: str) -> Condition:
     """Return the condition that the provider has been asked about a request."""
     key = f"{_mark_prefix(provider)}shadow_effective_policy_id"
     return has_metadata("envoy.filters.http.rbac", (key,), {"string_match": {"exact": provider}})
+
+
+def needs_check(matching: Condition) -> Condition:
+    """Return the condition that a provider is asked about a request, given that its policies match."""
+    return any_of((matching, {"url_path": {"path": regex(HIDDEN_TRAVERSAL)}}))
+
+
+def early_mutations(config: ListenerConfig) -> list[Json]:
+    """Return the extensions that remove the reserved headers of a listener's providers, before routing."""
+    providers, kind = _providers(config), "http.early_header_mutation.header_mutation.v3.HeaderMutation"
+    return [extension("ext_authz_headers", kind, {"mutations": _removals(providers)})] if providers else []
+
+
+def _removals(providers: Iterable[ExtAuthzProvider]) -> list[Json]:
+    """Return the mutations that remove reserved headers.
+
+    Envoy cannot remove the other spellings of the headers that a provider sets, so every name with `_` is removed too.
+    """
+    patterns = [".*_.*"]
+    for kind, text in map(split_wildcard, reserved_headers(providers)):
+        if kind == "exact":
+            patterns += () if text in _NOT_REMOVED else (literal(text),)
+            continue
+        has, rest = (str.startswith, str.removeprefix) if kind == "prefix" else (str.endswith, str.removesuffix)
+        others = all_but(sorted(rest(name, text) for name in _NOT_REMOVED if has(name, text)))
+        patterns.append(enclosing_pattern(kind, literal(text), f"(?:{others})"))
+    return [{"remove_on_match": {"key_matcher": regex("|".join(patterns))}}]
 
 
 def ext_authz_filters(builder: Builder, name: str, config: ListenerConfig, marks: Sequence[Json | None]) -> list[Json]:
@@ -64,6 +95,7 @@ def final_filters(builder: Builder, config: ListenerConfig) -> list[Json]:
     if _rules_use_provider(config.router.routes):
         composite = extension("composite", "filters.http.composite.v3.Composite")
         fields = {"extension_config": composite}
+        filters.append(extension(_HEADERS_OF_RULES, _HEADER_MUTATION))
         filters.append(extension(_OF_RULES, "common.matching.v3.ExtensionWithMatcher", fields))
     return filters
 
@@ -73,9 +105,9 @@ def rule_settings(builder: Builder, config: ListenerConfig, rule: Rule, clusters
     skipped = [one for one in _providers(config) if one.after_routing] if rule.skips_ext_authz else []
     settings = {_filter_name(one): typed_config(f"{_EXT_AUTHZ}PerRoute", {"disabled": True}) for one in skipped}
     if (provider := rule.ext_authz) is not None:
-        target, cluster, _for_grpc = clusters[provider.target]
-        if provider.is_grpc:  # a check has no caller whose protocol the cluster could follow
-            cluster = add_cluster(builder, replace(target, http2="always"), _without_routes(config))
+        _target, cluster, _for_grpc = clusters[provider.target]
+        removals = {"mutations": {"request_mutations": _removals((provider,))}}
+        settings[_HEADERS_OF_RULES] = typed_config(f"{_HEADER_MUTATION}PerRoute", removals)
         run = {"typed_config": extension("ext_authz", _EXT_AUTHZ, _check(builder, provider, cluster))}
         action = extension("ext_authz", "filters.http.composite.v3.ExecuteFilterAction", run)
         matcher = {"xds_matcher": {"on_no_match": {"action": action}}}

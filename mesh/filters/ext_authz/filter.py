@@ -1,5 +1,7 @@
 """The filter that asks a provider about a request, and applies its decision."""
 
+import re
+from collections.abc import Iterable
 from functools import partial
 from typing import Final
 from urllib.parse import quote_from_bytes, unquote_to_bytes
@@ -10,7 +12,7 @@ from mesh.authz.verdict import Verdict
 from mesh.errors import ConfigError, ProtocolError
 from mesh.filters.access import with_origin
 from mesh.filters.base import Call, Callouts, HttpFilter, Outcome, Pending, Resume
-from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz import HIDDEN_TRAVERSAL, NEVER_RESERVED, ExtAuthzProvider, reserved_headers
 from mesh.filters.ext_authz.decision import ADD_IF_ABSENT, APPEND, OVERWRITE_IF_PRESENT, Decision, denial
 from mesh.filters.ext_authz.grpc import check_head, check_request, check_response
 from mesh.filters.headers import HeaderEdits
@@ -28,6 +30,8 @@ _PARTIAL_BODY: Final = b"x-envoy-auth-partial-body"
 _TO_REMOVE: Final = b"x-envoy-auth-headers-to-remove"
 # A caller's own x-forwarded-client-cert is among these, and has not been replaced yet.
 _NOT_COPIED: Final = PROTECTED | {_PARTIAL_BODY, _TO_REMOVE}
+_NOT_REMOVED: Final = PROTECTED | {name.encode() for name in NEVER_RESERVED}
+_HIDDEN_TRAVERSAL: Final = re.compile(HIDDEN_TRAVERSAL.encode())
 _IN_QUERY: Final = "%!$'()*+,/:;?@"  # a provider's parameters may be escaped already
 
 
@@ -44,6 +48,22 @@ class _Names:
 
     def has(self, name: bytes) -> bool:
         return name in self._exact or name.startswith(self._prefixes) or name.endswith(self._suffixes)
+
+
+class ReservedHeaderFilter(HttpFilter):
+    """The filter that removes the caller's copies of the headers that these providers pass to the application."""
+
+    def __init__(self, providers: Iterable[ExtAuthzProvider]) -> None:
+        self._reserved = _Names(*reserved_headers(providers))
+
+    def on_request(self, call: Call) -> bool:
+        names = [name.replace(b"_", b"-") for name, _ in call.forwarded.headers]
+        forged = {name for name in names if name not in _NOT_REMOVED and self._reserved.has(name)}
+        if forged:
+            decision = Decision()
+            decision.removed = forged
+            _apply_to_call(call, decision)
+        return True
 
 
 class ExtAuthzFilter(HttpFilter):
@@ -72,7 +92,9 @@ class ExtAuthzFilter(HttpFilter):
 
     def _matches(self, call: Call) -> bool:
         policies = self._policies
-        return policies is None or not policies.decide(with_origin(call.request, call.connection), _UNMATCHED).allowed
+        if policies is None or _HIDDEN_TRAVERSAL.match(call.request.path):
+            return True
+        return not policies.decide(with_origin(call.request, call.connection), _UNMATCHED).allowed
 
     def on_request(self, call: Call) -> bool:
         if not self._matches(call):
@@ -80,6 +102,8 @@ class ExtAuthzFilter(HttpFilter):
         limit = 0 if call.request.upgrade else self._provider.body_bytes_max
         if not (limit and self._rejects_body(call, call.request.content_length or 0)):
             call.awaited_bytes = limit + 1 if limit else 0  # one more shows that the body is longer
+            if (call.request.header(b"content-type") or b"").startswith(b"application/grpc"):
+                call.awaited_s = self._provider.timeout_s  # a stream's client may wait for a response first
             call.wait = partial(self._check, call)
         return False
 
@@ -179,12 +203,13 @@ class ExtAuthzFilter(HttpFilter):
         if decision.reply is not None:
             call.reply, call.decision = decision.reply, f"denied: the authorization provider {self._provider.name}"
             return
-        call.request, call.forwarded = (
-            _apply_approval(call.request, decision),
-            _apply_approval(call.forwarded, decision),
-        )
-        if decision.response_edits:
-            call.header_hooks += (partial(_changed_response, decision),)
+        _apply_to_call(call, decision)
+
+
+def _apply_to_call(call: Call, decision: Decision) -> None:
+    call.request, call.forwarded = _apply_approval(call.request, decision), _apply_approval(call.forwarded, decision)
+    if decision.response_edits:
+        call.header_hooks += (partial(_changed_response, decision),)
 
 
 def _apply_approval(request: RequestHead, decision: Decision) -> RequestHead:

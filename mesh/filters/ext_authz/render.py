@@ -28,7 +28,7 @@ def _used_providers(workload: WorkloadConfig) -> list[str]:
 
 def provider_labels(config: EffectiveConfig, workload: WorkloadConfig) -> Iterator[str]:
     """Yield the targets that a gateway must resolve for its providers."""
-    return (_label(one, config) for one in workload.ext_authz if one.service)
+    return (provider_label(one, config) for one in workload.ext_authz if one.service)
 
 
 def grpc_targets(table: RouteTable) -> set[str]:
@@ -37,7 +37,7 @@ def grpc_targets(table: RouteTable) -> set[str]:
     return {one.target for one in requested if one is not None and one.is_grpc}
 
 
-def _label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:
+def provider_label(provider: ExtAuthzProvider, config: EffectiveConfig) -> str:
     """Return the name by which routes would refer to the provider's service or external host."""
     if is_external_host(provider.service):
         return host_label(provider.service)
@@ -89,7 +89,7 @@ def _target(
     if provider is None:
         raise ConfigError("it is not defined in the mesh-wide extensionProviders, or its definition is invalid")
     if provider.service:
-        target = target_of(_label(provider, config), provider.port)
+        target = target_of(provider_label(provider, config), provider.port)
     else:
         endpoint = EndpointConfig(f"127.0.0.1:{provider.port}", "127.0.0.1", provider.port)
         owner = own_service if provider.name.startswith("service-defaults.") else ""  # the others are an operator's

@@ -234,7 +234,6 @@ def _merge_branches(match: RouteMatch, branches: Sequence[_Branch]) -> Rule:
         cors=_single_value("CORS policies", (rule.cors for rule in rules)),
         rate_limit=_single_value("rate limits", (rule.rate_limit for rule in rules)),
         mirror_keeps_host=any(rule.mirror_keeps_host for rule in rules),
-        ext_authz=_single_value("ExternalAuth filters", (rule.ext_authz for rule in rules)),
     )
 
 

@@ -127,7 +127,8 @@ class Ledger:
         for one in wanted.candidates:
             if stored and stored.meta.get(VERSION_KEY) == one.version:
                 return
-            if stored and one.is_fallback and FALLBACK_KEY not in stored.meta:
+            # A route has a fallback only for ExternalAuth, so its last valid version would not check requests.
+            if stored and one.is_fallback and FALLBACK_KEY not in stored.meta and wanted.origin.kind != "HTTPRoute":
                 return  # the last valid version stays
             change = Change(*wanted.entry, one.manifest, _meta(wanted, one))
             yield change

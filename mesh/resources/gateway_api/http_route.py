@@ -58,7 +58,7 @@ def parts_by_parent(
     """Return a route's parts by parent service, in the order of the manifest. Raises ConfigError."""
     found: dict[str, tuple[Part, ...]] = {}
     ranked = [
-        (rank, linkerd.apply_annotations(rule, annotations or {}))
+        (rank, _failing_if_checked(linkerd.apply_annotations(rule, annotations or {})))
         for number, table in enumerate(spec.tables("rules"))
         for rank, rule in ranked_rules(table, f"{name}-{number}", partial(backend_target, speaker), grpc=grpc)
     ]
@@ -70,6 +70,11 @@ def parts_by_parent(
         made = (Part(rank, callers, port, _on_port(rule, port), grpc, section) for rank, rule in ranked)
         found[service] = (*found.get(service, ()), *made)
     return found
+
+
+def _failing_if_checked(rule: Rule) -> Rule:
+    """Make a service's rule with ExternalAuth respond with 500. Callers have many ways around their own routes."""
+    return rule if rule.ext_authz is None else Rule(DirectResponse(500), rule.name, rule.matches)
 
 
 def ranked_rules(rule: Table, name: str, target_of: TargetOf, *, grpc: bool) -> Iterator[tuple[tuple[int, ...], Rule]]:

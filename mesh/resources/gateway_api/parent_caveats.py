@@ -27,6 +27,10 @@ _PATH = re.compile(r"/(?:[-A-Za-z0-9/._~!$&'()*+,;=:@]|%[0-9a-fA-F]{2})*")
 _NOT_NORMALIZED = re.compile(r"//|/\.\.?(?:/|$)|%2[fF]")
 _SAME_NAME = "an earlier entry has the same name"
 _SERVICES_ONLY = "a backend must be a Service, or a Hostname of networking.istio.io"
+_GATEWAYS_ONLY = (
+    "ExternalAuth is supported only in a route whose parents are all Gateways; to protect a service, use an "
+    "AuthorizationPolicy with `action: CUSTOM`, which its own sidecar enforces"
+)
 
 
 def parent_caveats(document: Document) -> Iterator[Caveat]:
@@ -37,6 +41,8 @@ def parent_caveats(document: Document) -> Iterator[Caveat]:
     at_service = bool(service_parents(spec))
     at_gateway = bool(gateway_parents(spec)) or not at_service
     for at, backend in backend_references(spec):
+        if at_service and "externalAuth" in at:
+            yield Caveat("error", at[:-1], _GATEWAYS_ONLY)
         if is_hostname(backend):
             if "namespace" in backend:
                 yield Caveat("error", (*at, "namespace"), "a Hostname has no namespace; remove this field")

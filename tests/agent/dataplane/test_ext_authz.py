@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 import threading
+from urllib.parse import unquote
 
 import msgspec
 import pytest
@@ -21,8 +22,19 @@ from mesh.proxyconfig.listener import listener_config
 from mesh.traffic.neutral import service_traffic
 from tests.support.credentials import issuers
 from tests.support.host.needs import needs_history
-from tests.support.resources.ext_authz import AUTHZ, checked_route, custom, extension, external_auth, providers
+from tests.support.resources.ext_authz import (
+    AUTHZ,
+    EDGE,
+    ESCAPING_PATHS,
+    checked_route,
+    custom,
+    custom_except,
+    extension,
+    external_auth,
+    providers,
+)
 from tests.support.resources.field_table import manifest
+from tests.support.resources.security_resources import stored
 from tests.support.sidecars.manifest_mesh import CLOSE, Application, manifest_mesh
 from tests.tools.record_release import checkout
 
@@ -155,37 +167,54 @@ async def test_a_request_that_the_provider_stops_is_logged_without_its_jwt(autoj
     assert [one for one in lines if not one.startswith("/check")] == ["/denied?a=b", "/left"]
 
 
-async def test_a_rule_calls_its_provider_in_the_callers_sidecar(autojump_clock):
-    async with running(checked_route(external_auth())) as mesh:
-        assert outcome(await mesh.request("/admin")) == (200, ["authz", "api"])
-        assert outcome(await mesh.request("/")) == (200, ["api"])
-        for mesh.apps["authz"].status, status in ((401, 401), (500, 403)):
-            assert outcome(await mesh.request("/admin")) == (status, ["authz"])
-        await mesh.remove("authz")
-        assert outcome(await mesh.request("/admin")) == (403, [])
+async def test_a_stored_rule_of_a_service_responds_with_500(autojump_clock):
+    spec = checked_route(external_auth())["spec"] | {"parentRefs": [{"name": "api"}]}
+    async with running(HTTP) as mesh:
+        await mesh.backend.apply(EntriesApply(written=(stored("HTTPRoute", spec),)))
+        await trio.sleep(1)
+        assert [outcome(await mesh.request(path)) for path in ("/admin", "/")] == [(500, []), (200, ["api"])]
 
 
-async def test_a_rules_provider_need_not_have_the_protocol_of_its_backends(autojump_clock):
-    tcp = {"Kind": "service-defaults", "Name": "authz", "Protocol": "tcp"}
-    async with running(checked_route(external_auth()), tcp) as mesh:
-        assert outcome(await mesh.request("/admin")) == (200, ["authz", "api"])
+async def test_a_caller_cannot_set_the_headers_that_a_provider_passes_on(autojump_clock):
+    settings = providers(headersToUpstreamOnAllow=["x-user", "x-auth-*", "*-id", "authorization", "co*"], failOpen=True)
+    forged = dict.fromkeys(("x-user", "x_auth_email", "user-id", "x-envoy-auth-failure-mode-allowed"), "forged")
+    own = dict.fromkeys(("authorization", "cookie", "x-request-id", "x-other"), "own")
+    async with running(HTTP, settings, custom("/admin")) as mesh:
+        for mesh.apps["authz"].status, path in ((200, "/admin"), (500, "/admin"), (200, "/unchecked")):
+            received = (await mesh.request(path, forged | own)).received[-1]
+            assert (received.app, received.headers.keys() & forged.keys()) == ("api", set())
+            assert received.headers.items() >= own.items()
 
 
-async def test_a_rule_calls_its_provider_after_cors_and_before_it_mirrors_or_redirects(autojump_clock):
-    origin = {"origin": "https://a.example"}
-    cors = {"type": "CORS", "cors": {"allowOrigins": [origin["origin"]], "allowMethods": ["PUT"]}}
-    mirror = {"type": "RequestMirror", "requestMirror": {"backendRef": {"name": "web"}}}
-    redirect = checked_route(external_auth(), {"type": "RequestRedirect", "requestRedirect": {"hostname": "a.example"}})
-    del redirect["spec"]["rules"][0]["backendRefs"]
-    async with running(checked_route(external_auth(), cors, mirror)) as mesh:
+async def test_a_second_provider_keeps_a_header_that_the_first_has_set(autojump_clock):
+    listed = {"headersToUpstreamOnAllow": ["x-user"]}
+    both = providers(**listed)["extensionProviders"] + providers(name="b", service="b", **listed)["extensionProviders"]
+    async with running(HTTP) as mesh:
+        await mesh.add("b")
+        await mesh.apply(HTTP, {"extensionProviders": both}, custom(), custom(provider="b", name="second"))
+        mesh.apps["authz"].headers = {"x-user": "ann"}
+        received = (await mesh.request()).received
+    assert ([one.app for one in received], received[-1].headers["x-user"]) == (["authz", "b", "api"], "ann")
+
+
+async def test_a_path_cannot_leave_an_exception_unchecked(autojump_clock):
+    async with running(HTTP, providers(), custom_except("/open/*")) as mesh:
         mesh.apps["authz"].status = 401
-        preflight = await mesh.request("/admin", origin | {"access-control-request-method": "PUT"}, method="OPTIONS")
-        denied = await mesh.request("/admin", origin)
-        assert (outcome(preflight), outcome(denied)) == ((200, []), (401, ["authz"]))
-        assert denied.headers["access-control-allow-origin"] == origin["origin"]
-        await mesh.apply(redirect)
-        for mesh.apps["authz"].status, status in ((401, 401), (200, 302)):
-            assert (await mesh.request("/admin")).status == status
+        for path in ESCAPING_PATHS:
+            assert outcome(await mesh.request(path)) == (401, ["authz"]), path
+        assert outcome(await mesh.request("/open/a%2Fb..c")) == (200, ["api"])
+
+
+async def test_a_check_waits_for_the_body_of_a_grpc_call_only_until_its_timeout(autojump_clock):
+    settings = providers(includeRequestBodyInCheck={"maxRequestBytes": 9}, timeout="2s", failOpen=True)
+    grpc = {"content-type": "application/grpc"}
+    async with running(HTTP, settings, custom()) as mesh:
+        stream = await mesh.request(headers=grpc | {"transfer-encoding": "chunked"}, method="POST")
+        assert (stream.received, round(stream.elapsed_s)) == ([], 2)
+        assert "did not arrive" in unquote(stream.headers["grpc-message"])
+        mesh.apps["api"].delay_s = 5
+        unary = await mesh.request(headers=grpc, method="POST", body="text")
+        assert (unary.app, [one.body for one in unary.received]) == ("api", ["text", "text"])
 
 
 @pytest.mark.parametrize("fail_open", [False, True])
@@ -436,8 +465,8 @@ def test_an_agent_of_an_earlier_release_reads_resources_that_fail_the_checked_re
         return json.loads(subprocess.check_output(command, input=body, cwd=checkout(release)))
 
     assert as_read(custom("/admin")) == changed(custom("/admin"), action="DENY", provider=None)["spec"]
-    checked, other = as_read(checked_route(external_auth()))["rules"]
-    assert (checked.keys(), other.keys()) == ({"matches"}, {"backendRefs"})
+    rules = as_read(checked_route(external_auth(), parent=EDGE)).get("rules", ())
+    assert [list(one) for one in rules] == ([["matches"], ["backendRefs"]] if release == "17cc1e85" else [])
 
 
 def test_agents_that_cannot_read_the_policy_find_a_denial():
@@ -478,6 +507,7 @@ def changed(policy, **fields):
         (checked_route(external_auth(grpc={"allowedHeaders": ["a"]})), "it requires `protocol: GRPC`"),
         (checked_route(external_auth(http={"path": "/[]"})), "must be a path"),
         (checked_route(external_auth(http={"allowedHeaders": ["x-*"]})), "not a header name"),
+        (checked_route(external_auth()), r"filters\[0\].externalAuth: .* `action: CUSTOM`"),
         (checked_route(external_auth(), external_auth()), "only one ExternalAuth"),
         ({"extensionProviders": providers()["extensionProviders"] * 2}, "defined twice"),
     ],

@@ -74,16 +74,6 @@ async def hosts_received(mesh):
     return sorted((one.app, one.headers["host"]) for one in (await mesh.request()).received)
 
 
-def asking(name="copy", **fields):
-    backend = {"name": name, "port": 80} if isinstance(name, str) else name
-    return filtered(externalAuth={"protocol": "HTTP", "backendRef": backend, **fields})
-
-
-async def check_received(mesh):
-    check, request = (await mesh.request("/a", {"x-set": "old", "x-app": "old"}, method="PUT", body="text")).received
-    return check.path, check.headers.get("x-set"), check.body, request.headers["x-app"]
-
-
 LOCATION = response("location", path="/old/a?q=1", headers={"host": "api:8080"})
 WHOLE = {"type": "ReplaceFullPath", "replaceFullPath": "/new"}
 PREFIX = {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/new"}
@@ -133,15 +123,8 @@ COMMON = [
         receivers(), {"api", "copy"}),
 ]  # fmt: skip
 
-AUTH = "rules.filters.externalAuth"
 HTTP_ROWS = [
     *COMMON,
-    Row(below(AUTH, "protocol backendRef.name"), asking(), check_received, ("/a", None, "", "copy")),
-    Row(f"{AUTH}.backendRef.port", asking(ADMIN), receivers(), {"api", "store-admin"}),
-    Row(f"{AUTH}.backendRef.namespace", asking({"name": "vault", "namespace": "safe"}), receivers(), {"api", "vault"}),
-    Row(below(AUTH, "http.path http.allowedHeaders http.allowedResponseHeaders forwardBody.maxSize"),
-        asking(http={"path": "/b", "allowedHeaders": ["X-Set"], "allowedResponseHeaders": ["x-user"]},
-               forwardBody={"maxSize": 4}), check_received, ("/b/a", "old", "text", "old")),
     Row("rules.matches.path.value", matching(path={"value": "/a"}), paths("/a/b", "/ab"), ["copy", "api"]),
     Row("rules.matches.path.type", matching(path={"type": "Exact", "value": "/a"}), paths("/a", "/a/b"),
         ["copy", "api"]),
@@ -211,7 +194,7 @@ TABLES = {"HTTPRoute": HTTP_ROWS, "GRPCRoute": GRPC_ROWS}
 @pytest.mark.parametrize("kind", TABLES)
 def test_every_supported_field_has_a_test_case(kind):
     # The other fields matter only at a gateway, and tests/mesh/gateways has their tests.
-    others = uncovered(kind, TABLES[kind]) - {f"{AUTH}.grpc.allowedHeaders"}  # tests/gateways has a gRPC provider
+    others = {one for one in uncovered(kind, TABLES[kind]) if "externalAuth" not in one}  # see tests/gateways
     assert {one.rpartition(".")[2] for one in others} == {"group", "kind", "hostnames"}
 
 

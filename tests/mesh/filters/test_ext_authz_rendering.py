@@ -13,7 +13,7 @@ from mesh.proxyconfig.plain_targets import PlainTargets
 from mesh.proxyconfig.render import render
 from tests.agent.host.sidecars.sidecar_inputs import facts
 from tests.support.gateways import gateway_api, terminating
-from tests.support.resources.ext_authz import custom, extension, providers
+from tests.support.resources.ext_authz import EDGE, checked_route, custom, extension, external_auth, providers
 
 
 def sidecar_of_api(*manifests):
@@ -45,3 +45,13 @@ def test_an_invalid_entry_that_requires_a_check_is_never_skipped():
     rule = {"Filters": {"ExtAuthz": {"Enabled": True}}, "Services": [{"Name": "api", "Wieght": 1}]}
     route = {"Kind": "http-route", "Name": "r", "Parents": [{"Name": "g"}], "Rules": [rule]}
     assert [fault.controls_access for fault in gateway_api.read(route).faults] == [True]
+
+
+def test_a_rules_provider_can_be_at_a_port_in_another_namespace_that_grants_it():
+    check = external_auth(backendRef={"name": "authz", "namespace": "sso", "port": 81})
+    referrer = {"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "namespace": "default"}
+    spec = {"from": [referrer], "to": [{"group": "", "kind": "Service"}]}
+    grant = gateway_api.resource("ReferenceGrant", "grant", spec, "sso")
+    cluster = gateway_api.Cluster(gateway_api.gateway(), checked_route(check, parent=EDGE), grant)
+    provider = cluster.listener().hosts[0].rules[0].ext_authz
+    assert (provider.target, provider.port) == ("sso/authz", 81)

@@ -1,14 +1,12 @@
 """Compilation of api-gateway, http-route and tcp-route entries, checked by routing requests with the result."""
 
 import itertools
-import json
 import random
 
 import pytest
 from msgspec.structs import replace
 
 from agent.common.definitions.config_entry import checked_config_entry
-from agent.common.definitions.resources import read_resources
 from agent.common.parsing.strict_json import MalformedJson
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import Refused
@@ -23,7 +21,6 @@ from mesh.traffic.policy import Limits, Timeouts
 from mesh.traffic.route import Forward, RouteTable
 from mesh.traffic.sources import Source
 from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
-from tests.support.resources.ext_authz import checked_route, external_auth
 
 OKTA = {"Kind": "jwt-provider", "Name": "okta"}
 
@@ -273,12 +270,6 @@ def test_gateway_settings_apply_to_listeners_and_services() -> None:
 def test_a_field_that_cannot_take_effect_is_rejected_by_name(entry: dict, named: str) -> None:
     with pytest.raises((Refused, MalformedJson), match=named):
         checked_config_entry(entry)
-
-
-def test_a_gateway_keeps_the_provider_of_a_services_own_route() -> None:
-    (checked,) = read_resources({"": json.dumps(checked_route(external_auth())).encode()}).accepted
-    (host,) = Cluster(HTTP_EVERYWHERE, api_gateway(), http_route("r", rule("api")), checked.entry).listener().hosts
-    assert (host.rules[0].ext_authz.target, host.rules[-1].ext_authz) == ("authz", None)
 
 
 def _damaged(value: object, rng: random.Random) -> object:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from mesh.errors import ProtocolError
 from mesh.http.h1 import ClientConnection, Rejected, ServerConnection
-from mesh.http.path import PathPolicy, PathRedirect, normalize_path
+from mesh.http.path import PathPolicy, PathRedirect, normalize_path, normalize_rule
 
 
 @pytest.mark.parametrize(
@@ -18,6 +18,7 @@ from mesh.http.path import PathPolicy, PathRedirect, normalize_path
         (b"/a/b", b"/a/b"),
         (b"/a/./b", b"/a/b"),
         (b"/a/../b", b"/b"),
+        (b"/a/..;x=1/.;/b;y", b"/b;y"),
         (b"/a/b/..", b"/a/"),
         (b"/a/b/.", b"/a/b/"),
         (b"/./a", b"/a"),
@@ -97,7 +98,7 @@ def test_invalid_paths_are_rejected(path):
 
 
 PIECES = st.lists(
-    st.sampled_from([b"/", b".", b"..", b"a", b"%2e", b"%2E", b"%2f", b"%5c", b"\\", b"%61", b"b", b"%", b"//"]),
+    st.sampled_from([b"/", b".", b"..", b"a", b"%2e", b"%2E", b"%2f", b"%5c", b"\\", b"%61", b"b", b"%", b"//", b";"]),
     max_size=12,
 )
 
@@ -163,3 +164,7 @@ def test_normalization_agrees_with_a_naive_implementation(segments):
     directory = path != "/" and segments[-1] in (".", "..")
     naive = posixpath.normpath(path)
     assert normalize_path(path.encode()).decode() == (naive.rstrip("/") + "/" if directory else naive)
+
+
+def test_a_rule_against_dot_segments_with_parameters_is_not_widened():
+    assert normalize_rule("/a/..;/*") == "/a/..;/*"

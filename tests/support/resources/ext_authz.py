@@ -4,6 +4,9 @@ from tests.support.resources.field_table import manifest
 
 HTTP, GRPC = "envoyExtAuthzHttp", "envoyExtAuthzGrpc"
 AUTHZ = {"Service": {"Name": "authz"}}  # as the target of Consul's extension
+EDGE = {"name": "edge"}  # a Gateway, as a route's parent
+# An application may read each of these as /admin.
+ESCAPING_PATHS = ("//admin", "/admin/", "/open/..;/admin", "/open/..%2Fadmin", "/open/a%2f%2e%2E%5c..%2fadmin")
 
 
 def providers(kind=HTTP, name="auth", **fields):
@@ -16,6 +19,13 @@ def custom(*paths, app="api", provider="auth", name="custom", **metadata):
     rule = {"to": [{"operation": {"paths": list(paths)}}]} if paths else {}
     spec = {"selector": {"matchLabels": {"app": app}}, "action": "CUSTOM", "provider": {"name": provider}}
     return manifest("AuthorizationPolicy", spec | {"rules": [rule]}, name, **metadata)
+
+
+def custom_except(*paths, app="api"):
+    """Return a CUSTOM policy for all paths but these."""
+    policy = custom(app=app)
+    policy["spec"]["rules"] = [{"to": [{"operation": {"notPaths": list(paths)}}]}]
+    return policy
 
 
 def external_auth(protocol="HTTP", name="authz", **fields):

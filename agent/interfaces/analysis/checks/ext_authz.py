@@ -1,19 +1,37 @@
 """Findings about the proxies that cannot ask an authorization provider."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
 
+from agent.common.definitions.resources import name_of
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
 from agent.interfaces.analysis.checks.upgrades import is_before_0_4
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
-from mesh.filters.ext_authz import CONSUL_EXTENSION
-from mesh.filters.ext_authz.consul import extensions_of, has_extension
+from mesh.authz.connections import callable_services
+from mesh.errors import ConfigError
+from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
+from mesh.filters.ext_authz.consul import Extension, extensions_of, has_extension
+from mesh.filters.ext_authz.render import provider_label
 from mesh.filters.ext_authz.stored import PROVIDER_SPEC
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND
 from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.intention import WILDCARD, Intention, is_audit
 from mesh.names import fold
 from mesh.resources.document import Document, document_of
-from mesh.resources.gateway_api.parents import gateway_parents, service_parents
-from mesh.traffic.effective import is_http_like
+from mesh.resources.gateway_api.backends import backend_references, backend_target
+from mesh.resources.gateway_api.parents import gateway_parents
+from mesh.resources.names import NameScope, matches_any_name
+from mesh.traffic.effective import PROXY_DEFAULTS, is_http_like
+
+
+class ProviderInputs(NamedTuple):
+    """The intentions and their default, and whether the token can read the definitions of providers."""
+
+    intentions: Sequence[Intention] = ()
+    default_allow: bool = True
+    reads_definitions: bool = False
 
 
 def asks_provider(entry: ConfigEntry) -> bool:
@@ -24,11 +42,11 @@ def asks_provider(entry: ConfigEntry) -> bool:
 def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
     """Yield the older agents that the entries concern, and the TCP ports that an extension closes."""
     for entry in filter(asks_provider, entries):
+        subject = name_of(entry.kind, entry.name)
         if entry.kind == RESOURCE:
-            subject = entry.name.replace("/", " ", 1)
             selected, effect = _of_resource(document_of(entry), workloads)
         else:
-            subject, selected = f"{entry.kind} {entry.name}", _extended(entry, workloads)
+            selected = _extended(entry, workloads)
             effect = f"ignores {CONSUL_EXTENSION}, and allows requests unchecked"
             if closed := {one.name for one in selected if one.protocol and not is_http_like(one.protocol)}:
                 text = (
@@ -51,12 +69,83 @@ def _of_resource(document: Document, workloads: Workloads) -> tuple[Sequence[Wor
     if document.kind == "AuthorizationPolicy":
         selected = () if document.dry_run else workloads.selected_by(document)
         return selected, "cannot ask a provider, and denies the calls that the policy matches, except in audit mode"
-    parents = {True: gateway_parents(document.table), False: service_parents(document.table)}
-    selected = [one for one in workloads.all if parents[one.is_gateway]]
+    selected = [one for one in workloads.all if one.is_gateway and gateway_parents(document.table)]
     return selected, "cannot ask a provider, and responds with 500 wherever it uses a rule with ExternalAuth"
 
 
 def _extended(entry: ConfigEntry, workloads: Workloads) -> list[Workload]:
-    alone = {(entry.kind, fold(entry.name)): entry}
-    kinds = {True: EDGE_KINDS[0], False: SIDECAR_KIND}
-    return [one for one in workloads.all if any(extensions_of(one.service, kinds[one.is_gateway], alone))]
+    return [one for one in workloads.all if any(_extensions(entry, one))]
+
+
+def _extensions(entry: ConfigEntry, workload: Workload) -> Iterator[Extension]:
+    kind = EDGE_KINDS[0] if workload.is_gateway else SIDECAR_KIND
+    return extensions_of(workload.service, kind, {(entry.kind, fold(entry.name)): entry})
+
+
+class _Check(NamedTuple):
+    """The calls from one service's proxies to a provider's service."""
+
+    caller: str
+    provider: str
+    fails_open: bool = False  # when the provider's sidecar denies them
+
+
+def unusable_providers(
+    entries: Iterable[ConfigEntry], workloads: Workloads, inputs: ProviderInputs
+) -> Iterator[Finding]:
+    """Yield the providers that are not defined, that would check themselves, or that intentions keep proxies from."""
+    config = workloads.config
+    for entry in filter(asks_provider, entries):
+        subject, used = name_of(entry.kind, entry.name), list[tuple[Workload, ExtAuthzProvider]]()
+        checks: set[_Check] = set()
+        if entry.kind != RESOURCE:
+            used += ((one, own.provider) for one in workloads.all for own in _extensions(entry, one) if own.provider)
+        elif (document := document_of(entry)).kind == "HTTPRoute":
+            with suppress(ConfigError):  # an invalid resource has its own finding
+                checks.update(_route_checks(document, workloads))
+        elif not document.dry_run:
+            with suppress(ConfigError):
+                name = document.table.table("provider").text("name")
+                defined = [one for one in config.policies.ext_authz if one.name == name]
+                used += ((one, provider) for provider in defined for one in workloads.selected_by(document))
+                if not defined and inputs.reads_definitions:
+                    text = f"the provider {name} is not defined, so the requests that the policy matches are denied"
+                    yield config_finding("no-provider", subject, text, "add it to the mesh-wide extensionProviders")
+        checks.update(
+            _Check(one.service, provider_label(provider, config), provider.is_grpc and provider.fail_open)
+            for one, provider in used
+            if provider.service
+        )
+        yield from (config_finding("no-provider", subject, *one) for one in _problems(checks, workloads, inputs))
+
+
+def _route_checks(route: Document, workloads: Workloads) -> Iterator[_Check]:
+    scope = NameScope(route.namespace, workloads.config.homes)
+    parents = {fold(one.text("name")) for one in gateway_parents(route.table)}
+    gateways = [one for one in workloads.all if one.is_gateway and matches_any_name(one.service, one.labels, parents)]
+    for keys, backend in backend_references(route.table):
+        if "externalAuth" in keys:
+            yield from (_Check(one.service, backend_target(scope, backend)) for one in gateways)
+
+
+def _problems(checks: set[_Check], workloads: Workloads, inputs: ProviderInputs) -> Iterator[tuple[str, str]]:
+    """Yield a text and advice for each provider with a sidecar that cannot receive some of these checks."""
+    meshed, entries = {fold(one.service) for one in workloads.all if not one.is_gateway}, workloads.config.entries
+    for provider, fails_open in sorted({(fold(one.provider), one.fails_open) for one in checks}):
+        if provider not in meshed:
+            continue
+        callers = {fold(one.caller) for one in checks if fold(one.provider) == provider}
+        if provider in callers:
+            text = f"it applies to the provider {provider} itself, whose sidecar then denies the checks that it matches"
+            yield text, f"limit it to services other than {provider}"
+        defaults = filter(None, map(entries.get, (PROXY_DEFAULTS, ("service-defaults", provider))))
+        if is_audit({name: value for one in defaults for name, value in one.meta.items()}):
+            continue
+        rules = [one for one in inputs.intentions if fold(one.destination) in (provider, WILDCARD)]
+        may_call = partial(callable_services, rules, services=(provider,), default_allow=inputs.default_allow)
+        if denied := {name for name in callers - {provider} if not may_call(source=name)}:
+            effect = "pass unchecked, because it fails open" if fails_open else "are denied"
+            text = (
+                f"intentions deny the calls from {list_names(denied)} to the provider {provider}, so requests {effect}"
+            )
+            yield text, f"allow them: mesh intention create -replace {min(denied)} {provider}"

@@ -13,7 +13,9 @@ _KINDS: Final[Mapping[str, tuple[str, Level]]] = {
     "gateway-status": ("gateways", "failure"),
     "replication-conflict": ("services", "failure"),
     "not-checked": ("access", "unknown"),
-    **dict.fromkeys(("invalid-resource", "needs-http", "older-agent", "egress-denied"), ("access", "failure")),
+    **dict.fromkeys(
+        ("egress-denied", "invalid-resource", "needs-http", "no-provider", "older-agent"), ("access", "failure")
+    ),
     **dict.fromkeys(
         (
             "changed-meaning", "dry-run-enforced", "egress-unauthenticated", "jwt-skipped", "namespace-ignored",

@@ -12,7 +12,12 @@ from agent.cluster.state.chain_check import offload, proposed_entries, stored_en
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.interfaces.analysis.checks.callers import KnownCallers, matched_by_name
 from agent.interfaces.analysis.checks.envoy import envoy_notes, has_conditions
-from agent.interfaces.analysis.checks.ext_authz import asks_provider, unasked_providers
+from agent.interfaces.analysis.checks.ext_authz import (
+    ProviderInputs,
+    asks_provider,
+    unasked_providers,
+    unusable_providers,
+)
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
 from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
 from agent.interfaces.analysis.checks.upgrades import (
@@ -23,6 +28,7 @@ from agent.interfaces.analysis.checks.upgrades import (
 )
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
+from mesh.authz.dry_run import replace_intentions
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, Refused
@@ -76,7 +82,11 @@ class PolicyChecks:
         notes = (note for one in conditional for note in envoy_notes(one, workloads))
         members = self._members()
         ignored = chain(
-            ignored_addresses(resources, workloads, members), unasked_providers(resources, workloads, members)
+            ignored_addresses(resources, workloads, members),
+            unasked_providers(resources, workloads, members),
+            unusable_providers(
+                resources, workloads, await self._provider_inputs(backend, resources, proposed, options)
+            ),
         )
         return await offload(
             stored, lambda: (*_check_resources(checked, workloads, sources), *notes, *ignored), rows=len(workloads.all)
@@ -91,6 +101,7 @@ class PolicyChecks:
         resources, members = [entry for entry in stored.values() if entry.kind == RESOURCE], self._members()
         others = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in _OTHER_KINDS]
         entries = by_name(entry for result in others for entry in result.value) | dict(stored)
+        inputs = await self._provider_inputs(backend, stored.values(), proposed, ReadOptions())
         return await offload(
             stored,
             lambda: (
@@ -99,6 +110,7 @@ class PolicyChecks:
                 *pending_limits(stored, workloads, members),
                 *ignored_addresses(stored.values(), workloads, members),
                 *unasked_providers(stored.values(), workloads, members),
+                *unusable_providers(stored.values(), workloads, inputs),
                 *ignored_settings(entries.values(), workloads.proxies),
             ),
             rows=len(workloads.all),
@@ -116,6 +128,20 @@ class PolicyChecks:
         after = await self.of_resources(backend, others, proposed, ReadOptions())
         return tuple(one for one in after if one not in before)
 
+    async def _provider_inputs(
+        self, backend: Backend, entries: Iterable[ConfigEntry], proposed: Sequence[ConfigEntry], options: ReadOptions
+    ) -> ProviderInputs:
+        """Read the inputs if an entry has a provider. If ACLs hide some intentions, every call counts as allowed."""
+        if not any(map(asks_provider, entries)):
+            return ProviderInputs()
+        reads_definitions = not (await backend.read(ListConfigEntries(RESOURCE), options)).meta.is_less
+        stored = await backend.read(ListIntentions(), options)
+        if stored.meta.is_less:
+            return ProviderInputs(reads_definitions=reads_definitions)
+        replaced = (entry.name for entry in proposed if entry.kind == SERVICE_INTENTIONS)
+        rules = replace_intentions(stored.value, [*_intentions_in(proposed)], replaced)
+        return ProviderInputs(rules, await is_allowed_by_default(self._default_allow), reads_definitions)
+
     async def _sources(
         self, backend: Backend, proposed: Iterable[ConfigEntry], options: ReadOptions
     ) -> _Sources | None:
@@ -125,12 +151,8 @@ class PolicyChecks:
         stored = await backend.read(ListIntentions(), options)
         if stored.meta.is_less:
             return None
-        rules = list(stored.value)
-        for entry in proposed:
-            with suppress(Refused):  # an apply rejects the invalid entry
-                rules += intentions_of(entry) if entry.kind == SERVICE_INTENTIONS else ()
         sources: dict[str, set[str]] = {}
-        for rule in rules:
+        for rule in (*stored.value, *_intentions_in(proposed)):
             sources.setdefault(fold(rule.destination), set()).add(fold(rule.source))
         return sources
 
@@ -146,6 +168,12 @@ class PolicyChecks:
         is_federated = any(one.origin.datacenter for one in located.remotes.clusters)
         build = partial(Workloads, nodes, members, stored, self._compiler, is_federated=is_federated)
         return stored, await offload(stored, build, rows=rows)
+
+
+def _intentions_in(entries: Iterable[ConfigEntry]) -> Iterator[Intention]:
+    for entry in entries:
+        with suppress(Refused):  # an apply rejects the invalid entry
+            yield from intentions_of(entry) if entry.kind == SERVICE_INTENTIONS else ()
 
 
 def _check_resources(

@@ -261,7 +261,8 @@ class ResourcesApi(StateFamily):
         notes |= validity_notes(proposed, self._runtime.unix_time_s())
         if caused := await self._checks.caused_by(backend, proposed):
             first = next(entry for entry in proposed if entry.kind in DEFAULTS_KINDS)
-            notes[name_of(first.kind, first.name)] = tuple(f"{one.subject}: {one.text}; {one.advice}" for one in caused)
+            name = name_of(first.kind, first.name)
+            notes[name] = (*notes.get(name, ()), *(f"{one.subject}: {one.text}; {one.advice}" for one in caused))
         return notes
 
     async def _route_notes(self, request: ApiRequest, entries: Iterable[ConfigEntry]) -> dict[str, tuple[str, ...]]:

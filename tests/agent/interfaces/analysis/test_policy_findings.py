@@ -17,7 +17,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
 from mesh.model.query import ReadOptions
 from mesh.resources.document import Document, entry_of
-from tests.support.resources.ext_authz import checked_route, custom, extension, external_auth
+from tests.support.resources.ext_authz import EDGE, GRPC, checked_route, custom, extension, external_auth, providers
 from tests.support.resources.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, applied, selector, stored
 from tests.support.state.state_backend import MemoryBackend
 
@@ -53,6 +53,19 @@ async def cluster(*written: ConfigEntry, protocol: str = "", **meta: str) -> Mem
     await backend.apply(Register(Node("n1", "10.0.0.1"), service=sidecar))
     if written:
         await backend.apply(EntriesApply(written=written))
+    return backend
+
+
+async def with_provider(*manifests: dict) -> MemoryBackend:
+    """Return a cluster that also has a sidecar of `authz`, and the gateways `edge` and `ingress`."""
+    backend = await cluster(*entries(*map(json.dumps, manifests)), protocol="http")
+    proxy = Proxy("authz", local_service_port=8080, config={"protocol": "http"})
+    for service in (
+        Service("authz-proxy", "authz-proxy", kind="connect-proxy", port=21001, proxy=proxy),
+        Service("edge", "edge", kind="api-gateway"),
+        Service("ingress", "ingress", kind="ingress-gateway"),
+    ):
+        await backend.apply(Register(Node("n1", "10.0.0.1"), service=service))
     return backend
 
 
@@ -113,14 +126,14 @@ async def test_every_older_agent_that_misreads_a_newer_form_is_named(scope, rule
     ("written", "effect"),
     [
         (custom(), "denies the calls that the policy matches"),
-        (checked_route(external_auth()), "responds with 500"),
+        (checked_route(external_auth(), parent=EDGE), "responds with 500"),
         (extension(), "ignores builtin/ext-authz"),
         (extension("global"), "ignores builtin/ext-authz"),
     ],
 )
 async def test_an_older_agent_that_cannot_ask_a_provider_is_named(written, effect):
     proposed, older = entries(json.dumps(written)), CURRENT | {VERSION_TAG: "0.3.0"}
-    backend = await cluster(protocol="http")
+    backend = await with_provider(providers())
     assert await findings(backend, *proposed) == {}
     assert effect in (await findings(backend, *proposed, tags=older))["older-agent"]
     assert "allows requests unchecked" in (await findings(backend, *proposed, tags={}))["older-agent"]
@@ -348,6 +361,40 @@ async def test_allowed_addresses_that_a_gateways_agent_ignores_are_reported_from
     assert [one.code for one in await checks.of_all(backend)] == codes
 
 
-async def test_an_extension_whose_proxy_type_selects_no_proxy_of_its_service_is_named():
-    backend = await cluster(*entries(json.dumps(extension(proxy_type="api-gateway"))), protocol="http")
-    assert "ProxyType selects other proxies" in (await findings(backend))["no-workload"]
+DENY_CHECKS = {"Kind": "service-intentions", "Name": "authz", "Sources": [{"Name": "*", "Action": "deny"}]}
+AUDITED = {"Kind": "service-defaults", "Name": "authz", "Meta": {"mesh-intentions": "audit"}}
+WHOLE_NAMESPACE = custom() | {"spec": {"action": "CUSTOM", "provider": {"name": "auth"}, "rules": [{}]}}
+
+
+@pytest.mark.parametrize(
+    ("written", "others", "code", "text"),
+    [
+        (extension(proxy_type="api-gateway"), [], "no-workload", "ProxyType selects other proxies"),
+        (extension("edge"), [], "no-workload", "ProxyType selects other proxies"),
+        (extension("ingress"), [], "no-workload", "ProxyType selects other proxies"),
+        (custom(provider="other"), [providers()], "no-provider", "other is not defined"),
+        (WHOLE_NAMESPACE, [providers()], "no-provider", "the provider authz itself"),
+        (extension("authz"), [], "no-provider", "the provider authz itself"),
+        (custom(), [providers(), DENY_CHECKS], "no-provider", "api to the provider authz, so requests are denied"),
+        (custom(), [providers(GRPC, failOpen=True), DENY_CHECKS], "no-provider", "requests pass unchecked"),
+        (extension(), [DENY_CHECKS], "no-provider", "from api to the provider authz"),
+        (checked_route(external_auth(), parent=EDGE), [DENY_CHECKS], "no-provider", "from edge to the provider authz"),
+        (custom(), [providers(), DENY_CHECKS, AUDITED], "", ""),
+    ],
+)
+async def test_a_check_that_cannot_take_place_is_reported(written, others, code, text):
+    backend, proposed = await with_provider(), entries(*map(json.dumps, (written, *others)))
+    found = await findings(backend, *proposed)
+    notes = await PolicyChecks(dict).of_resources(backend, proposed, proposed, ReadOptions())
+    assert list(found) == [one.code for one in notes] == ([code] if code else [])
+    assert text in found.get(code, "")
+
+
+async def test_a_provider_needs_an_intention_under_a_default_deny():
+    backend = await with_provider(providers(), custom())
+    checks = PolicyChecks(dict, default_allow=False)
+    assert [one.advice for one in await checks.of_all(backend)] == [
+        "allow them: mesh intention create -replace api authz"
+    ]
+    allowed = DENY_CHECKS | {"Sources": [{"Name": "api", "Action": "allow"}]}
+    assert await checks.of_all(backend, entries(json.dumps(allowed))) == ()

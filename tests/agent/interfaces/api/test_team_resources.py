@@ -30,6 +30,7 @@ from tests.support.resources.egress_manifests import (
     tls_rule,
     virtual_service,
 )
+from tests.support.resources.ext_authz import custom, external_auth, providers
 from tests.support.state.acl_states import rights, rules
 from tests.support.state.described_responses import client_of
 
@@ -392,3 +393,28 @@ def test_the_servers_authorize_resources_themselves():
             authorize(entry)
     with pytest.raises(PermissionDenied):
         authorize(deleted=((own.kind, own.name),))
+
+
+async def test_a_teams_route_can_use_its_own_provider_or_a_shared_one(send):
+    def checked(name, **fields):
+        return route("shop", to("shop") | {"filters": [external_auth(name=name, **fields)]}, hostnames=["shop.test"])
+
+    await applied(send, "operator", SHARED)
+    text = await denial(send, "shop", checked("authz"))
+    assert ("extensionProviders" in text, "service:write" in text, "acl grant" in text) == (True, False, False)
+    await applied(send, "operator", providers())
+    await applied(send, "shop", checked("authz"))
+    for other in (checked("billing"), checked("authz", http={"path": "/admin"}), checked("authz", protocol="GRPC")):
+        await denial(send, "shop", other)
+    await applied(send, "shop", checked("shop-login"))
+    await denial(send, "shop", REDIRECT | {"Name": "shop-login"})
+    await applied(send, "shop", checked("shop-login"), method="DELETE")
+
+
+async def test_a_provider_that_a_team_cannot_read_is_not_reported_as_undefined(send):
+    async def notes(who):
+        return str((await send(who, custom(app="shop"))).json()["Resources"][0]["Notes"])
+
+    assert "provider auth is not defined" in await notes("operator")
+    await applied(send, "operator", providers())
+    assert "not defined" not in await notes("shop with intentions")

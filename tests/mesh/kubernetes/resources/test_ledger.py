@@ -2,7 +2,7 @@
 
 from mesh.kubernetes.resources.ledger import BATCH_CHANGES, Ledger, Outcome, Result, Stored
 from mesh.kubernetes.resources.selection import settled_kinds
-from tests.mesh.kubernetes.resources.clusters import cluster_of, wanted_in
+from tests.mesh.kubernetes.resources.clusters import cluster_of, faults_of, wanted_in
 
 RULE = ("DestinationRule", "shop/a", "{host: a}")
 POLICY = ("AuthorizationPolicy", "shop/a", "{action: DENY, rules: [{to: [{operation: {paths: [/a/*/b]}}]}]}")
@@ -99,3 +99,19 @@ def test_intentions_that_deny_a_whole_namespace_are_rejected_and_fail_closed():
     assert "use an AuthorizationPolicy. Until it is corrected" in outcome_of(ledger, intentions).rejection.message
     valid = (*intentions[:2], "{destination: {name: a}, sources: [{name: web, action: allow}]}")
     assert batch_for(having(valid), intentions) == []
+
+
+def test_external_auth_in_a_services_route_replaces_its_valid_version_with_a_rule_that_fails():
+    def route(filters):
+        rule = f"{{matches: [{{path: {{value: /a}}}}], filters: [{filters}], backendRefs: [{{name: api, port: 80}}]}}"
+        spec = f"{{parentRefs: [{{group: '', kind: Service, name: api}}], rules: [{rule}]}}"
+        return ("HTTPRoute", "shop/a", spec)
+
+    ledger, services = Ledger(), {"services": ("shop/api",)}
+    store(ledger, *batch_for(ledger, route(""), **services))
+    checked = route("{type: ExternalAuth, externalAuth: {protocol: HTTP, backendRef: {name: authz, port: 80}}}")
+    (rejected,) = batch_for(ledger, checked, **services)
+    ledger.receive_result(rejected, Result("invalid", *faults_of(rejected.manifest)))
+    (fallback,) = batch_for(ledger, checked, **services)
+    assert fallback.manifest["spec"]["rules"] == [{"matches": [{"path": {"value": "/a"}}]}]
+    assert faults_of(fallback.manifest) == []
