@@ -85,16 +85,15 @@ def require_resources(
         for name in deleted:
             if (RESOURCE, fold(name)) not in stored:
                 raise _NeedsOperator("it does not exist")
-            _require_document(rights, document_of(stored[RESOURCE, fold(name)]), claims)
+            _require_document(rights, document_of(stored[RESOURCE, fold(name)]), claims, stored)
         for entry in written:
             name, former = entry.name, stored.get(entry.key)
-            had = _require_stored(rights, former, claims) if former is not None else set()
-            wanted |= dict.fromkeys(_require_document(rights, _as_applied(entry), claims) - had, name)
-            _require_providers(stored, rights, document_of(entry))
+            had = _require_stored(rights, former, claims, stored) if former is not None else set()
+            wanted |= dict.fromkeys(_require_document(rights, _as_applied(entry), claims, stored) - had, name)
             if len(wanted) > CLAIMS_MAX:
                 raise _NeedsOperator(f"the routes add more than {CLAIMS_MAX} host names; apply them in parts")
         for claim, other in claims.overlapping(wanted):
-            if not may_manage(rights, other):
+            if not may_manage(rights, other) or _provider_problem(stored, rights, other):
                 name = wanted[claim]
                 raise _NeedsOperator(
                     f"a route of another team has traffic for {claim.host} at {claim.listener}; choose another host "
@@ -104,12 +103,12 @@ def require_resources(
         require_operator(rights, f"{name.replace('/', ' ', 1)}: {error}")
 
 
-def _require_providers(stored: Entries, rights: AclAuthorizer, route: Document) -> None:
-    """Require that the provider of each ExternalAuth filter is the team's own, or is shared."""
+def _provider_problem(stored: Entries, rights: AclAuthorizer, route: Document) -> str:
+    """Return why a team cannot use the provider of an ExternalAuth filter, or "" if each is its own or is shared."""
     rules = route.table.tables("rules") if route.kind in ROUTE_KINDS else ()
     filters = [one.table("externalAuth") for rule in rules for one in rule.tables("filters") if "externalAuth" in one]
     if not filters:
-        return
+        return ""
     settings = (one for one in stored.values() if one.kind == RESOURCE and one.name.startswith(f"{MESH_CONFIG}/"))
     shared = workload_policies(map(document_of, sorted(settings, key=lambda one: one.create_index))).ext_authz
     for given in filters:
@@ -123,10 +122,11 @@ def _require_providers(stored: Entries, rights: AclAuthorizer, route: Document) 
             if is_service(backend):
                 _require_service(rights.actual, "service", service)
                 continue
-        raise _NeedsOperator(
+        return (
             f"the authorization provider {backend.text('name')} is not shared; have an operator define it in the "
             "mesh-wide extensionProviders, with this filter's protocol, port and path"
         )
+    return ""
 
 
 def _is_provider(given: Table, namespace: str, provider: ExtAuthzProvider) -> bool:
@@ -253,16 +253,20 @@ def _as_applied(entry: ConfigEntry) -> Document:
     return document
 
 
-def _require_stored(authorizer: AclAuthorizer, entry: ConfigEntry, claims: RouteClaims) -> set[Claim]:
+def _require_stored(authorizer: AclAuthorizer, entry: ConfigEntry, claims: RouteClaims, stored: Entries) -> set[Claim]:
     try:
-        return _require_document(authorizer, document_of(entry), claims)
+        return _require_document(authorizer, document_of(entry), claims, stored)
     except _NeedsOperator as error:
         raise _NeedsOperator(f"in the stored resource of this name, {error}") from None
 
 
-def _require_document(authorizer: AclAuthorizer, document: Document, claims: RouteClaims) -> set[Claim]:
+def _require_document(
+    authorizer: AclAuthorizer, document: Document, claims: RouteClaims, stored: Entries
+) -> set[Claim]:
     """Authorize one version of a resource, and return the traffic that it takes at gateways."""
     _require_services(authorizer, document)
+    if problem := _provider_problem(stored, authorizer, document):
+        raise _NeedsOperator(problem)
     # Every service is in `default` without any permission, so a gateway there has to allow routes explicitly.
     is_trusted = fold(document.namespace) != DEFAULT_NAMESPACE or _has_namespace(
         authorizer, "service", DEFAULT_NAMESPACE

@@ -14,10 +14,10 @@ import pytest
 from agent.common.definitions.entry_schemas import KIND_CLASSES, Always, KeepZero, Named, schema_of
 from mesh.acl.entries import require_write
 from mesh.errors import PermissionDenied
-from mesh.gateways.resource_access import TEAM_KINDS, may_manage
+from mesh.gateways.resource_access import TEAM_KINDS, may_manage, require_resources
 from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition
-from mesh.resources.document import Document
+from mesh.resources.document import Document, entry_of
 from mesh.resources.kinds import CERTIFICATE_KINDS, KINDS, MESH_SETTINGS
 from tests.support.resources.field_table import supported_fields
 from tests.support.state.acl_states import rights
@@ -147,4 +147,9 @@ def test_a_team_cannot_set_these_fields_to_anything_of_another(rule):
     rows = ((kinds, one) for kinds, patterns in RULES[rule].items() for one in patterns.split())
     for kind, path in set().union(*(covered(found, *row) for row in rows)):
         assert may_manage(TEAM, Document(kind, "team", spec=own))
-        assert not may_manage(TEAM, Document(kind, "team", spec=own | with_field(path, "other"))), (kind, path)
+        foreign = Document(kind, "team", spec=own | with_field(path, "other"))
+        if "externalAuth" in path:  # the stored mesh-wide settings can share a provider
+            with pytest.raises(PermissionDenied, match="provider other is not shared"):
+                require_resources({}, TEAM, [entry_of(foreign)])
+        else:
+            assert not may_manage(TEAM, foreign), (kind, path)

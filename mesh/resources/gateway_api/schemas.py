@@ -69,6 +69,7 @@ FILTER_TYPES = {
     "externalAuth": "ExternalAuth",
 }
 _NO_EXTENSIONS = "extension filters are not supported; remove this filter"
+_GATEWAYS_ONLY = "it requires that all parents are Gateways"
 _RULE_ONLY = "a backend can only have header modifiers; move this filter to the `filters` of an HTTPRoute rule"
 _HEADER_FILTERS: dict[str, Schema] = {"requestHeaderModifier": _EDITS, "responseHeaderModifier": _EDITS}
 _BACKEND_FILTERS: dict[str, Schema] = {
@@ -150,7 +151,7 @@ HTTP_ROUTE = Fields(
                             "urlRewrite": Fields({"hostname": TEXT, "path": _NEW_PATH}, essential=("*",)),
                             "cors": _CORS,
                             "extensionRef": Unsupported(_NO_EXTENSIONS),
-                            "externalAuth": filter_schema(_BACKEND),
+                            "externalAuth": WithNote(filter_schema(_BACKEND), _GATEWAYS_ONLY, told=False),
                         }
                     ),
                     "backendRefs": _BACKENDS,

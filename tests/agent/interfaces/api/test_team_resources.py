@@ -408,7 +408,10 @@ async def test_a_teams_route_can_use_its_own_provider_or_a_shared_one(send):
         await denial(send, "shop", other)
     await applied(send, "shop", checked("shop-login"))
     await denial(send, "shop", REDIRECT | {"Name": "shop-login"})
-    await applied(send, "shop", checked("shop-login"), method="DELETE")
+    await applied(send, "operator", checked("billing"))
+    await denial(send, "shop", checked("authz"))
+    await denial(send, "shop", checked("billing"), method="DELETE")
+    await denial(send, "shop", route("other", to("shop"), hostnames=["shop.test"]))
 
 
 async def test_a_provider_that_a_team_cannot_read_is_not_reported_as_undefined(send):
