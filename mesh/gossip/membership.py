@@ -383,6 +383,10 @@ class Membership:
             # A degraded node receives refutations late. Wait for the maximum timeout even if the suspicion is
             # confirmed; healthy nodes will declare a real death sooner.
             suspicion.postpone(suspicion.latest)
+        if now >= suspicion.deadline and suspicion.repeat_if_unconfirmed(self.local.name, now):
+            # Its broadcasts may have been lost in a partition that has healed. The suspect could not refute it then,
+            # and a verdict would take a healthy host out of service.
+            self._observer.broadcast(record.name, Suspect(record.incarnation, record.name, self.local.name))
         if now < suspicion.deadline:
             self._watch(record, suspicion)
             return

@@ -39,6 +39,7 @@ class Suspicion:
         self._max_s = max_s
         self._started_at = now
         self._not_before = -math.inf
+        self._was_repeated = False
 
     @property
     def confirmations(self) -> int:
@@ -69,6 +70,14 @@ class Suspicion:
         if self.confirmations >= self._expected or accuser in self._accusers:
             return False
         self._accusers.add(accuser)
+        return True
+
+    def repeat_if_unconfirmed(self, accuser: str, now: float) -> bool:
+        """Extend the suspicion once if only `accuser` has raised it. Return True if it should be broadcast again."""
+        if self._accusers != {accuser} or not self._expected or self._was_repeated:
+            return False
+        self._was_repeated = True
+        self.postpone(now + self._min_s)
         return True
 
     def postpone(self, until: float) -> None:

@@ -139,6 +139,18 @@ def test_partition_heals_without_an_operator(seed):
     world.run_till(lambda: world.all_see(names(world), "alive", observers=names(world)), limit_s=90)
 
 
+@pytest.mark.parametrize("seed", [0, 3, 6, 8])
+def test_a_host_that_was_isolated_does_not_declare_healthy_members_failed_afterwards(seed):
+    world = pool(8, seed=seed)
+    isolated, *others = names(world)
+    world.run_for(10)
+    world.partition([isolated], others)
+    world.run_for(15)
+    world.network.heal()
+    world.run_for(60)
+    assert {failed for _, observer, failed in world.deaths() if observer != isolated} <= {isolated}
+
+
 def test_a_graceful_leave_is_reported_as_left_and_not_failed():
     world = pool(16, seed=22)
     others = [name for name in names(world) if name != "n4"]
