@@ -197,7 +197,7 @@ class Views:
     async def _read_stale(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Wait briefly until the view has this agent's writes. A follower that served the read might lack them."""
         slot = self._slots.get(encode(topic))
-        if slot is None or slot.view.rejection or not self._client.is_current:
+        if slot is None or slot.view.rejection:
             return None
         barrier = self._barrier_after_writes()
         with self._reading(slot):
