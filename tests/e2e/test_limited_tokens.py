@@ -280,3 +280,5 @@ def test_mesh_check_reports_what_a_token_may_not_read(agent):
         done = run_mesh(agent.process, "check", token=token, status=1 if unknown else 0)
         assert ("unknown: " in done.output) == bool(unknown)
         assert unknown in done.output
+        for name, permission in (("remote-clusters", "mesh:read"), ("peerings", "peering:read")):
+            assert (f"{name}: not checked: the ACL token lacks {permission}" in done.output) == bool(unknown)

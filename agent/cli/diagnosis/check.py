@@ -195,10 +195,11 @@ def _check_updates(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[
 
 
 def _check_remote_clusters(queries: Queries) -> Iterator[Finding]:
-    """Check other datacenters and peers. A query that fails is not reported: older agents and servers have neither."""
-    clusters = queries.optional("/v1/mesh/remote-clusters", tuple[remote_clusters.RemoteCluster, ...])
-    peerings = queries.optional("/v1/peerings", tuple[remote_clusters.Peering, ...])
-    return remote_clusters.check_remote_clusters(clusters or (), peerings or ())
+    """Check other datacenters and peers."""
+    read = queries.read_if_supported
+    clusters = yield from read("cluster", "/v1/mesh/remote-clusters", tuple[remote_clusters.RemoteCluster, ...])
+    peerings = yield from read("cluster", "/v1/peerings", tuple[remote_clusters.Peering, ...])
+    yield from remote_clusters.check_remote_clusters(clusters or (), peerings or ())
 
 
 def _check_replication(queries: Queries, members: Sequence[cluster.Member]) -> Iterator[Finding]:
@@ -265,7 +266,7 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
         )
 
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
-    if egress := queries.optional("/v1/mesh/egress", traffic.ObservedEgress):  # older agents lack it
+    if egress := (yield from queries.read_if_supported("services", "/v1/mesh/egress", traffic.ObservedEgress)):
         yield from traffic.check_egress(egress, datetime.now(UTC))
 
 

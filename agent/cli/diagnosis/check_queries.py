@@ -1,7 +1,7 @@
 """The API queries of `mesh check`, and the findings about queries that fail."""
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -140,6 +140,20 @@ class Queries:
             yield Finding(group, name, "unknown", "checked only in part: ACLs filtered the results", _TOKEN_FIX)
         found = look(result)
         yield from (found,) if isinstance(found, Finding) else found
+
+    def read_if_supported(self, group: str, path: str, shape: type[T]) -> Generator[Finding, None, T | None]:
+        """Query a path that older agents or servers lack, and return the response, or None if that fails.
+
+        Only a denial is reported as not checked.
+        """
+        try:
+            return msgspec.convert(self._api.attempt("GET", path).json(), shape)
+        except ErrorResponse as error:
+            if error.code == Code.PERMISSION_DENIED:
+                yield self._not_checked(group, path, reason_of(error), is_denied=True)
+        except ValueError:
+            pass
+        return None
 
     def _not_checked(self, group: str, path: str, reason: str, *, is_denied: bool = False) -> Finding:
         self._unchecked[path] = reason

@@ -244,6 +244,22 @@ def test_one_denied_essential_check_is_tolerated_but_not_two():
     )
 
 
+@pytest.mark.parametrize(
+    ("status", "body", "texts"),
+    [
+        (403, DENIED, ["not checked: the ACL token lacks agent:read"]),
+        (403, "Permission denied", ["not checked: Permission denied"]),
+        (403, "ACL not found", []),  # a recovery token, which `coverage` reports
+        (404, "", []),
+        (200, "<html>", []),
+        (200, "[]", []),
+    ],
+)
+def test_a_query_that_older_agents_lack_is_reported_only_if_it_is_denied(status, body, texts):
+    found = responding(status, body).read_if_supported("cluster", "/v1/peerings", list)
+    assert list(found) == [Finding("cluster", "peerings", "unknown", text) for text in texts]
+
+
 def test_a_token_that_only_the_agent_knows_limits_the_checks_without_a_failure():
     def respond(request):
         if request.url.path == "/v1/agent/self":
