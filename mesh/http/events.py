@@ -33,14 +33,16 @@ class Rejected:
 
     `status` is the status code to respond with, and `reason` is the text for the response body and the log. If the
     status is 307, `location` is the normalised URL path and query to redirect to (see `PathPolicy.escaped_slashes`).
+    `too_large` is true if the headers exceed the limit on their number or size.
     """
 
-    __slots__ = ("location", "reason", "status")
+    __slots__ = ("location", "reason", "status", "too_large")
 
-    def __init__(self, status: int, reason: str, location: bytes = b"") -> None:
+    def __init__(self, status: int, reason: str, location: bytes = b"", *, too_large: bool = False) -> None:
         self.status = status
         self.reason = reason
         self.location = location
+        self.too_large = too_large
 
     @property
     def body(self) -> bytes:

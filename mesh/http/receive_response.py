@@ -102,7 +102,7 @@ class ResponseReceiver(Receiver[httptools.HttpResponseParser]):
 
     def _reject(self, rejected: Rejected) -> None:
         self.must_close = True
-        super()._reject(Rejected(502, rejected.reason))
+        super()._reject(Rejected(502, rejected.reason, too_large=rejected.too_large))
 
     def _receive_head(self, data: bytes, position: int) -> int:
         if not self._method:  # extra bytes after a complete response are discarded

@@ -37,9 +37,9 @@ class InvalidMessage(Exception):
     The parser catches it and returns its `rejected` attribute, which holds the error status and reason, as an event.
     """
 
-    def __init__(self, status: int, reason: str, location: bytes = b"") -> None:
+    def __init__(self, status: int, reason: str, location: bytes = b"", *, too_large: bool = False) -> None:
         super().__init__(reason)
-        self.rejected = Rejected(status, reason, location)
+        self.rejected = Rejected(status, reason, location, too_large=too_large)
 
 
 Parser = TypeVar("Parser", httptools.HttpRequestParser, httptools.HttpResponseParser)
@@ -218,7 +218,7 @@ def _learn_name(spelling: bytes) -> bytes:
 
 def too_large_error(bytes_max: int = HEAD_BYTES_MAX) -> InvalidMessage:
     """Return the exception that rejects a message with status 431, because its headers are too many or too long."""
-    return InvalidMessage(431, f"{TOO_LARGE} {HEADERS_MAX} fields or {bytes_max} bytes")
+    return InvalidMessage(431, f"{TOO_LARGE} {HEADERS_MAX} fields or {bytes_max} bytes", too_large=True)
 
 
 def without_nominated(headers: list[tuple[bytes, bytes]], connection: tuple[bytes, ...]) -> Headers:

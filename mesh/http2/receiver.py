@@ -349,7 +349,10 @@ class Receiver(Sender, ABC):
             self._fail(delivery, frames.PROTOCOL_ERROR, "an invalid header name or value")
         elif decoder.too_large and (stream.headed or self._is_client):
             # Only a request's headers can get a 431. Truncated trailers must not pass for complete ones.
-            self._fail(delivery, frames.ENHANCE_YOUR_CALM, size_error(decoder.list_bytes_max).rejected.reason)
+            rejected = size_error(decoder.list_bytes_max).rejected
+            if self._is_client:
+                delivery.rejected = rejected
+            self._fail(delivery, frames.ENHANCE_YOUR_CALM, rejected.reason)
         elif not stream.headed:
             if not self._read_head(delivery, fields, ended=ended, too_large=decoder.too_large):
                 self._fail(delivery, frames.PROTOCOL_ERROR, "malformed headers")

@@ -79,7 +79,7 @@ class Delivery:
         self.owner = stream.owner  # saved because a stream loses its owner when it closes
         self.head: RequestHead | ResponseHead | None = None
         self.informational: tuple[ResponseHead, ...] = ()
-        self.rejected: Rejected | None = None  # the error response for an invalid request
+        self.rejected: Rejected | None = None  # for an invalid request, or for a response's oversized headers
         self.grpc = False  # the rejected request was gRPC and needs a gRPC error
         self.pieces: list[bytes] = []
         self.trailers: Headers = ()

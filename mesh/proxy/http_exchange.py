@@ -18,7 +18,6 @@ from mesh.filters.base import BodyHook
 from mesh.http.fields import response_has_body
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.http.receive_response import IN_HTTP2
-from mesh.http.receiver import TOO_LARGE
 from mesh.http2.receiver import IN_HTTP1
 from mesh.proxy.app_unreachable import take_mark
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, EXPECTED_TIMEOUT, deadline_s, read_timeout_ms, with_time_left
@@ -48,6 +47,7 @@ from mesh.proxy.replies import (
     response_too_large,
 )
 from mesh.proxy.retry import (
+    INVALID_RESPONSE,
     NOT_SENT,
     SAFE_RULES,
     FailureKind,
@@ -85,6 +85,7 @@ _FAILED: Final[dict[FailureKind, Reply]] = {
     "reset": TERMINATED,
     "reset-before-request": TERMINATED,
     "protocol": UPSTREAM_PROTOCOL_ERROR,
+    "too-large": UPSTREAM_PROTOCOL_ERROR,
     "per-try-timeout": TRY_TIMED_OUT,
 }
 
@@ -717,21 +718,21 @@ class Exchange(Attempt):
         downstream.exchange_done(close=codec.must_close or not self.request_ended)
 
     def channel_lost(self, kind: FailureKind = "reset", reason: str = "") -> None:
-        """Handle a broken channel, or a malformed response if `kind` is `protocol`."""
+        """Handle a broken channel, or an invalid response if `kind` is in `INVALID_RESPONSE`."""
         if self.done:
             return
         channel = self.channel
         assert channel is not None
         self._early_head = None
         if self.response_started:
-            if reason.startswith(TOO_LARGE):
+            if kind == "too-large":
                 self.cut_status = RESOURCE_EXHAUSTED
             self.flag("UPE")  # HTTP/1.1 frames its responses, so Envoy treats a truncated one as malformed
             self._details = "upstream_reset_after_response_started{protocol_error}"
             self.upstream_failure = reason
             self._reset_caller()
             return
-        if kind != "protocol" and lost_keepalive_race(
+        if kind not in INVALID_RESPONSE and lost_keepalive_race(
             method=self.request.method, reused=channel.reused, resets=self.resets, replayable=self.replayable
         ):
             self.resets += 1
@@ -882,7 +883,7 @@ class Exchange(Attempt):
         if kind == "protocol" and reason in (IN_HTTP1, IN_HTTP2):
             self.fail(NOT_HTTP1 if reason == IN_HTTP2 else NO_GRPC if is_grpc(self.request) else NOT_HTTP2)
             return
-        reply = response_too_large(reason) if reason.startswith(TOO_LARGE) else self.reply_to(kind)
+        reply = response_too_large(reason) if kind == "too-large" else self.reply_to(kind)
         self.fail(replace(reply, grpc_status=self.cut_status) if kind == "reset" and self.cut_status else reply)
 
     # ---- internals
@@ -1208,7 +1209,7 @@ class HedgedAttempt(Attempt):
         channel, self._early_head = self.channel, None
         if (
             channel is not None
-            and kind != "protocol"
+            and kind not in INVALID_RESPONSE
             and lost_keepalive_race(
                 method=self._exchange.request.method, reused=channel.reused, resets=self.resets, replayable=True
             )

@@ -34,6 +34,7 @@ FailureKind = Literal[
     "per-try-timeout",
     "refused-stream",  # the peer reported that it did not process the request
     "protocol",  # the response was malformed
+    "too-large",  # the response's headers exceeded a limit
     "overflow",  # a circuit breaker: never retried
 ]
 
@@ -44,7 +45,8 @@ STREAM_REFUSED: Final = "the stream was refused"  # the reason of a `refused-str
 
 _NOT_CONNECTED: tuple[FailureKind, ...] = ("connect", "connect-timeout")
 NOT_SENT: tuple[FailureKind, ...] = (*_NOT_CONNECTED, "reset-before-request")
-_NO_RESPONSE: tuple[FailureKind, ...] = (*NOT_SENT, "reset", "per-try-timeout", "refused-stream", "protocol")
+INVALID_RESPONSE: tuple[FailureKind, ...] = ("protocol", "too-large")
+_NO_RESPONSE: tuple[FailureKind, ...] = (*NOT_SENT, "reset", "per-try-timeout", "refused-stream", *INVALID_RESPONSE)
 _FAILURES: dict[str, tuple[FailureKind, ...]] = {
     "5xx": _NO_RESPONSE,
     "gateway-error": _NO_RESPONSE,

@@ -31,10 +31,8 @@ EXCEPTIONS = {
     "'HANDSHAKE_FAILURE' not in reason",
     "_CAUSE.search(str(error))",
     "'Operation not permitted' in result.stderr",
-    # Texts that are built from the same constant
+    # A text that is built from the same constant
     "KEY_MISMATCH in problem",
-    "reason.startswith(TOO_LARGE)",
-    "rejected.reason.startswith(TOO_LARGE)",
     # Translated routes have no key paths, so the user's own value is looked up in the error to find its line
     "repr(value) in str(error)",
     "f'%{part}%' in str(error)",

@@ -11,7 +11,6 @@ from agent.dataplane.telemetry.metrics import ListenerMetrics
 from mesh.http.events import Rejected
 from mesh.http.head import RequestHead
 from mesh.http.path import PathPolicy
-from mesh.http.receiver import TOO_LARGE
 from mesh.proxy.forwarded import Peer
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Caller
@@ -53,7 +52,7 @@ class Acceptor(Protocol):
 
 def with_setting(rejected: Rejected) -> Rejected:
     """Return the rejection, with the name of the limit's setting added if the headers were too large."""
-    if not rejected.reason.startswith(TOO_LARGE):
+    if not rejected.too_large:
         return rejected
     return Rejected(rejected.status, f"{rejected.reason} (see the sidecar's max_request_headers_kb)")
 

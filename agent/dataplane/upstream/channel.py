@@ -167,7 +167,7 @@ class HttpChannel(Dialed):
         # The callback may have reassigned or released the channel.
         now = self.attempt
         if rejected is not None and now is not None and not now.done:
-            now.channel_lost("protocol", rejected.reason)
+            now.channel_lost("too-large" if rejected.too_large else "protocol", rejected.reason)
 
     def eof_received(self) -> None:
         """Handle EOF, which ends a close-delimited response and fails any other."""

@@ -374,7 +374,8 @@ class Http2Channel(Dialed):
         if now is None or now.done:
             return
         if delivery.fault:
-            now.channel_lost("protocol", delivery.fault)
+            too_large = delivery.rejected is not None and delivery.rejected.too_large
+            now.channel_lost("too-large" if too_large else "protocol", delivery.fault)
         elif delivery.reset == REFUSED_STREAM:
             now.channel_lost("refused-stream", STREAM_REFUSED)
         else:

@@ -21,7 +21,7 @@ from mesh.traffic.policy import RetryPolicy
 
 KINDS = (
     "connect", "connect-timeout", "reset-before-request", "reset", "per-try-timeout", "refused-stream", "protocol",
-    "overflow",
+    "too-large", "overflow",
 )  # fmt: skip
 
 
