@@ -15,27 +15,35 @@ class InvalidRoute(ConfigError):
 
     part = ""
     problem = ""
+    name: str | None = None  # of the header or query parameter that the error is about
+    value: str | float | None = None  # the invalid value, if there is a single one
 
 
 class Location:
     """A location in a route table, for error messages."""
 
-    __slots__ = ("_part", "_text")
+    __slots__ = ("_name", "_part", "_text")
 
-    def __init__(self, text: str, part: str = "") -> None:
+    def __init__(self, text: str, part: str = "", name: str | None = None) -> None:
         self._text = text
         self._part = part
+        self._name = name
 
-    def inside(self, text: str) -> "Location":
-        """Return the location of a part."""
-        return Location(f"{self._text}, {text}", text)
+    def inside(self, text: str, name: str | None = None) -> "Location":
+        """Return the location of a part, or of the header or query parameter `name` in it."""
+        part = text if name is None else f"{text} {name!r}"
+        return Location(f"{self._text}, {part}", part, name)
 
-    def require(self, holds: object, problem: str) -> None:
-        """Raise ConfigError if `holds` is false. The message contains this location and the text `problem`."""
+    def require(self, holds: object, problem: str, value: str | float | None = None) -> None:
+        """Raise InvalidRoute if `holds` is false. The message contains this location and the text `problem`."""
         if not holds:
             error = InvalidRoute(f"{self._text}: {problem}")
-            error.part, error.problem = self._part, problem
+            error.part, error.problem, error.name, error.value = self._part, problem, self._name, value
             raise error
+
+    def require_value(self, holds: object, value: str | float | None, problem: str) -> None:
+        """Raise InvalidRoute about `value` if `holds` is false. `problem` follows the value in the message."""
+        self.require(holds, f"{value!r} {problem}", value)
 
 
 def check_pattern(text: str, place: Location) -> Pattern:
@@ -43,7 +51,7 @@ def check_pattern(text: str, place: Location) -> Pattern:
     try:
         return Pattern(text)
     except InvalidRequest as error:
-        place.require(None, f"{text!r} is not a valid RE2 regular expression: {error}")
+        place.require_value(None, text, f"is not a valid RE2 regular expression: {error}")
         raise
 
 
@@ -59,14 +67,16 @@ def check_text(match: StringMatch, place: Location) -> None:
 
 def check_percent(percent: float, place: Location) -> None:
     """Raise InvalidRoute unless the value is from 0 to 100."""
-    place.require(0.0 <= percent <= 100.0, f"{percent} is outside 0 to 100")
+    place.require_value(0.0 <= percent <= 100.0, percent, "is outside 0 to 100")
 
 
 def check_status(status: int, place: Location) -> None:
     """Raise InvalidRoute unless a final response can have the status."""
-    place.require(200 <= status <= 599, f"{status} is outside 200 to 599")
+    place.require_value(200 <= status <= 599, status, "is outside 200 to 599")
 
 
 def check_not_negative(seconds: float | None, place: Location) -> None:
     """Raise InvalidRoute for a negative or infinite duration."""
-    place.require(seconds is None or 0.0 <= seconds < float("inf"), f"{seconds} is not a finite, non-negative duration")
+    place.require_value(
+        seconds is None or 0.0 <= seconds < float("inf"), seconds, "is not a finite, non-negative duration"
+    )

@@ -5,7 +5,7 @@ from itertools import chain
 from typing import Literal, NamedTuple
 
 from mesh.errors import ConfigError
-from mesh.filters.headers.edits import compile_edits
+from mesh.filters.headers.edits import compile_edits, compile_value
 from mesh.resources.schema import Keys, path_of
 from mesh.traffic.fields import Table
 from mesh.traffic.neutral import target_names
@@ -44,29 +44,40 @@ def invalid_rules(rules: tuple[Rule, ...], source: object, keys: Keys) -> Iterat
     try:
         check_routes(table, target_names(table))
     except InvalidRoute as error:
-        # The error quotes the invalid value, or else its location quotes the header's name.
+        # Translated rules have no key paths, so look for the invalid value, or else for the header's name.
         places = list(_leaves(source, keys))
-        quoting = (at for at, value in places if error.problem.startswith((f"{value!r} ", f"'/{value}")))
+        holding = (at for at, value in places if _is_source_of(value, error.value))
         named = ((at, value) for at, value in places if not _NAME_LISTS.isdisjoint(at))
-        naming = (at for at, value in named if repr(str(value).lower()) in error.part)
-        yield Caveat("error", next(chain(quoting, naming), keys), error.problem)
+        naming = (at for at, value in named if str(value).lower() == error.name)
+        yield Caveat("error", next(chain(holding, naming), keys), error.problem)
         return
     for rule in rules:
         levels: list[Rule | WeightedTarget] = [rule]
         levels += rule.action.targets if isinstance(rule.action, Forward) else ()
         for level in levels:
-            try:
-                compile_edits(level.request_headers, response=False)
-                compile_edits(level.response_headers, response=True)
-            except ConfigError as error:
-                formats = (at for at, value in _leaves(source, keys) if "%" in str(value) and _quotes(error, value))
-                yield Caveat("error", next(formats, keys), str(error))
-                return
+            for edits, response in ((level.request_headers, False), (level.response_headers, True)):
+                try:
+                    compile_edits(edits, response=response)
+                except ConfigError as error:
+                    invalid = [text for _, text in (*edits.set, *edits.add) if not _compiles(text, response=response)]
+                    formats = (at for at, value in _leaves(source, keys) if value in invalid[:1])
+                    yield Caveat("error", next(formats, keys), str(error))
+                    return
 
 
-def _quotes(error: ConfigError, value: object) -> bool:
-    """Return True if the error contains the header value or one of its operators."""
-    return repr(value) in str(error) or any(f"%{part}%" in str(error) for part in str(value).split("%")[1::2] if part)
+def _is_source_of(given: object, invalid: str | float | None) -> bool:
+    """Return True if the user's value is the invalid one, or starts it as a gRPC service starts a path."""
+    if isinstance(invalid, str) and invalid.startswith(f"/{given}"):
+        return True
+    return invalid is not None and repr(given) == repr(invalid)  # False is not 0
+
+
+def _compiles(value: str, *, response: bool) -> bool:
+    try:
+        compile_value(value, response=response)
+    except ConfigError:
+        return False
+    return True
 
 
 def _leaves(value: object, keys: Keys) -> Iterator[tuple[Keys, object]]:

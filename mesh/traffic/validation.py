@@ -45,7 +45,7 @@ _SUBSTITUTED = re.compile(r"\\(.?)")
 
 def _check_named(matches: tuple[NamedMatch, ...], what: str, place: Location) -> None:
     for one in matches:
-        here = place.inside(f"{what} {one.name!r}")
+        here = place.inside(what, one.name)
         if what == "headers":
             known = one.name.lower().encode() in REQUEST_PARTS or TOKEN.fullmatch(one.name)
             here.require(known or is_claim_name(one.name), "invalid header name")
@@ -57,9 +57,9 @@ def _check_path(path: PathMatch, place: Location) -> None:
     if path.kind == "regex":
         check_pattern(path.value, place)
         return
-    place.require(path.value.startswith("/"), f"{path.value!r} does not begin with /")
-    place.require(_PATH.fullmatch(path.value), f"{path.value!r} has characters that are invalid in a path")
-    place.require("?" not in path.value, f"{path.value!r} has a query: paths are matched without it")
+    place.require_value(path.value.startswith("/"), path.value, "does not begin with /")
+    place.require_value(_PATH.fullmatch(path.value), path.value, "has characters that are invalid in a path")
+    place.require_value("?" not in path.value, path.value, "has a query: paths are matched without it")
 
 
 def _check_match(match: RouteMatch, place: Location) -> None:
@@ -69,24 +69,24 @@ def _check_match(match: RouteMatch, place: Location) -> None:
     _check_named(match.query, "query", place)
     for method in match.methods:
         known = TOKEN.fullmatch(method) and method == method.upper()
-        place.inside("methods").require(known, f"{method!r} is not an upper-case HTTP method")
+        place.inside("methods").require_value(known, method, "is not an upper-case HTTP method")
     for authority in match.authorities:
         here = place.inside("authorities")
         check_text(authority, here)
         has_port = authority.kind == "exact" and _PORT.search(authority.value)
-        here.require(not has_port, f"{authority.value!r} has a port: hosts are matched without it")
+        here.require_value(not has_port, authority.value, "has a port: hosts are matched without it")
     for scheme in match.schemes:
-        place.inside("schemes").require(scheme in ("http", "https"), f"{scheme!r} is neither http nor https")
+        place.inside("schemes").require_value(scheme in ("http", "https"), scheme, "is neither http nor https")
     for port in match.ports:
-        place.inside("ports").require(1 <= port <= 65535, f"{port} is outside 1 to 65535")
+        place.inside("ports").require_value(1 <= port <= 65535, port, "is outside 1 to 65535")
 
 
 def _check_host(host: str, place: Location) -> None:
-    place.require(not host or _HOST.fullmatch(host), f"{host!r} is not a valid host")
+    place.require_value(not host or _HOST.fullmatch(host), host, "is not a valid host")
 
 
 def _check_replacement(path: str, place: Location) -> None:
-    place.require(_PATH.fullmatch(path), f"{path!r} has characters that are invalid in a path")
+    place.require_value(_PATH.fullmatch(path), path, "has characters that are invalid in a path")
 
 
 def _check_regex_rewrite(rewrite: RegexRewrite, place: Location) -> None:
@@ -122,13 +122,13 @@ def _check_forward(forward: Forward, targets: Collection[str], place: Location) 
 
 def _check_redirect(redirect: Redirect, place: Location) -> None:
     status = place.inside("status")
-    status.require(redirect.status in REDIRECT_STATUSES, f"{redirect.status} is not one of {REDIRECT_STATUSES}")
+    status.require_value(redirect.status in REDIRECT_STATUSES, redirect.status, f"is not one of {REDIRECT_STATUSES}")
     scheme = redirect.scheme
-    place.inside("scheme").require(scheme in ("", "http", "https"), f"{scheme!r} is neither http nor https")
+    place.inside("scheme").require_value(scheme in ("", "http", "https"), scheme, "is neither http nor https")
     _check_host(redirect.host, place.inside("host"))
-    place.inside("port").require(0 <= redirect.port <= 65535, f"{redirect.port} is outside 0 to 65535")
+    place.inside("port").require_value(0 <= redirect.port <= 65535, redirect.port, "is outside 0 to 65535")
     whole = redirect.path
-    place.inside("path").require(not whole or whole.startswith("/"), f"{whole!r} does not begin with /")
+    place.inside("path").require_value(not whole or whole.startswith("/"), whole, "does not begin with /")
     _check_replacement(whole, place.inside("path"))
     place.require(not (whole and redirect.prefix_rewrite is not None), "path and prefix_rewrite cannot both be set")
     _check_replacement(redirect.prefix_rewrite or "", place.inside("prefix_rewrite"))
@@ -143,15 +143,15 @@ def _check_direct(direct: DirectResponse, place: Location) -> None:
     size = len(direct.body.encode())
     place.inside("body").require(size <= BODY_BYTES_MAX, f"{size} bytes are more than {BODY_BYTES_MAX}")
     kind = direct.content_type
-    place.inside("content_type").require(
-        HEADER_VALUE.fullmatch(kind), f"{kind!r} has characters that are invalid in a header"
+    place.inside("content_type").require_value(
+        HEADER_VALUE.fullmatch(kind), kind, "has characters that are invalid in a header"
     )
 
 
 def _check_retry(retry: RetryPolicy, place: Location) -> None:
-    place.inside("retries").require(retry.retries >= 0, f"{retry.retries} is negative")
+    place.inside("retries").require_value(retry.retries >= 0, retry.retries, "is negative")
     for status in retry.statuses:
-        place.inside("statuses").require(100 <= status <= 599, f"{status} is outside 100 to 599")
+        place.inside("statuses").require_value(100 <= status <= 599, status, "is outside 100 to 599")
     _check_named(retry.headers, "headers", place)
     for field, seconds in (
         ("per_try_timeout_s", retry.per_try_timeout_s),
@@ -202,8 +202,8 @@ def _check_levels(level: Rule | VirtualHost | RouteTable, place: Location) -> No
 def _check_domains(domains: Iterable[str], taken: set[str], place: Location) -> None:
     for domain in domains:
         lower = domain.lower()
-        place.require(_DOMAIN.fullmatch(domain), f"{domain!r} is neither a host, `*.suffix`, `prefix.*` nor `*`")
-        place.require(lower not in taken, f"{domain!r} appears twice in this table")
+        place.require_value(_DOMAIN.fullmatch(domain), domain, "is neither a host, `*.suffix`, `prefix.*` nor `*`")
+        place.require_value(lower not in taken, domain, "appears twice in this table")
         taken.add(lower)
 
 

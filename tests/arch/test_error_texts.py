@@ -33,11 +33,6 @@ EXCEPTIONS = {
     "'Operation not permitted' in result.stderr",
     # A text that is built from the same constant
     "KEY_MISMATCH in problem",
-    # Translated routes have no key paths, so the user's own value is looked up in the error to find its line
-    "repr(value) in str(error)",
-    "f'%{part}%' in str(error)",
-    """error.problem.startswith((f'{value!r} ', f"'/{value}"))""",
-    "repr(str(value).lower()) in error.part",
 }
 
 

@@ -37,6 +37,6 @@ class Cors(msgspec.Struct, frozen=True):
             ("expose_headers", self.expose_headers),
         ):
             for name in names:
-                place.inside(field).require(TOKEN.fullmatch(name), f"{name!r} is not a valid method or header name")
+                place.inside(field).require_value(TOKEN.fullmatch(name), name, "is not a valid method or header name")
         age_s = self.max_age_s
-        place.inside("max_age_s").require(age_s is None or age_s >= 0, f"{age_s} is negative")
+        place.inside("max_age_s").require_value(age_s is None or age_s >= 0, age_s, "is negative")

@@ -34,7 +34,7 @@ def check_edits(edits: HeaderEdits, place: Location) -> None:
     """Raise InvalidRoute for an invalid or protected header."""
     for field, pairs in (("set", edits.set), ("add", edits.add), ("remove", tuple((one, "") for one in edits.remove))):
         for name, value in pairs:
-            here = place.inside(f"{field} {name!r}")
+            here = place.inside(field, name)
             here.require(not name.startswith(":") and name.lower() not in _PROTECTED, "this header cannot be edited")
             here.require(TOKEN.fullmatch(name), "invalid header name")
-            here.require(HEADER_VALUE.fullmatch(value), f"{value!r} has characters that are invalid in a header")
+            here.require_value(HEADER_VALUE.fullmatch(value), value, "has characters that are invalid in a header")

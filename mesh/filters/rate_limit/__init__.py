@@ -27,9 +27,11 @@ class RateLimit(msgspec.Struct, frozen=True):
 
     def check(self, place: Location) -> None:
         """Raise InvalidRoute for an invalid field."""
-        place.inside("tokens_max").require(self.tokens_max > 0, f"{self.tokens_max} is not above 0")
-        place.inside("tokens_per_fill").require(self.tokens_per_fill > 0, f"{self.tokens_per_fill} is not above 0")
-        place.inside("fill_interval_s").require(self.fill_interval_s > 0.0, f"{self.fill_interval_s} is not above 0")
+        place.inside("tokens_max").require_value(self.tokens_max > 0, self.tokens_max, "is not above 0")
+        place.inside("tokens_per_fill").require_value(self.tokens_per_fill > 0, self.tokens_per_fill, "is not above 0")
+        place.inside("fill_interval_s").require_value(
+            self.fill_interval_s > 0.0, self.fill_interval_s, "is not above 0"
+        )
         check_status(self.status, place.inside("status"))
         check_percent(self.enforced_percent, place.inside("enforced_percent"))
         check_edits(HeaderEdits(add=self.response_headers), place.inside("response_headers"))

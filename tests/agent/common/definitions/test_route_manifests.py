@@ -54,6 +54,8 @@ def read(document):
         (istio(TO_API | {"headers": {"response": {"set": {"Host": "a"}}}}), "Host: a", "cannot be edited"),
         (istio(TO_API | {"headers": {"request": {"set": {"x-a": "1", "x-b": "%NO%"}}}}), "x-b: '%NO%'", "operator"),
         (istio(TO_API | {"headers": {"request": {"set": {"x-a": "9%"}}}}), "x-a: 9%", "percent sign"),
+        (istio(TO_API | {"headers": {"response": {"add": {"x-a": "%START_TIME%", "x-b": "%START_TIME% 9%"}}}}),
+         "x-b: '%START_TIME% 9%'", "percent sign"),
         (istio(TO_API | {"rewrite": {"authority": "a b"}}), "authority: a b", "not a valid host"),
         (istio(TO_API | {"rewrite": {"authority": "a"}, "headers": {"request": {"set": {"host": "b"}}}}),
          "authority: a", "also sets the host"),
