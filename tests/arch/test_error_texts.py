@@ -1,6 +1,7 @@
 """Code reacts to an error's class, code, position or path.
 
-Only `agent/common/parsing/error_texts.py` interprets messages.
+Only `agent/common/parsing/error_texts.py` interprets messages. Two places that this test cannot see also read them,
+but only to mark a line: `keys_named` for config entries, and `faultsOf` in the web UI's editor.
 """
 
 import ast
@@ -31,7 +32,7 @@ EXCEPTIONS = {
     "'HANDSHAKE_FAILURE' not in reason",
     "_CAUSE.search(str(error))",
     "'Operation not permitted' in result.stderr",
-    # A text that is built from the same constant
+    # Stored with a certificate as a string, and built from the same constant
     "KEY_MISMATCH in problem",
 }
 
