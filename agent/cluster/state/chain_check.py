@@ -206,7 +206,10 @@ async def check_apply(
         before, after = _compiler.compile(stored, namespaces), _compiler.compile(wanted, namespaces)
         require_permissive_allowed(before, after)
         applied = {entry.name: after.translations[entry.name] for entry in new.values() if entry.kind == RESOURCE}
-        notes = {name: (*conflicts(one, after), *scope_notes(one, after)) for name, one in applied.items()}
+        notes = {}
+        for name, one in applied.items():
+            with concerning(fold(name)):
+                notes[name] = (*conflicts(one, after), *scope_notes(one, after))
         http_rules = _needing_http(rules, after)
         for key in entries:
             with concerning(key[1]):
