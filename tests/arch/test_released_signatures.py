@@ -1,15 +1,13 @@
 """A call that fits a public function or class of the last release still fits it."""
 
 import json
-import subprocess
-import sys
 from inspect import Parameter
 from pathlib import Path
 
 import pytest
 
 from tests.tools import signatures
-from tests.tools.record_release import RELEASES, checkout
+from tests.tools.record_release import RELEASES, run_in_release
 
 
 def _problems(former: list, current: list) -> list[str]:
@@ -27,7 +25,7 @@ def _problems(former: list, current: list) -> list[str]:
 @pytest.mark.slow
 def test_released_signatures_still_work():
     script = Path(signatures.__file__).read_text()
-    output = subprocess.check_output([sys.executable, "-c", script], cwd=checkout(RELEASES[-1]))
+    output = run_in_release(RELEASES[-1], script)
     released = json.loads(output)
     assert len(released) > 1000
     problems = {name: _problems(former, signatures.parameters(name)) for name, former in released.items()}

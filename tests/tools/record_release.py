@@ -65,6 +65,13 @@ def checkout(commit: str) -> Path:
     return cached(f"{commit}-{sys.implementation.cache_tag}", create)
 
 
+def run_in_release(commit: str, script: str, stdin: bytes = b"") -> bytes:
+    """Run a script on the sources of a commit, whatever else is on Python's path, and return its output."""
+    folder = checkout(commit)
+    environment = os.environ | {"PYTHONPATH": str(folder)}
+    return subprocess.check_output([sys.executable, "-c", script], input=stdin, cwd=folder, env=environment)
+
+
 def judge(sources: Path, target: Path) -> None:
     """Runs the tests of that version that have the state apply entries, and keeps the entries."""
     shutil.copy(Path(__file__).with_name("record_judgements.py"), sources)

@@ -2,8 +2,6 @@
 
 import contextlib
 import json
-import subprocess
-import sys
 import threading
 from urllib.parse import unquote
 
@@ -36,7 +34,7 @@ from tests.support.resources.ext_authz import (
 from tests.support.resources.field_table import manifest
 from tests.support.resources.security_resources import stored
 from tests.support.sidecars.manifest_mesh import CLOSE, Application, manifest_mesh
-from tests.tools.record_release import checkout
+from tests.tools.record_release import run_in_release
 
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 AUDIT = {"Kind": "service-defaults", "Name": "api", "Meta": {"mesh-intentions": "audit"}}
@@ -443,8 +441,7 @@ print(policy.verdict("web", RequestHead(b"GET", b"/admin", None, b"api", ())).al
 async def test_a_worker_of_an_earlier_release_denies(autojump_clock, release, more):
     async with running(HTTP, providers(failOpen=True), custom("/admin"), *more) as mesh:
         sent = msgspec.msgpack.encode(sidecar_of_api(mesh))
-    command = [sys.executable, "-c", OLD_WORKER]
-    assert subprocess.check_output(command, input=sent, cwd=checkout(release)) == b"False\n"
+    assert run_in_release(release, OLD_WORKER, sent) == b"False\n"
 
 
 OLD_AGENT = """
@@ -461,8 +458,7 @@ print(json.dumps(document_of(ConfigEntry("resource", "a/b/c", json.load(sys.stdi
 def test_an_agent_of_an_earlier_release_reads_resources_that_fail_the_checked_requests(release):
     def as_read(resource):
         (accepted,) = read_resources({"": json.dumps(resource).encode()}).accepted
-        command, body = [sys.executable, "-c", OLD_AGENT], json.dumps(accepted.entry.body).encode()
-        return json.loads(subprocess.check_output(command, input=body, cwd=checkout(release)))
+        return json.loads(run_in_release(release, OLD_AGENT, json.dumps(accepted.entry.body).encode()))
 
     assert as_read(custom("/admin")) == changed(custom("/admin"), action="DENY", provider=None)["spec"]
     rules = as_read(checked_route(external_auth(), parent=EDGE)).get("rules", ())

@@ -1,8 +1,6 @@
 """Each route declares its ACL permission."""
 
 import json
-import subprocess
-import sys
 
 import pytest
 
@@ -11,7 +9,7 @@ from agent.common.http.request import Route
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.middleware.permissions import with_permission_checks
 from tests.support.state.declared_routes import PERMISSIONS
-from tests.tools.record_release import checkout
+from tests.tools.record_release import run_in_release
 
 
 class Things(Endpoints):
@@ -59,7 +57,7 @@ def test_released_routes_keep_their_permissions():
         "import json; from agent.api.middleware.permissions import PERMISSIONS\n"
         "print(json.dumps([*PERMISSIONS.items()]))"
     )
-    released = json.loads(subprocess.check_output([sys.executable, "-c", script], cwd=checkout("17cc1e85")))
+    released = json.loads(run_in_release("17cc1e85", script))
     assert len(released) > 200
     changed = {key[1] for key, former in released if json.dumps(PERMISSIONS[*key]) != json.dumps(former)}
     opened_to_teams = {f"/v1/resources{rest}" for rest in ("", "/:name", "/analysis", "/changes", "/explanation")}
