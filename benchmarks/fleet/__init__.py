@@ -22,6 +22,7 @@ SCENARIOS = {
     row.__name__: row for row in (rows.rest, rows.flip, rows.unrelated, rows.departed, rows.leader, rows.restart)
 }
 ROWS = (*SCENARIOS, "real")
+DEFAULT_ROWS = tuple(row for row in ROWS if row != "departed")  # at full size, it asks for 100,000 certificates
 INSTANCES_PER_AGENT = 10
 
 
@@ -34,7 +35,7 @@ def _options(arguments: Sequence[str]) -> argparse.Namespace:
     add("--entries", type=int, default=1000, help="unrelated config entries, and unrelated manifests")
     add("--replicas", type=int, default=0, help="read replicas beside the three voters")
     add("--real", type=int, default=30, help="real agents, to check the simulated ones against")
-    add("--rows", nargs="+", choices=ROWS, default=ROWS, help="the measurements to make")
+    add("--rows", nargs="+", choices=ROWS, default=DEFAULT_ROWS, help="the measurements to make")
     add("--settle", type=float, default=30.0, help="seconds between the set-up and the first measurement")
     add("--rest", type=float, default=60.0, help="seconds to measure at rest")
     add("--mesh", help="the program that runs servers and real agents (default: the one that `make bench` installs)")
