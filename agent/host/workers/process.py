@@ -4,6 +4,7 @@ Each worker has its own control socket in `<data_dir>/workers/`, so a new one ca
 workers of a gateway have theirs in a folder of `<data_dir>/gateway-workers/`.
 """
 
+import contextlib
 import hashlib
 import logging
 import math
@@ -77,8 +78,11 @@ class WorkerDirectory:
 
     def sockets(self) -> tuple[Path, ...]:
         """Return the control sockets, newest worker first. Sockets owned by other users are ignored."""
-        own = [path for path in self.path.glob("*.sock") if path.stem.isdigit() and path.lstat().st_uid == os.getuid()]
-        numbered = [(int(path.stem), path) for path in own]
+        numbered: list[tuple[int, Path]] = []
+        for path in self.path.glob("*.sock"):
+            with contextlib.suppress(FileNotFoundError):  # a worker deletes its socket when it exits
+                if path.stem.isdigit() and path.lstat().st_uid == os.getuid():
+                    numbered.append((int(path.stem), path))
         return tuple(path for _, path in sorted(numbered, reverse=True)[:SOCKETS_MAX])
 
     def next_socket(self) -> Path:
