@@ -1,4 +1,5 @@
-# A tag such as v0.4.0 creates a draft release. A manual run only builds the files.
+# A tag such as v0.5.0 publishes the packages, the image and the chart under this repository's name.
+# A manual run on a branch only builds the files.
 name: Release
 
 on:
@@ -30,10 +31,10 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends ca-certificates git make procps python3-venv xz-utils
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v3
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
       - name: Build and test the packages
@@ -42,7 +43,7 @@ jobs:
         run: |
           make image
           mv dist/mesh-image.tar "dist/mesh_$(cat dist/tree/VERSION)_${{ matrix.architecture }}.image.tar"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: ${{ matrix.architecture }}
           path: dist/mesh_*
@@ -54,35 +55,67 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
+      attestations: write
       contents: write
+      id-token: write # signs the attestations
       packages: write
     env:
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
           path: dist
           merge-multiple: true
-      - name: Push the image for both architectures
+      - name: Choose the names
         run: |
-          version=${GITHUB_REF_NAME#v} image=ghcr.io/${GITHUB_REPOSITORY,,}
-          podman login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$GH_TOKEN"
+          {
+            echo "IMAGE=ghcr.io/${GITHUB_REPOSITORY,,}" # registries accept only lowercase names
+            echo "VERSION=${GITHUB_REF_NAME#v}"
+            echo "CHART_VERSION=$(sed -E 's/^v([0-9.]*[0-9])\.?([a-z])/\1-\2/; s/^v//' <<<"$GITHUB_REF_NAME")"
+          } >>"$GITHUB_ENV"
+      - name: Log in to the registry
+        run: |
+          login=(login --username "$GITHUB_ACTOR" --password-stdin ghcr.io)
+          podman "${login[@]}" <<<"$GH_TOKEN"
+          helm registry "${login[@]}" <<<"$GH_TOKEN"
+          docker "${login[@]}" <<<"$GH_TOKEN" # actions/attest reads Docker's credentials
+      - name: Push the image for both architectures
+        id: image
+        run: |
           podman manifest create release
           for archive in dist/*.image.tar; do
             mv "$archive" "$RUNNER_TEMP/"
             podman manifest add release "oci-archive:$RUNNER_TEMP/${archive#dist/}"
           done
-          podman manifest push --all release "docker://$image:$version"
-      - name: Package the chart, with that image as its default
+          podman manifest push --all --digestfile "$RUNNER_TEMP/digest" release "docker://$IMAGE:$VERSION"
+          echo "digest=$(cat "$RUNNER_TEMP/digest")" >>"$GITHUB_OUTPUT"
+      - name: Push the chart, with that image as its default
         run: |
-          version=${GITHUB_REF_NAME#v} image=ghcr.io/${GITHUB_REPOSITORY,,}
-          sed -i "s|^  repository: localhost/mesh$|  repository: $image|; s|^  tag: dev$|  tag: \"$version\"|" charts/mesh/values.yaml
-          helm package charts/mesh --version "$(sed -E 's/^([0-9.]+)([a-z])/\1-\2/' <<<"$version")" --app-version "$version" --destination dist
-      - name: Create the draft release
+          sed -i "s|^  repository: localhost/mesh$|  repository: $IMAGE|; s|^  tag: dev$|  tag: \"$VERSION\"|" charts/mesh/values.yaml
+          helm package charts/mesh --version "$CHART_VERSION" --app-version "$VERSION" --destination dist
+          helm push "dist/mesh-$CHART_VERSION.tgz" "oci://$IMAGE/charts"
+      - name: List the checksums
         working-directory: dist
+        run: sha256sum mesh* >SHA256SUMS
+      # Private repositories have attestations only on GitHub Enterprise Cloud.
+      - name: Attest the image
+        uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        continue-on-error: ${{ github.event.repository.private }}
+        with:
+          subject-name: ${{ env.IMAGE }}
+          subject-digest: ${{ steps.image.outputs.digest }}
+          push-to-registry: true
+          create-storage-record: false # only organizations have those
+      - name: Attest the packages, the SBOMs and the chart
+        uses: actions/attest@1e69f48acb82d1966a394da916b4c1698aa569d6 # v4.2.2
+        continue-on-error: ${{ github.event.repository.private }}
+        with:
+          subject-checksums: dist/SHA256SUMS
+      - name: Publish the release
         run: |
-          sha256sum mesh* >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Mesh ${GITHUB_REF_NAME#v}" --notes "See CHANGELOG.md." ./*
+          notes="See CHANGELOG.md. The image is \`$IMAGE:$VERSION\`, and the chart is \`oci://$IMAGE/charts/mesh\`."
+          [[ $VERSION =~ [a-z] ]] && prerelease=true || prerelease=false
+          gh release create "$GITHUB_REF_NAME" --verify-tag --prerelease="$prerelease" --title "Mesh $VERSION" --notes "$notes" dist/*
