@@ -1,11 +1,9 @@
 """Builds the tree that the packages and the image contain: Mesh, its dependencies and a Python, in one movable folder.
 
-Run it through `.ci/install tree`. It needs the toolchain's Python, compiler and pip, and uv and micromamba on the PATH.
-The tree needs only glibc 2.28 and libstdc++ from its host.
+Run it through `.ci/install tree`. It needs the toolchain's Python, compiler, pip and patchelf, and uv and
+micromamba on the PATH. The tree needs only glibc 2.28 and libstdc++ from its host.
 """
 
-import importlib.metadata
-import json
 import os
 import platform
 import re
@@ -15,6 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import sbom
 from hatch_version import version
 
 ROOT = Path(__file__).parents[1]
@@ -23,8 +22,9 @@ PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
 RUNTIME = (PYTHON.replace("python", "python="), "openssl>=3.5")  # each build takes the newest security fixes
 EXTRAS = "acme,aws"
 AWS_SERVICES = ("ec2", "sts", "sso", "sso-oidc", "signin")  # for discovery and credentials; the others take 20 MB
-# OpenSSL looks for its configuration and modules under this path, so only root must be able to create it.
-PREFIX = "/usr/lib/mesh/current"
+# OpenSSL reads PREFIX/ssl/openssl.cnf wherever the tree is, so only root may create that, and no upgrade replaces it.
+# Unlike OPENSSL_CONF, this does not reach the programs that the agent starts.
+PREFIX = "/etc/mesh"
 # Parts of the standard library for development, terminals and desktops. GNU Readline is under the GPL.
 UNUSED_STANDARD = """__pycache__ site-packages config-* ensurepip idlelib pydoc_data test tkinter turtle* venv curses
 _curses* _tkinter* readline* _test* _xx* xx* _ctypes_test*"""
@@ -40,10 +40,24 @@ def binutil(name: str) -> Path:
     return next(Path(sys.prefix, "bin").glob(f"*-linux-gnu-{name}"))
 
 
+def conda_install(prefix: Path, *arguments: str) -> list[dict]:
+    """Install packages of conda-forge in a new folder, and return their records."""
+    options = ["--yes", "--quiet", "--channel=conda-forge", "--override-channels", "--no-pyc"]
+    run("micromamba", "create", *options, "--prefix", prefix, *arguments)
+    return sbom.conda_records(prefix)
+
+
+def pip_install(site: Path, *arguments: str) -> None:
+    run(
+        *("uv", "pip", "install", "--quiet", "--native-tls", "--link-mode=copy", "--only-binary=:all:"),
+        *("--python", sys.executable, f"--python-platform={platform.machine()}-manylinux_2_28"),
+        *("--constraint", LOCK, "--target", site, *arguments),
+    )
+
+
 def add_python(tree: Path, conda: Path) -> list[dict]:
     """Copy conda-forge's interpreter and the libraries that it loads. Return the records of their packages."""
-    options = ["--yes", "--quiet", "--channel=conda-forge", "--override-channels", "--no-pyc"]
-    run("micromamba", "create", *options, "--prefix", conda, "--relocate-prefix", PREFIX, *RUNTIME)
+    records = conda_install(conda, "--relocate-prefix", PREFIX, *RUNTIME)
     shutil.copytree(
         conda / "lib" / PYTHON, tree / "lib" / PYTHON, ignore=shutil.ignore_patterns(*UNUSED_STANDARD.split())
     )
@@ -54,7 +68,6 @@ def add_python(tree: Path, conda: Path) -> list[dict]:
             if (conda / "lib" / name).exists() and not (tree / "lib" / name).exists():
                 binaries.append(shutil.copy(conda / "lib" / name, tree / "lib"))
     run(binutil("strip"), "--strip-unneeded", *binaries)
-    records = (json.loads(path.read_text()) for path in sorted(conda.glob("conda-meta/*.json")))
     return [record for record in records if any((tree / file).exists() for file in record["files"])]
 
 
@@ -67,11 +80,7 @@ def add_mesh(tree: Path, work: Path) -> None:
         PYTHONHASHSEED="0",  # the same sources give the same C code, for MESH_COMPILE_CACHE
     )
     site = tree / "lib" / PYTHON / "site-packages"
-    run(
-        *("uv", "pip", "install", "--quiet", "--native-tls", "--link-mode=copy", "--only-binary=:all:"),
-        *("--python", sys.executable, f"--python-platform={platform.machine()}-manylinux_2_28"),
-        *("--constraint", LOCK, "--target", site, f"{next(work.glob('*.whl'))}[{EXTRAS}]"),
-    )
+    pip_install(site, f"{next(work.glob('*.whl'))}[{EXTRAS}]")
     unused = [path for pattern in ("bin", *UNUSED_INSTALLED) for path in site.glob(pattern)]
     for path in unused + [path for path in site.glob("botocore/data/*/") if path.name not in AWS_SERVICES]:
         shutil.rmtree(path)
@@ -86,31 +95,38 @@ def add_mesh(tree: Path, work: Path) -> None:
     run("gcc", "-Os", "-static", "-s", "-Wl,--gc-sections", "-o", tree / "bin/mesh-cni", plugin)
 
 
-def add_shared_files(tree: Path, records: list[dict]) -> None:
-    """Add the units, the shell completion, the licenses and a CycloneDX bill of materials."""
+def remove_build_folders(tree: Path) -> None:
+    """Keep only the relative folders in each RPATH. Whoever can create another one on a host could inject a library."""
+    for library in tree.rglob("*.so*"):
+        folders = run("patchelf", "--print-rpath", library).strip().split(":")
+        relative = [folder for folder in folders if folder.startswith("$ORIGIN")]
+        if folders not in (relative, [""]):
+            change = ("--force-rpath", "--set-rpath", ":".join(relative)) if relative else ("--remove-rpath",)
+            run("patchelf", *change, library)
+
+
+def add_shared_files(tree: Path) -> None:
+    """Add the units, the shell completion, Mesh's license and its version."""
     share = tree / "share"
     shutil.copytree(ROOT / "packaging/systemd", share / "systemd")
     for path in (ROOT / "LICENSE", *ROOT.glob("packaging/files/completion.*")):
         shutil.copy(path, share)
-    for record in records:  # those of Python packages are in their .dist-info
-        if (licenses := Path(record["extracted_package_dir"], "info/licenses")).exists():
-            shutil.copytree(licenses, share / "licenses" / record["name"])
-    components = [component("conda", one["name"], one["version"], one["license"]) for one in records]
-    installed = importlib.metadata.distributions(path=[str(tree / "lib" / PYTHON / "site-packages")])
-    for one in sorted(installed, key=lambda one: one.name.lower()):
-        if one.name != "mesh":
-            stated = one.metadata.get("License-Expression") or one.metadata.get("License") or ""
-            components.append(component("pypi", one.name, one.version, stated.partition("\n")[0]))
-    mesh = {**component("generic", "mesh", version(), "Apache-2.0"), "type": "application"}
-    sbom = {"bomFormat": "CycloneDX", "specVersion": "1.6", "metadata": {"component": mesh}, "components": components}
-    (share / "sbom.cdx.json").write_text(json.dumps(sbom, indent=2))
     (tree / "VERSION").write_text(f"{version()}\n")
 
 
-def component(registry: str, name: str, release: str, license_name: str) -> dict:
-    url = f"pkg:{registry}/{name.lower().replace('_', '-')}@{release.replace('+', '%2B')}"
-    licenses = [{"license": {"name": license_name}}] if license_name else []
-    return {"type": "library", "name": name, "version": release, "purl": url, "licenses": licenses}
+def add_inventory(tree: Path, work: Path, runtime: list[dict]) -> None:
+    """Add the bill of materials, and the licenses of its components."""
+    inventory = sbom.Inventory(tree)
+    for record in runtime:
+        inventory.add_conda(record)
+    inventory.add_toolchain(Path(sys.prefix))
+    inventory.add_wheels(tree / "lib" / PYTHON / "site-packages")
+    pip_install(work / "compiler", "--no-deps", sbom.COMPILER)
+    inventory.add_wheels(work / "compiler")
+    for record in conda_install(work / "in-wheels", "--no-deps", *sbom.IN_WHEELS):
+        inventory.add_conda(record, inside=sbom.IN_WHEELS[record["name"]])
+    inventory.add_envoy_api()
+    inventory.write(version())
 
 
 def main() -> None:
@@ -121,7 +137,9 @@ def main() -> None:
         work, tree = Path(folder), Path(folder, "tree")
         records = add_python(tree, work / "conda")
         add_mesh(tree, work)
-        add_shared_files(tree, records)
+        remove_build_folders(tree)
+        add_shared_files(tree)
+        add_inventory(tree, work, records)
         # The agent cannot write bytecode, and files lose their dates in a package, so it is never checked.
         # Column numbers for tracebacks would add 4 MB to each download.
         options = ["-q", "-f", "--invalidation-mode=unchecked-hash", "-s", tree]

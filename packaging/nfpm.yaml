@@ -21,6 +21,7 @@ contents:
   - {src: files/completion.zsh, dst: /usr/share/zsh/vendor-completions/_mesh, file_info: {mode: 0o644}, packager: deb}
   - {src: files/completion.zsh, dst: /usr/share/zsh/site-functions/_mesh, file_info: {mode: 0o644}, packager: rpm}
   - {src: ../LICENSE, dst: /usr/share/doc/mesh/copyright, file_info: {mode: 0o644}}
+  - {src: ../../../lib/mesh/package/share/licenses, dst: /usr/share/doc/mesh/licenses, type: symlink}
 
 scripts:
   preremove: scripts/deactivate.sh

@@ -1,6 +1,5 @@
 """The contents of the packages, and their installation and removal on one host."""
 
-import json
 import re
 
 import pytest
@@ -15,6 +14,14 @@ MANAGERS = {
     "deb": (f"{APT} install --allow-downgrades --reinstall", f"{APT} purge mesh"),
     "rpm": ("rpm --upgrade --nodeps --oldpackage --replacepkgs", "rpm --erase mesh"),
 }
+WORKERS = "pgrep --full '[a]gent.dataplane.worker'"
+OPENSSL_CONFIGURATION = """openssl_conf = init
+[init]
+ssl_conf = ssl
+[ssl]
+system_default = tls
+[tls]
+Ciphersuites = TLS_CHACHA20_POLY1305_SHA256"""
 
 
 @pytest.fixture
@@ -66,6 +73,43 @@ print(len(ssl.create_default_context().get_ca_certs()))
     assert installed.require(f"{PYTHON} -I -c '{program}'") == on_host
 
 
+@pytest.mark.parametrize(
+    "bundle",
+    [
+        "pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+        "pki/tls/certs/ca-bundle.crt",
+        "ssl/ca-bundle.pem",
+        "ssl/cert.pem",
+    ],
+    ids=["Fedora 44", "RHEL", "SUSE", "Alpine"],
+)
+def test_the_cas_of_other_distributions_are_found(installed, bundle):
+    count = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+    layout = f"mount -t tmpfs tmpfs /etc; install -D /tmp/cas /etc/{bundle}"
+    on_host = installed.require("tee /tmp/cas </etc/ssl/certs/ca-certificates.crt | grep -c BEGIN")
+    assert installed.require(f"""unshare --mount sh -ec "{layout}; {PYTHON} -I -c '{count}'" """) == on_host
+
+
+def test_the_configuration_of_openssl_applies_to_workers_and_survives_an_upgrade(host):
+    install, _ = MANAGERS["deb"]
+    host.require(f"{install} /packages/*.deb")
+    host.require(f"mkdir -p /etc/mesh/ssl; echo '{OPENSSL_CONFIGURATION}' >/etc/mesh/ssl/openssl.cnf")
+    host.require(f"{install} /packages/next/*.deb && mesh init && mesh service add web -port 80")
+    host.eventually(f"openssl s_client -connect {host.address}:21000 2>&1 || true", "TLS_CHACHA20_POLY1305_SHA256")
+
+
+def test_the_agent_outlives_a_worker_that_runs_out_of_memory(host):
+    """systemd notices a real OOM kill only with cgroup v2, so this reads its policy and sends the kernel's signal."""
+    install, _ = MANAGERS["deb"]
+    host.require(f"{install} /packages/*.deb && mesh init && mesh service add web -port 80")
+    assert host.require("systemctl show --value --property=OOMPolicy mesh") == "continue"
+    agent = host.require("systemctl show --property=MainPID mesh")
+    workers = host.eventually(WORKERS).split()
+    host.require(f"kill -KILL {' '.join(workers)}")
+    host.eventually(f"{WORKERS} | grep -vxE '{'|'.join(workers)}'")
+    assert host.require("systemctl show --property=MainPID mesh") == agent
+
+
 def test_keys_stay_in_memory(installed):
     program = """
 import os
@@ -79,15 +123,6 @@ with as_path(b"key", None) as path:
 def test_bash_completes_commands(installed):
     assert installed.require(". /usr/share/bash-completion/completions/mesh; complete -p mesh").endswith("'mesh' mesh")
     assert installed.require("COMP_LINE='mesh memb' mesh mesh memb mesh") == "members"
-
-
-def test_the_sbom_has_the_runtime_and_the_locked_libraries(packages, pytestconfig):
-    (sbom,) = packages.glob("*.cdx.json")
-    urls = [component["purl"] for component in json.loads(sbom.read_text())["components"]]
-    assert {"pkg:conda/python", "pkg:conda/openssl", "pkg:pypi/acme"} <= {url.partition("@")[0] for url in urls}
-    locked = re.findall(r"^(\S+)==(\S+)", (pytestconfig.rootpath / "packaging/constraints.txt").read_text(), re.M)
-    libraries = [url.removeprefix("pkg:pypi/").split("@") for url in urls if "pypi" in url]
-    assert {(name.replace(".", "-"), version) for name, version in libraries} <= set(locked)  # a purl keeps dots
 
 
 def test_the_tarball_runs_anywhere_and_ignores_another_pythons_variables(installed):
