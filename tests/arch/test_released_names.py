@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.host.needs import needs_history
-from tests.tools.record_release import RELEASED, checkout
+from tests.tools.record_release import LAST_FROZEN, RELEASED, RELEASES, checkout
 
 
 def public_names(tree: ast.Module) -> Iterator[str]:
@@ -45,7 +45,7 @@ def released_names(sources: Path) -> Iterator[tuple[str, str]]:
 
 
 @needs_history
-@pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b", "17cc1e85"])  # later ones promise only documented names
+@pytest.mark.parametrize("release", RELEASES[: RELEASES.index(LAST_FROZEN) + 1])
 def test_every_public_name_of_a_release_is_there(release: str) -> None:
     names = released_names(checkout(release))
     missing = [f"{module}.{name}" for module, name in names if not is_there(importlib.import_module(module), name)]

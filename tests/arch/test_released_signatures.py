@@ -1,4 +1,4 @@
-"""A call that fits a public function or class of the last release still fits it, and so does a subclass."""
+"""A call that fits a public function or class of 0.3.0 still fits it, and so does a subclass."""
 
 import json
 from inspect import Parameter
@@ -8,7 +8,7 @@ from pkgutil import resolve_name
 import pytest
 
 from tests.tools import signatures
-from tests.tools.record_release import RELEASES, run_in_release
+from tests.tools.record_release import LAST_FROZEN, run_in_release
 
 
 def _problems(former: list, current: list) -> list[str]:
@@ -26,7 +26,7 @@ def _problems(former: list, current: list) -> list[str]:
 @pytest.fixture(scope="module")
 def released() -> dict[str, list]:
     """The parameters, uses and obligations of each public name."""
-    found = json.loads(run_in_release(RELEASES[-1], Path(signatures.__file__).read_text()))
+    found = json.loads(run_in_release(LAST_FROZEN, Path(signatures.__file__).read_text()))
     assert len(found) > 1000
     return found
 

@@ -1,11 +1,23 @@
 """A server that opens a recorded data directory at a set date, so that tests do not depend on today's date."""
 
 import tarfile
+import time
 from collections.abc import Mapping
 from pathlib import Path
 
 from tests.support.agents.processes import AgentProcess
 from tests.tools.record_release import SERVER, SETTINGS
+
+
+def dated_program(ahead_s: float) -> str:
+    """Return a Python program that runs `mesh` with a clock that is so far ahead."""
+    return (
+        f"import time; real = time.time; time.time = lambda: real() + {ahead_s}\n"
+        # Workers keep the real clock, by which the certificates have expired. An agent's pings correct it.
+        "from agent.host.workers import supervisor\n"
+        f"ping = supervisor.Ping; supervisor.Ping = lambda _, secret: ping({ahead_s}, secret)\n"
+        "from agent.__main__ import main; main()"
+    )
 
 
 class DatedAgent(AgentProcess):
@@ -15,15 +27,7 @@ class DatedAgent(AgentProcess):
 
     def command(self) -> list[str]:
         python, _, _, *arguments = super().command()
-        program = (
-            f"import time; real = time.time; ahead_s = {self.starts_at_s} - real()\n"
-            "time.time = lambda: real() + ahead_s\n"
-            # Workers keep the real clock, by which the certificates have expired. An agent's pings correct it.
-            "from agent.host.workers import supervisor\n"
-            "ping = supervisor.Ping; supervisor.Ping = lambda _, secret: ping(ahead_s, secret)\n"
-            "from agent.__main__ import main; main()"
-        )
-        return [python, "-c", program, *arguments]
+        return [python, "-c", dated_program(self.starts_at_s - time.time()), *arguments]
 
 
 def server_with_data(

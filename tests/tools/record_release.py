@@ -6,6 +6,7 @@
 import compileall
 import fcntl
 import json
+import lzma
 import os
 import shutil
 import subprocess
@@ -24,8 +25,9 @@ from tests.tools.record_secured import fill_secured
 ROOT = Path(__file__).parents[2]
 RELEASED = ROOT / "tests/released"
 CACHE = ROOT / ".tools/released"
-FORMAT_LEVELS = {"0fa52ef": 0, "d954ec0b": 27, "17cc1e85": 61}  # of each release's log and snapshots
+FORMAT_LEVELS = {"0fa52ef": 0, "d954ec0b": 27, "17cc1e85": 61, "2151a103": 77}  # of the log and snapshots
 RELEASES = tuple(FORMAT_LEVELS)
+LAST_FROZEN = "17cc1e85"  # later releases promise only the Python names of docs/reference/library.md
 SECOND_KEY = "YW5vdGhlciBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyE="
 GOSSIP_KEY = "bWVzaCBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyEhISE="
 SERVER = ("-server", "-bootstrap-expect=1")
@@ -79,6 +81,7 @@ def judge(sources: Path, target: Path) -> None:
     folders = [path.relative_to(sources) for pattern in patterns for path in sorted(sources.glob(f"tests/{pattern}"))]
     command = [sys.executable, "-P", "-m", "pytest", "-p", "record_judgements", *folders]
     environment = {**os.environ, "PYTHONPATH": str(sources), "JUDGEMENTS": str(target)}
+    environment["GIT_DIR"] = str(ROOT / ".git")  # some of the tests extract earlier releases
     subprocess.run(command, cwd=sources, env=environment, check=True)
 
 
@@ -203,6 +206,8 @@ def main() -> None:
             record(folder / record.__name__, sources, target)
         schema = subprocess.check_output([sys.executable, "-m", "tests.mesh.schemas"], cwd=sources)
         (target / "schema.json").write_bytes(schema)
+        interfaces = run_in_release(commit, Path(__file__).with_name("released_interfaces.py").read_text())
+        (target / "interfaces.xz").write_bytes(lzma.compress(interfaces))
         judge(sources, target / "judgements.xz")
 
 

@@ -1,12 +1,12 @@
-"""The image of the last release, built from its own sources and Containerfile, with an uncompiled data plane."""
+"""The image of release 0.3.0, built from its own sources and Containerfile, with an uncompiled data plane."""
 
 import subprocess
 import sys
 from pathlib import Path
 
-from tests.tools.record_release import RELEASES, cached, extract
+from tests.tools.record_release import cached, extract
 
-RELEASE = RELEASES[-1]
+RELEASE = "17cc1e85"  # the last one before the chart's `defaultsVersion`
 CHANGES = {
     "Containerfile": {"MESH_COMPILE=1": "MESH_COMPILE=0", "strip --strip-unneeded": "true"},
     "image/build.py": {"localhost/mesh:dev": f"localhost/mesh:{RELEASE}"},

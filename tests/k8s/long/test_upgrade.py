@@ -1,4 +1,4 @@
-"""A Helm upgrade from the last release under load fails no call and changes no decision.
+"""A Helm upgrade from release 0.3.0 under load fails no call and changes no decision.
 
 The tests continue with the same installation, in this order.
 """
@@ -172,7 +172,7 @@ def test_the_upgrade_fails_no_call_and_changes_no_decision():
     assert {one["spec"]["containers"][0]["image"] for one in pods(SYSTEM)} == {IMAGE_NAME}
 
 
-def test_the_decisions_outlast_the_pods_of_the_last_release():
+def test_the_decisions_outlast_the_pods_of_the_old_release():
     names = ("deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     with differences(by_address=False) as found:
         kubectl("rollout", "restart", f"--namespace={NAMESPACE}", *names)
