@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from mesh.ca.authority import trust_domain
+from mesh.causes import Cause, Caused
 from mesh.model.formats import knows
 
 IMPORTS_FORMAT = "RemoteClusterSet"
@@ -36,16 +37,20 @@ def import_problem(servers: Sequence[RemoteServer], trusted: str = "", offered: 
     clusters = {one.cluster_id: one.name for one in reversed(alive) if one.cluster_id}
     if len(clusters) > 1:
         first, second, *_ = sorted(clusters.values())
-        return f"the servers {first} and {second} belong to different clusters; give each datacenter its own name"
+        text = f"the servers {first} and {second} belong to different clusters; give each datacenter its own name"
+        return Caused(text, Cause.SPLIT_DATACENTER)
     former = [one for one in servers if one.cluster_id and trust_domain(one.cluster_id) == trusted and not one.left]
     if former and clusters and former[0].cluster_id not in clusters:
-        return (
+        return Caused(
             f"its server {min(clusters.values())} belongs to another cluster than the unreachable {former[0].name}; "
-            "give each datacenter its own name, or remove the former servers with `mesh force-leave -wan`"
+            "give each datacenter its own name, or remove the former servers with `mesh force-leave -wan`",
+            Cause.SPLIT_DATACENTER,
         )
     if former and offered not in ("", trusted):  # from a server whose tags do not name its cluster yet
-        return f"a server of another cluster than {former[0].name} has responded; give each datacenter its own name"
+        text = f"a server of another cluster than {former[0].name} has responded; give each datacenter its own name"
+        return Caused(text, Cause.SPLIT_DATACENTER)
     older = [one.name for one in alive if not knows(one.formats, IMPORTS_FORMAT)]
     if older:
-        return f"its server {older[0]} runs an earlier release, which cannot serve calls between datacenters"
+        text = f"its server {older[0]} runs an earlier release, which cannot serve calls between datacenters"
+        return Caused(text, Cause.EARLIER_RELEASE)
     return ""

@@ -42,6 +42,7 @@ from agent.system.net.shared_port import SharedPort
 from agent.system.runtime import Runtime
 from mesh.acl.usage import Usage
 from mesh.ca.agents import load_pem, pin_of
+from mesh.causes import as_caused
 from mesh.errors import ConfigError, LimitExceeded
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent, MemberFailed
@@ -136,8 +137,10 @@ class Cluster:
 
     def join_statistics(self) -> dict[str, str]:
         """Return the `join` section of /v1/agent/self: why the latest join failed, and whether the name is taken."""
+        error = as_caused(self.gossip.join_error)
         return {
-            "last_error": self.gossip.join_error[:JOIN_ERROR_CHARS_MAX],
+            "last_error": str(error)[:JOIN_ERROR_CHARS_MAX],
+            "cause": error.cause if error else "",
             "name_taken": str(self._name_conflicts.is_name_taken).lower(),
         }
 

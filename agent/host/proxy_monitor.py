@@ -87,4 +87,4 @@ class ProxyMonitor:
         if not exists:
             definition = CheckDefinition(ENVOY_DENIED_NAME, check_id, proxy_id, status="critical")
             await self._state.add_check(definition, source="config")
-        self._state.update_check(check_id, status="critical", output=denial)
+        self._state.update_check(check_id, status="critical", output=str(denial))

@@ -8,6 +8,7 @@ import struct
 import msgpack
 import msgspec
 
+from mesh.causes import Caused
 from mesh.gossip.fields import Fields, pack, unique_keys
 from mesh.gossip.keyring import ENVELOPE_BYTES, Keyring
 from mesh.gossip.messages import (
@@ -52,7 +53,10 @@ class PushPull(msgspec.Struct, frozen=True):
 
 
 class StreamError(msgspec.Struct, frozen=True):
-    """An error message with which a node rejects a gossip request over TCP."""
+    """An error message with which a node rejects a gossip request over TCP.
+
+    The cause of a `Caused` text is sent in a field of its own, which memberlist ignores.
+    """
 
     text: str
 
@@ -81,7 +85,8 @@ def encode_stream(message: PushPull | Ping | Ack | StreamError, *, keyring: Keyr
             parts += [pack(node_state_fields(entry)) for entry in message.nodes]
             body = b"".join((*parts, message.user_state))
         case StreamError():
-            body = bytes((Kind.ERROR,)) + pack({"Error": message.text})
+            cause = {"Cause": str(message.text.cause)} if isinstance(message.text, Caused) else {}
+            body = bytes((Kind.ERROR,)) + pack({"Error": str(message.text), **cause})
         case Ping() | Ack():
             body = encode(message)
     encoded_label = label.encode()
@@ -220,7 +225,7 @@ class _Body:
             if self._kind in (Kind.PING, Kind.ACK):
                 return _decode_ping_or_ack(self._kind, value)
             if self._kind == Kind.ERROR:
-                return StreamError(self._header.raw(b"Error", PAYLOAD_BYTES_MAX).decode("utf-8", "replace"))
+                return _decode_error(self._header)
             length_name = b"UserMsgLen" if self._kind == Kind.USER else b"UserStateLen"
             self._tail_left = self._header.unsigned(length_name, STREAM_BYTES_MAX)
             self._nodes_left = self._header.unsigned(b"Nodes", NODES_MAX)
@@ -259,6 +264,11 @@ def _decode_complete(data: bytes, *, compressed_allowed: bool) -> StreamMessage:
     if message is None:
         raise WireError("msgpack", "a TCP message is incomplete after decryption or decompression")
     return message
+
+
+def _decode_error(fields: Fields) -> StreamError:
+    text, cause = (fields.raw(name, PAYLOAD_BYTES_MAX).decode("utf-8", "replace") for name in (b"Error", b"Cause"))
+    return StreamError(Caused(text, cause) if cause else text)
 
 
 def _decode_ping_or_ack(kind: int, value: object) -> Ping | Ack:

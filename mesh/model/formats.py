@@ -100,6 +100,7 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "AclToken.addresses",
     "DNS-01 and external account binding",  # an older leader would order without them
     "oidc auth methods",  # an older server would show the client secret to readers
+    "RemoteCluster.cause",
 )
 
 LEVEL: Final = len(ADDITIONS)

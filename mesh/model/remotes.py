@@ -47,6 +47,7 @@ class RemoteCluster(msgspec.Struct, frozen=True):
     datacenter and trust domain. `problem` says why the values may be outdated or missing, and is empty if they are not.
     `peering_addresses` are a peer's `host:port` addresses to which a local mesh gateway relays the peering stream.
     `exported` is set only in query results: the case-folded names of the services exported to a peer, with any `*`.
+    `cause` is that of a datacenter's problem. It is empty until all servers can store it.
     """
 
     origin: Origin
@@ -57,6 +58,7 @@ class RemoteCluster(msgspec.Struct, frozen=True):
     problem: str = ""
     peering_addresses: tuple[str, ...] = ()
     exported: tuple[str, ...] = ()
+    cause: str = ""
 
 
 class ImportedService(msgspec.Struct, frozen=True):

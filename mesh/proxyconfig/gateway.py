@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from mesh.causes import Cause, Caused
 from mesh.effective.config import EffectiveConfig
 from mesh.filters.ext_authz.render import grpc_targets, provider_labels, with_providers
 from mesh.filters.login.render import UsedLogins, used_logins, with_logins
@@ -391,7 +392,7 @@ class _Rendering:
         given = LenientTable(own.service.proxy and own.service.proxy.config).count("max_inbound_connections")
         for address in (socket.address,) if socket.address else settings.addresses:
             if owners := self.members.get((address, port)):
-                message = f"{address} port {port} is already in use by {owners[0].label}"
+                message = Caused(f"{address} port {port} is already in use by {owners[0].label}", Cause.PORT_IN_USE)
                 self.problems += (member.problem("PortUnavailable", message) for member in members)
                 continue
             self.members[address, port] = members

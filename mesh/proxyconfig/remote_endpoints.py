@@ -11,6 +11,7 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
+from mesh.causes import Cause, Caused
 from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import remote_label
@@ -90,10 +91,11 @@ class RemoteGroup:
             rows = sorted(rows, key=lambda row: row.status == "critical")[:INSTANCES_MAX]
         by_instance = [tuple(self._instance_endpoints(row, priority)) for row in rows if not is_unmeshed(row.service)]
         if self.problem:
-            warnings.append(f"{where} {self.problem}")
+            warnings.append(Caused(f"{where} {self.problem}", Cause.REMOTE_UPSTREAM, upstream))
         elif not rows and priority == 0:
             cause = "the peer does not export it, or " if self._group.is_peer else ""
-            warnings.append(f"{where} has no known instances: {cause}none with a sidecar is registered there")
+            text = f"{where} has no known instances: {cause}none with a sidecar is registered there"
+            warnings.append(Caused(text, Cause.REMOTE_UPSTREAM, upstream))
         elif skipped := by_instance.count(()):
             warnings.append(
                 f"{where} has {skipped} instances that are skipped: they have no IP address or no valid port, or are "

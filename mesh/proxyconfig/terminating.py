@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from mesh.causes import restate
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.gateways.allowed_addresses import AllowedAddress, allowed_address, is_allowed
@@ -157,7 +158,7 @@ def render_link(facts: LinkInputs) -> RenderedLink:
         warnings.append(str(error))
     return RenderedLink(
         chains,
-        tuple(f"linked service {name}: {text}" for text in dict.fromkeys(warnings)),
+        tuple(restate(f"linked service {name}: {text}", text) for text in dict.fromkeys(warnings)),
         tuple(dict.fromkeys(renderer.key_sources)),
     )
 

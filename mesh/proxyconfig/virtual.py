@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from mesh.authz import callable_services
+from mesh.causes import Cause, Caused
 from mesh.model.catalog import (
     DECLARED_TAGS,
     TERMINATING_KIND,
@@ -147,7 +148,8 @@ class VirtualListeners:
         names it. The services in `deferred` get placeholders. No registration gets an address in `reserved`.
         """
         if len(services) >= SERVICES_MAX:
-            warnings.append(f"only the first {SERVICES_MAX} services get a virtual IP on this host")
+            text = f"only the first {SERVICES_MAX} services get a virtual IP on this host"
+            warnings.append(Caused(text, Cause.NO_VIRTUAL_IP))
         settings = {fold(upstream_label(one, here.datacenter)): one for one in declared if not one.destination_port}
         taken = {(service.address, 0) for service in services}
         assigned = {

@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from mesh.causes import no_effect
 from mesh.errors import InvalidField
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
@@ -54,7 +55,7 @@ _RFC2136 = Fields(
 _WEBHOOK = Fields(
     {
         "solverName": _TEXT,
-        "groupName": WithNote(_TEXT, "it has no effect: `solverName` alone names the hook", waits=True),
+        "groupName": WithNote(_TEXT, no_effect("it has no effect: `solverName` alone names the hook"), waits=True),
         "config": Unsupported("a hook gets no settings from an issuer; put them in the hook", harmless=({},)),
     },
     required=("solverName",),
@@ -71,7 +72,7 @@ _DNS01 = Fields(
     essential=("*",),
 )
 _NAMES = Many(_TEXT, whole=True)
-_ANY_GATEWAY = "its settings have no effect: every HTTP listener of every gateway responds to challenges"
+_ANY_GATEWAY = no_effect("its settings have no effect: every HTTP listener of every gateway responds to challenges")
 _SOLVER = Fields(
     {
         "http01": WithNote(Fields({"gatewayHTTPRoute": _ROUTE, "ingress": _INGRESS}), _ANY_GATEWAY, waits=True),
@@ -142,7 +143,7 @@ def caveats(issuer: Document) -> Iterator[Caveat]:
     given = issuer.table.table("acme").tables("solvers")
     for number, solver in enumerate(() if _has_dns(given) else given):
         if "selector" in solver:
-            text = "it has no effect: without a `dns01` solver, every name is validated with HTTP-01"
+            text = no_effect("it has no effect: without a `dns01` solver, every name is validated with HTTP-01")
             yield Caveat("note", ("spec", "acme", "solvers", number, "selector"), text)
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from mesh.causes import no_effect
 from mesh.errors import ConfigError
 from mesh.resources.cert_manager import ISSUER_ANNOTATIONS, TLS_ACME
 from mesh.resources.gateway_api import route_annotations
@@ -66,10 +67,14 @@ def read_annotations(kind: str, annotations: object) -> ValidationResult:
             if isinstance(value, bool) or not isinstance(value, str | int):  # Kustomize puts numbers in quotes
                 faults.append(Remark((*_AT, name), _NOT_A_STRING))
         elif kind in route_annotations.SUPPORTED and str(name).startswith("mesh/"):
-            notes.append(Remark((*_AT, name), f"it has no effect; Mesh knows {', '.join(route_annotations.OWN)}"))
+            notes.append(
+                Remark((*_AT, name), no_effect(f"it has no effect; Mesh knows {', '.join(route_annotations.OWN)}"))
+            )
         elif configures_mesh(str(name)) and (kind, name) != ("AuthorizationPolicy", DRY_RUN):
             notes.append(
-                Remark((*_AT, name), "Mesh does not support this annotation on this kind, so it has no effect")
+                Remark(
+                    (*_AT, name), no_effect("Mesh does not support this annotation on this kind, so it has no effect")
+                )
             )
     if kind == INGRESS:
         findings = settings_of({name: str(value) for name, value in stored.items()}, "").findings

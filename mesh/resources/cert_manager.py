@@ -7,6 +7,7 @@ from typing import Final, Literal
 import msgspec
 
 from mesh.ca.key_pairs import certificates_pem
+from mesh.causes import no_effect
 from mesh.errors import ConfigError, InvalidField
 from mesh.resources.acme_solvers import SECRET_KEY, SOLVERS, SecretKey, Solver, secret_key_of, solvers_of
 from mesh.resources.names import DEFAULT_NAMESPACE
@@ -37,7 +38,7 @@ _LABELS = ByName(_TEXT)
 
 
 def _ignored(schema: Schema, reason: str) -> WithNote:
-    return WithNote(schema, f"it has no effect: {reason}", waits=True)
+    return WithNote(schema, no_effect(f"it has no effect: {reason}"), waits=True)
 
 
 _BINDING = Fields(

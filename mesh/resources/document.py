@@ -33,7 +33,8 @@ class Document(msgspec.Struct, frozen=True):
     `notes` describe the fields that have no effect or were dropped. `dry_run` marks an AuthorizationPolicy that is
     evaluated but not enforced, and `predates_namespaces` one that a release stored which ignored the namespace in a
     principal. `reviewed` marks a resource that earlier releases read differently, if it was applied with its current
-    meaning.
+    meaning. `ignored` has the positions of the notes about parts without effect. It is None if the notes have the
+    wording of 0.4.0, whose servers reject a team's resource that has an unknown field.
     """
 
     kind: str
@@ -46,6 +47,7 @@ class Document(msgspec.Struct, frozen=True):
     predates_namespaces: bool = False
     annotations: dict[str, str] = {}
     reviewed: bool = False
+    ignored: tuple[int, ...] | None = None
 
     @property
     def key(self) -> str:
@@ -69,6 +71,8 @@ def entry_of(document: Document) -> ConfigEntry:
     for name in ("annotations", "reviewed"):
         if not body[name]:
             del body[name]  # the entry stays as earlier releases wrote it
+    if document.ignored is None:
+        del body["ignored"]
     if not body.pop("predates_namespaces") and document.kind == _POLICY:
         body[_BY_NAMESPACE] = True
     if (failing := spec_without_provider(document.kind, body["spec"])) is not None:

@@ -1,17 +1,24 @@
-"""Code reacts to an error's class, code, position or path.
+"""Code reacts to an error's class, code, position or path, and to a problem's cause.
 
-Only `agent/common/parsing/error_texts.py` interprets messages. Two places that this test cannot see also read them,
-but only to mark a line: `keys_named` for config entries, and `faultsOf` in the web UI's editor.
+Only `agent/common/parsing/error_texts.py` interprets messages, and only those that arrive without a code or a cause.
+`tests/e2e/test_check_causes.py` shows that rewording changes no finding. Two places that this test cannot see read a
+message only to mark a line: `keys_named` for config entries, and `faultsOf` in the web UI's editor.
 """
 
 import ast
+import hashlib
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
 
 from agent.common.parsing import error_texts
+from mesh.ca.key_pairs import KEY_MISMATCH
+from mesh.errors import OverBudget
+from mesh.gateways import reports
+from mesh.model.kubernetes_services import STILL_SERVING
+from mesh.resources.validity import LEFT_OUT
 
 ROOT = Path(__file__).parents[2]
 FALLBACK = Path(error_texts.__file__)
@@ -19,53 +26,99 @@ FALLBACK = Path(error_texts.__file__)
 # The expressions that hold a message, by the names that the sources use for them.
 MESSAGE = re.compile(
     r"(str\((error|refusal|failure)\)|(error|failure)\.(body|text|problem|part|args\b.*)|response\.(text|body)"
-    r"|(\w+\.)*(reason|problem|why|message|stderr))(\.(lower|strip)\(\))*"
+    r"|(\w+\.)*(reason|problem|why|message|stderr|note|warning|rejection|denial|output|advice|mend|fix|\w+_error))"
+    r"(\.(lower|strip)\(\))*"
 )
-STRING_TESTS = {"startswith", "endswith", "find", "index", "count"}
-PATTERN_TESTS = {"search", "match", "fullmatch", "findall", "finditer"}
+WORDS = re.compile(r"[A-Za-z]{2} [a-z]{2}")
+STRING_TESTS = {"startswith", "endswith", "find", "rfind", "index", "count"}
+SPLITS = {"partition", "rpartition", "split", "rsplit"}
+PATTERN_TESTS = {"compile", "search", "match", "fullmatch", "findall", "finditer"}
 
-# Do not add to this list for one of Mesh's own errors: give it a code.
+# Do not add to this list for one of Mesh's own messages: give it a code or a cause.
 EXCEPTIONS = {
-    # Other software, which has only texts: httptools, OpenSSL, urllib3 and nft
+    # Other software, which has only texts: httptools, OpenSSL, urllib3, protobuf and nft
     "'HTTP version' in str(error)",
     "part in reason",
     "'HANDSHAKE_FAILURE' not in reason",
     "_CAUSE.search(str(error))",
+    "reason.rpartition('Failed to parse ')",
     "'Operation not permitted' in result.stderr",
-    # Stored with a certificate as a string, and built from the same constant
+    "f'table inet {self._table}' in (await self._call(lambda: run_nft('list', 'tables'))).splitlines()",
+    # Formats that other releases read and write, whose wording a test below fixes
     "KEY_MISMATCH in problem",
+    "LEFT_OUT in note",
+    "note.partition(LEFT_OUT)",
+    "one.output.endswith(STILL_SERVING)",
+    "line.startswith(LISTENING)",
+    "line.startswith((LISTENING, NO_LISTENERS, CHALLENGES, CERTIFICATE))",
+    r"re.compile(f'{CERTIFICATE} (.+), valid until (\\d{{4}}-\\d\\d-\\d\\dT\\d\\d:\\d\\d:\\d\\dZ), for (.*)')",
+    # A whole note, which the same process has set from the same constant
+    "UNREADABLE in document.notes",
+    "UNREADABLE not in document.notes",
+    "UNREADABLE in self._document.notes",
+    # Names and paths
+    "note.startswith('spec.location:')",
+    "_ORGANIZATION not in values(NameOID.ORGANIZATION_NAME)",
+    "re.compile('(?:UID=([^,]{1,253}),)?OU=([^,]{1,63}),O=Mesh workload')",
+    "permission.where == 'local handler'",
+    "context.command_path == 'mesh agent'",
+    "name == 'standard input'",
 }
 
 
-def interpreted(tree: ast.AST) -> Iterator[ast.expr]:
-    """Yield the expressions that search a message for a fragment or a pattern, or compare one with a sentence."""
+def interpreted(tree: ast.AST, phrases: Collection[str] = ()) -> Iterator[ast.expr]:
+    """Yield the expressions that search a message, or search anything for words, or compare it with words.
+
+    `phrases` are the names of the constants that hold several words.
+    """
     for node in ast.walk(tree):
         texts: list[ast.expr] = []
+        wanted: list[ast.expr] = []
         if isinstance(node, ast.Compare) and isinstance(node.ops[0], ast.In | ast.NotIn):
-            texts = node.comparators
-        elif isinstance(node, ast.Compare) and _is_sentence(node.comparators[0]):
-            texts = [node.left]
+            texts, wanted = node.comparators, [node.left]
+        elif isinstance(node, ast.Compare) and any(map(_has_words, (node.left, *node.comparators))):
+            yield node
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             texts = [node.func.value] if node.func.attr in STRING_TESTS else []
             texts += node.args if node.func.attr in PATTERN_TESTS else []
-        if any(MESSAGE.fullmatch(ast.unparse(one)) for one in texts):
+            wanted = node.args[:1] if node.func.attr in STRING_TESTS | SPLITS | PATTERN_TESTS else []
+        if any(MESSAGE.fullmatch(ast.unparse(one)) for one in texts) or any(_has_words(one, phrases) for one in wanted):
             yield node
 
 
-def _is_sentence(node: ast.expr) -> bool:
+def _has_words(node: ast.expr | None, phrases: Collection[str] = ()) -> bool:
     """Return True for a string of several words. One word, such as a condition's reason, is a code."""
-    return isinstance(node, ast.Constant) and isinstance(node.value, str) and " " in node.value
+    match node:
+        case ast.Constant(value=str(text)):
+            return bool(WORDS.search(text))
+        case ast.JoinedStr(values=parts) | ast.Tuple(elts=parts) | ast.Call(func=ast.Name("Caused"), args=parts):
+            return any(_has_words(one, phrases) for one in parts)
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return name in phrases
+    return False
+
+
+def _phrases(tree: ast.Module) -> set[str]:
+    assignments = (one for one in tree.body if isinstance(one, ast.Assign | ast.AnnAssign) and _has_words(one.value))
+    return {ast.unparse(one.targets[0] if isinstance(one, ast.Assign) else one.target) for one in assignments}
 
 
 @pytest.fixture(scope="module")
 def sources():
     paths = (path for part in ("mesh", "agent") for path in (ROOT / part).rglob("*.py") if path != FALLBACK)
-    return {str(path.relative_to(ROOT)): path.read_text() for path in paths}
+    return {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in paths}
 
 
 def test_no_code_branches_on_the_text_of_a_message(sources):
-    found = {ast.unparse(node): path for path, text in sources.items() for node in interpreted(ast.parse(text))}
+    public = {name for tree in sources.values() for name in _phrases(tree) if not name.startswith("_")}
+    found = {
+        ast.unparse(node): path
+        for path, tree in sources.items()
+        if path != "agent/common/parsing/json_faults.py"  # reads the messages of Python's JSON parser
+        for node in interpreted(tree, public | _phrases(tree))
+    }
     assert {code: path for code, path in found.items() if code not in EXCEPTIONS} == {}
+    assert EXCEPTIONS - found.keys() == set()
 
 
 @pytest.mark.parametrize(
@@ -76,20 +129,75 @@ def test_no_code_branches_on_the_text_of_a_message(sources):
         ("re.search('line', str(error))", True),
         ("str(error) == 'no key'", True),
         ("one.reason.startswith('Envoy')", True),
+        ("'no effect' in anything", True),
+        ("anything.partition(f'{name} is left out')", True),
+        ("re.compile('^Envoy rejected')", True),
+        ("_GONE = 'is gone'; anything.endswith((_GONE,))", True),
         ("condition.reason == 'Pending'", False),
         ("error.code == Code.NO_LEADER", False),
     ],
 )
 def test_the_ways_to_read_a_message_are_recognized(code, is_found):
-    assert any(interpreted(ast.parse(code))) is is_found
+    tree = ast.parse(code)
+    assert any(interpreted(tree, _phrases(tree))) is is_found
 
 
-def test_reported_problems_keep_the_words_that_identify_their_cause(sources):
-    text = "\n".join(
-        text for path, text in sources.items() if "diagnosis" not in path and "analysis/checks" not in path
+def test_diagnosis_uses_no_regular_expressions(sources):
+    """A table of patterns would hide from the test above."""
+    folders = ("agent/interfaces/analysis/", "agent/cli/diagnosis/", "agent/cli/setup/status.py")
+    imports = ((path, ast.unparse(one)) for path in sources if path.startswith(folders) for one in sources[path].body)
+    users = {path for path, code in imports if code == "import re" or code.startswith("from re ")}
+    assert users == {"agent/interfaces/analysis/decision_text.py"}  # reads the names of rules, as in access logs
+
+
+def test_the_patterns_for_older_agents_never_change():
+    tree = ast.parse(FALLBACK.read_text())
+    docstrings = {one.value for one in ast.walk(tree) if isinstance(one, ast.Expr)}
+    strings = (one.value for one in ast.walk(tree) if isinstance(one, ast.Constant) and one not in docstrings)
+    digest = hashlib.sha256("\n".join(sorted({one for one in strings if isinstance(one, str)})).encode()).hexdigest()
+    assert digest[:16] == "77087584ce70b66e", "give a new message a code or a cause, and leave the released patterns"
+
+
+def test_a_text_is_parsed_only_if_no_code_or_cause_came_with_it(sources):
+    def is_unguarded(call):
+        name = getattr(call.func, "id", "") or getattr(call.func, "attr", "")
+        return name == "code_of_text" or (name == "cause_of" and len(call.args) > 1 and not call.keywords)
+
+    found = set()
+    for path, tree in sources.items():
+        if "error_texts" not in (ROOT / path).read_text():
+            continue
+        nodes = list(ast.walk(tree))
+        fallbacks = {one.values[-1] for one in nodes if isinstance(one, ast.BoolOp) and isinstance(one.op, ast.Or)}
+        found |= {path for one in nodes if isinstance(one, ast.Call) and one not in fallbacks and is_unguarded(one)}
+    assert found == {
+        "agent/common/definitions/resources.py",  # notes that are stored without `Document.ignored`
+        "agent/integrations/migrate/target/__init__.py",  # Consul
+        "agent/interfaces/api/operations/keyring.py",  # Serf's key responses
+        # Results of the Raft log, whose texts `tests/released/*/judgements.xz` fixes
+        "agent/common/http/messages.py",
+        "agent/interfaces/api/coordination/transactions.py",
+    }
+
+
+def test_the_texts_that_other_releases_read_keep_their_wording():
+    """These mark lines of check outputs, stored notes and RPC failures, so they are formats and not messages."""
+    assert (reports.STARTING, reports.LISTENING, reports.NO_LISTENERS, reports.CHALLENGES, reports.CERTIFICATE) == (
+        "The gateway is starting", "Listening on", "No listeners", "Has the ACME challenges", "Has the certificate",
+    )  # fmt: skip
+    assert STILL_SERVING == "The pod is terminating, and gets calls only while no other instance is healthy"
+    assert (LEFT_OUT, KEY_MISMATCH) == (" is left out: ", "tls: private key does not match public key")
+    assert error_texts.retry_after_s(str(OverBudget(3))) == 3
+
+
+def test_the_web_ui_does_not_branch_on_the_text_of_a_message():
+    message = r"(?:\bmessage|\.(?:Message|Reason|Problem|Why|Output|Text|Advice|Notes))"
+    words = r"[\"`/][^\"`/]*[A-Za-z]{2} [A-Za-z]{2}"
+    search, test = r"\.(?:includes|startsWith|endsWith|match|search|indexOf)\(", r"\.(?:test|exec)\("
+    searches = re.compile(
+        rf"{message}\??{search}|{test}[\w.?]*{message}|(?:{search}|[=!]== ){words}|{words}[^/]*/\w*{test}"
     )
-    # Each plain part of a pattern. The OS words the first cause.
-    patterns = (one.value for one in error_texts.Cause if one.name != "PORT_IN_USE")
-    fragments = {words for one in patterns for words in re.findall(r"(?<![\\\w])\w\w[\w ]+\w", one)}
-    assert len(fragments) > 15
-    assert {words for words in fragments if words not in text} == set()
+    samples = ("error.message.includes(x)", 'x === "no leader"', "/no leader/.test(x)", "FAULT.exec(one.Reason)")
+    assert all(map(searches.search, samples))
+    lines = (line for path in (ROOT / "agent/interfaces/ui").rglob("*.js") for line in path.read_text().splitlines())
+    assert list(filter(searches.search, lines)) == []

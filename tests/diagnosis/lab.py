@@ -16,6 +16,7 @@ from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
 from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.rewording import Recording
 from tests.support.peers.socket_peers import get
 
 APP_PORT, API_SIDECAR_PORT, WEB_SIDECAR_PORT, UPSTREAM_PORT = 8080, 21000, 21001, 9191
@@ -28,12 +29,17 @@ def mesh(agent: AgentProcess, *arguments: str) -> Result:
 
 
 def first_finding(agent: AgentProcess, cause: str, *flags: str, status: int = 1) -> str:
-    """Wait until the first line of `mesh check` matches the regular expression `cause`, and return its fix."""
+    """Wait until the first line of `mesh check` matches the regular expression `cause`, and return its fix.
+
+    The findings must be the same if the agent rewords all its messages.
+    """
+    recording = Recording()
     runs: list[Result] = []
 
     def is_named() -> bool:
         time.sleep(0.5 * bool(runs))
-        runs.append(mesh(agent, "check", *flags))
+        with recording.recorded():
+            runs.append(mesh(agent, "check", *flags))
         assert not re.search(r'\{"|<html|answered \d', runs[-1].output), runs[-1].output
         return bool(re.search(cause, runs[-1].output.partition("\n")[0].rpartition(" -> ")[0]))
 
@@ -43,6 +49,7 @@ def first_finding(agent: AgentProcess, cause: str, *flags: str, status: int = 1)
     wait_until(is_named, timeout_s=PATIENCE_S, why=findings)
     assert runs[-1].exit_code == status, runs[-1].output
     print(runs[-1].output)
+    recording.verdicts(agent.url, *flags)
     return runs[-1].output.partition("\n")[0].rpartition(" -> ")[2]
 
 

@@ -31,6 +31,7 @@ from agent.system.turn import Turn
 from mesh.ca.leaf import RENEW_FROM, check_issued, create_csr, renewal_at_s, stated_in
 from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import subject_problem
+from mesh.causes import Cause, Caused
 from mesh.errors import (
     InvalidIdentity,
     LimitExceeded,
@@ -499,7 +500,7 @@ class LeafManager:
         if not reason:
             entry.unverified, entry.denials = "", 0
             return issued
-        problem = f"the CA does not issue a certificate with {declaration}: {reason}"
+        problem = Caused(f"the CA does not issue a certificate with {declaration}: {reason}", Cause.CERTIFICATE_DENIED)
         if problem != entry.unverified:
             _LOG.warning("service %s: %s", entry.service, problem)
         entry.unverified, entry.denials = problem, entry.denials + 1

@@ -14,13 +14,14 @@ from functools import partial
 import trio
 
 from agent.cluster.gossip.streams import GossipStreams, TruncatedStream
-from agent.common.parsing.error_texts import code_of_text
+from agent.common.parsing.error_texts import JOIN_CAUSES, cause_of
 from agent.system.gate import Gate
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import join_address
 from agent.system.net.endpoints import bind_sockets, resolve
+from mesh.causes import Cause, Caused, as_caused, restate
 from mesh.coordinate import Coordinate
-from mesh.errors import ConfigError, ProtocolError, Unreachable
+from mesh.errors import Code, ConfigError, ProtocolError, Unreachable
 from mesh.gossip.admission import AdmissionRule, admit_all
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent, MemberEvent, NameConflicted, QueryReceived
@@ -204,13 +205,15 @@ class GossipDriver:
                 found_itself |= len(others) < len(endpoints)
                 for endpoint in others:
                     nursery.start_soon(join_one, endpoint)
-        reasons = "; ".join(f"{address}: {reason}" for address, reason in sorted(failures.items()))
+        ordered = dict(sorted(failures.items()))
+        reasons = restate("; ".join(f"{address}: {reason}" for address, reason in ordered.items()), *ordered.values())
         self.join_error = "" if reached else reasons
         if not reached:
             if found_itself and not failures:
                 return 0
             text = f"no gossip member could be joined: {reasons or 'no address was given'}"
-            raise Unreachable(text, code=code_of_text(text))  # memberlist reports a rejection only as text
+            code = Code.JOIN_FAILED if reasons.cause == Cause.OTHER else Code.JOIN_REJECTED
+            raise Unreachable(restate(text, reasons), code=code)
         self._node.announce_join(trio.current_time())
         self._flush()
         return reached
@@ -512,9 +515,11 @@ class GossipDriver:
             is_another_port = isinstance(error, TruncatedStream) or (
                 isinstance(error, WireError) and error.reason == "type"
             )
-            return f"{error}; is {endpoint[1]} its gossip port?" if join and is_another_port else str(error)
+            return f"{error}; is {endpoint[1]} its gossip port?" if join and is_another_port else as_caused(error)
         if isinstance(reply, StreamError):
-            return f"the peer refused: {reply.text}"
+            sent = reply.text.cause if isinstance(reply.text, Caused) else ""  # not by memberlist or before 0.5.0
+            cause = cause_of(reply.text, JOIN_CAUSES, sent=sent)
+            return Caused(f"the peer refused: {reply.text}", cause or Cause.JOIN_REJECTED)
         if not isinstance(reply, PushPull):
             return "the peer sent an unexpected message instead of its state"
         now = trio.current_time()
@@ -593,7 +598,7 @@ class GossipDriver:
         except WireError as error:
             self._node.refuse(error, host)
             self._flush()
-            await stream.send_all(self._node.refusal(str(error)))
+            await stream.send_all(self._node.refusal(as_caused(error)))
             return
         if isinstance(message, PushPull):  # its cost grows with the pool, and many members may rejoin together
             await _STATE_EXCHANGES.enter()

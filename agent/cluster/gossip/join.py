@@ -15,6 +15,7 @@ from agent.common.config.join_lookups import JoinLookup
 from agent.system.backoff import backoff_s
 from agent.system.files import replace_file
 from agent.system.net.addresses import join_address, split_address
+from mesh.causes import as_caused, restate
 from mesh.errors import ConfigError, Unreachable
 from mesh.gossip.snapshot import Snapshot, decode_snapshot, encode_snapshot
 
@@ -107,9 +108,9 @@ async def _join_once(gossip: GossipDriver, addresses: Sequence[str], lookups: Se
         if not failures:
             raise
         count = 0
-        failures.append(str(error))
+        failures.append(as_caused(error))
     if failures and not count:  # this agent cannot conclude that it is the only one
-        gossip.join_error = "; ".join(failures)
+        gossip.join_error = restate("; ".join(failures), *failures)
         raise Unreachable(gossip.join_error)
     for failure in failures:
         _LOG.warning("%s", failure)

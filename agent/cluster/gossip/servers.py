@@ -10,6 +10,7 @@ from agent.cluster.gossip.security_tags import own_intention_policy
 from agent.system.net.addresses import Address
 from agent.system.subscribers import Subscribers
 from agent.system.version import VERSION
+from mesh.causes import Cause, Caused
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
 from mesh.gossip.members import Member
 from mesh.model.duration import format_duration, parse_duration_ns
@@ -121,9 +122,10 @@ def other_datacenter(datacenter: str) -> Callable[[str, Mapping[str, str]], str]
     def problem(name: str, tags: Mapping[str, str]) -> str:
         theirs = tags.get("dc", datacenter)
         if theirs != datacenter:
-            return f"Member '{name}' part of wrong datacenter '{theirs}'"
+            return Caused(f"Member '{name}' part of wrong datacenter '{theirs}'", Cause.WRONG_DATACENTER)
         if tags.get("role") == SERVER_ROLE and WAN_PORT_TAG not in tags:
-            return f"this port is for LAN pools, and '{name}' is in a WAN pool; specify the WAN port, or omit -wan"
+            text = f"this port is for LAN pools, and '{name}' is in a WAN pool; specify the WAN port, or omit -wan"
+            return Caused(text, Cause.WAN_PORT)
         return ""
 
     return problem

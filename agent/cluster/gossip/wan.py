@@ -14,6 +14,7 @@ from agent.cluster.gossip.keyring_file import KeyringFile
 from agent.cluster.gossip.servers import SERVER_ROLE, WAN_PORT_TAG, ServerList
 from agent.common.config import AgentConfig
 from agent.system.net.addresses import Address, join_address
+from mesh.causes import Cause, Caused
 from mesh.errors import Unreachable
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent
@@ -27,9 +28,10 @@ FLOOD_INTERVAL_S = 60.0  # as in Consul; a new LAN server is also joined immedia
 def not_of_a_wan(name: str, tags: Mapping[str, str]) -> str:
     """Return the reason why the WAN pool rejects a member, or "" to admit it."""
     if tags.get("role") != SERVER_ROLE:
-        return f"Member '{name}' is not a server"
+        return Caused(f"Member '{name}' is not a server", Cause.WAN_PORT)
     if WAN_PORT_TAG in tags:
-        return f"this port is for WAN pools, and '{name}' is in a LAN pool; specify the LAN port, or add -wan"
+        text = f"this port is for WAN pools, and '{name}' is in a LAN pool; specify the LAN port, or add -wan"
+        return Caused(text, Cause.WAN_PORT)
     return ""
 
 

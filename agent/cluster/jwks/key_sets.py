@@ -12,6 +12,7 @@ from agent.cluster.jwks.fetch import fetch_keys
 from agent.system.backoff import Backoff, with_jitter
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
+from mesh.causes import Cause, Caused
 from mesh.errors import Unreachable
 from mesh.jwt.rules import KeySource
 
@@ -50,8 +51,16 @@ class KeySets:
         return self._keys.get(source, "")
 
     def problem(self, source: KeySource) -> str:
-        """Return the error message of the last attempt to fetch the JWKS of `source`, or "" if there was no error."""
-        return self._problems.get(source, "")
+        """Return the problem of the last attempt to fetch the JWKS of `source`, or "" if it succeeded."""
+        if source not in self._problems:
+            return ""
+        meanwhile = "the cached keys stay in use" if source in self._keys else "JWTs from this issuer are rejected"
+        text = f"cannot fetch a JWKS: {self._problems[source]}; meanwhile {meanwhile}"
+        return Caused(text, Cause.JWKS_FETCH, str(source))
+
+    def problems(self, user: str) -> list[str]:
+        """Return the problems of the sources that `user` follows."""
+        return sorted(filter(None, map(self.problem, self._by_user.get(user, ()))))
 
     def statistics(self) -> dict[str, str]:
         """Return the number of sources whose last fetch failed, and one of the errors."""
@@ -111,8 +120,7 @@ class KeySets:
     def _record_failure(self, source: KeySource, reason: str) -> None:
         if self._problems.get(source) != reason:
             self._problems[source] = reason
-            meanwhile = "the cached keys stay in use" if source in self._keys else "JWTs from this issuer are rejected"
-            _LOG.warning("cannot fetch a JWKS: %s; meanwhile %s", reason, meanwhile)
+            _LOG.warning("%s", self.problem(source))
 
     async def _store_keys(self, source: KeySource, keys: str) -> None:
         if self._problems.pop(source, None) is not None:

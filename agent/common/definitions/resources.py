@@ -23,6 +23,7 @@ from agent.common.definitions.manifest_text import (
     yaml_root,
 )
 from agent.common.definitions.named_fields import keys_at
+from agent.common.parsing.error_texts import cause_of
 from agent.common.parsing.notices import collect_warnings
 from agent.common.parsing.saved_text import InvalidEncoding, saved_text
 from agent.common.parsing.strict_json import (
@@ -33,6 +34,7 @@ from agent.common.parsing.strict_json import (
     has_more_values,
 )
 from agent.common.parsing.yaml_limits import AliasBudget, MisplacedYaml, TooManyValues, item_marks
+from mesh.causes import Cause, as_caused, restate
 from mesh.errors import ConfigError, InvalidRequest, MeshError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.pattern_budget import PatternBudget, charge_patterns_in, limited_patterns
@@ -389,7 +391,7 @@ class _Reader:
         return msgspec.structs.replace(
             document,
             annotations={name: str(value) for name, value in (found.value or {}).items()},
-            notes=(*document.notes, *map(str, found.notes)),
+            notes=(*document.notes, *(restate(str(one), one.text) for one in found.notes)),
         )
 
     def _with_review_notes(self, piece: _Piece, document: Document) -> Document | None:
@@ -398,7 +400,7 @@ class _Reader:
         errors = [one for one in caveats if one.level == "error"]
         for error in errors:
             self._reject_at(piece, error.keys, _subject(document), error.text)
-        notes = (*document.notes, *(str(one) for one in caveats if one.level == "note"))
+        notes = (*document.notes, *(restate(str(one), one.text) for one in caveats if one.level == "note"))
         is_changed = any(one.level == "change" for one in caveats)
         return None if errors else msgspec.structs.replace(document, notes=notes, reviewed=is_changed)
 
@@ -417,7 +419,7 @@ class _Reader:
             self._reject_at(piece, (*at, *fault.keys), subject, fault.text)
         if validated.value is None:
             return
-        notes = tuple(f"{path_of((*at, *note.keys))}: {note.text}" for note in validated.notes)
+        notes = tuple(restate(f"{path_of((*at, *note.keys))}: {note.text}", note.text) for note in validated.notes)
         left_out = tuple(f"{path_of((*at, *fault.keys))}{LEFT_OUT}{fault.text}" for fault in validated.faults)
         document = msgspec.structs.replace(
             document, spec=_plain(validated.value), notes=(*document.notes, *notes, *left_out)
@@ -433,9 +435,10 @@ class _Reader:
         if (reviewed := self._with_review_notes(piece, document)) is None:
             return
         document = stored_form(msgspec.structs.replace(reviewed, spec=stored_spec(kind.name, reviewed.spec)))
+        document = _with_plain_notes(document)
         warnings = namespace_warnings(document) if kind.name == "AuthorizationPolicy" else ()
-        notes = (*document.notes, *warnings)
-        self._accept(piece, Accepted(entry_of(document), notes, source=document.source, services=services))
+        printed = (*document.notes, *warnings)
+        self._accept(piece, Accepted(entry_of(document), printed, source=document.source, services=services))
 
     def _accept(self, piece: _Piece, accepted: Accepted) -> None:
         key = accepted.entry.kind, accepted.entry.name.lower()
@@ -445,6 +448,22 @@ class _Reader:
         self.accepted[key] = msgspec.structs.replace(
             accepted, file=piece.file, line=piece.line + 1, source=accepted.source or piece.source
         )
+
+
+def ignored_notes(document: Document) -> list[str]:
+    """Return a stored resource's notes about its parts that have no effect."""
+    if document.ignored is None:
+        return [note for note in document.notes if cause_of(note, (Cause.NO_EFFECT,))]
+    return [note for position, note in enumerate(document.notes) if position in document.ignored]
+
+
+def _with_plain_notes(document: Document) -> Document:
+    """Return a resource with its notes as they are stored, such that `ignored_notes` follows their causes."""
+    ignored = {position: one for position, one in enumerate(document.notes) if as_caused(one).cause == Cause.NO_EFFECT}
+    plain = msgspec.structs.replace(document, notes=tuple(map(str, document.notes)))
+    if ignored_notes(plain) == list(ignored.values()):
+        return plain
+    return msgspec.structs.replace(plain, ignored=tuple(ignored))
 
 
 def _too_many_error() -> ConfigError:

@@ -3,14 +3,14 @@
 Consul and agents before 0.4.0 send no codes. Neither do memberlist's protocol and the results of the Raft log, whose
 formats are fixed. The patterns match those texts, so they must not follow a later rewording.
 
-`Cause` does the same for the problems that an agent reports in a successful response, whose schema has no code.
+`cause_of` does the same for the problems that agents before 0.5.0 report without a `Cause`. Never add a pattern.
 """
 
 import re
 from collections.abc import Iterable
-from enum import Enum
 from typing import TYPE_CHECKING, Final
 
+from mesh.causes import Cause
 from mesh.errors import CODE_HEADER, POSITION_HEADER, Code, Position
 
 if TYPE_CHECKING:
@@ -107,34 +107,35 @@ def query_rejection(reason: str) -> str:
     return f"raft apply failed: {'failed compiling template: ' if reason.startswith('Bad ') else ''}{reason}"
 
 
-class Cause(Enum):
-    """The cause of a reported problem, with the pattern that its text has in every release."""
+# The problems of agents before 0.5.0, and the rejections of Consul's gossip.
+_CAUSE_PATTERNS: Final = {
+    Cause.PORT_IN_USE: "already in use",
+    Cause.ENVOY_REJECTED: "^Envoy rejected|is not sent to Envoy",
+    Cause.ENVOY_DENIED: "its ACL token is denied",
+    Cause.NO_ENVOY: "no Envoy is connected",
+    Cause.SEVERAL_ENVOYS: "Envoys are connected",
+    Cause.CERTIFICATE_DENIED: "the CA does not issue",
+    Cause.REMOTE_UPSTREAM: r"^upstream (\S+): \S+ in \S+ (?:is unreachable|uses its last known|has no known)",
+    Cause.NO_VIRTUAL_IP: "get a virtual IP on this host",
+    Cause.STARTING: "not running yet",
+    Cause.GOSSIP_KEY: "decrypt|encrypt",
+    Cause.WRONG_DATACENTER: "wrong datacenter",
+    Cause.WAN_PORT: "WAN pool",
+    Cause.EARLIER_RELEASE: "earlier release",
+    Cause.SPLIT_DATACENTER: "different clusters",
+    Cause.NO_EFFECT: "no effect",
+}
+JOIN_CAUSES: Final = (Cause.GOSSIP_KEY, Cause.WRONG_DATACENTER, Cause.WAN_PORT, Cause.JOIN_REJECTED)
 
-    # Of a proxy
-    PORT_IN_USE = "already in use"
-    ENVOY_REJECTED = "^Envoy rejected|is not sent to Envoy"
-    ENVOY_DENIED = "its ACL token is denied"
-    NO_ENVOY = "no Envoy is connected"
-    SEVERAL_ENVOYS = "Envoys are connected"
-    CERTIFICATE_DENIED = "the CA does not issue"
-    REMOTE_UPSTREAM = r"^upstream (\S+): \S+ in \S+ (?:is unreachable|uses its last known|has no known)"
-    NO_VIRTUAL_IP = "get a virtual IP on this host"
-    STARTING = "not running yet"
-    # Of a join
-    GOSSIP_KEY = "decrypt|encrypt"
-    WRONG_DATACENTER = "wrong datacenter"
-    WAN_PORT = "WAN pool"
-    # Of another datacenter
-    EARLIER_RELEASE = "earlier release"
-    SPLIT_DATACENTER = "different clusters"
 
-
-def cause_of(text: str, candidates: Iterable[Cause]) -> Cause | None:
-    """Return the first of the candidates that a reported problem has."""
-    return next((one for one in candidates if re.search(one.value, text)), None)
+def cause_of(text: str, candidates: Iterable[Cause], *, sent: str = "") -> Cause | None:
+    """Return the candidate that is a problem's cause. Its text is read only if no cause was `sent` with it."""
+    if sent:
+        return next((one for one in candidates if one == sent), None)
+    return next((one for one in candidates if one in _CAUSE_PATTERNS and re.search(_CAUSE_PATTERNS[one], text)), None)
 
 
 def name_in(text: str, cause: Cause) -> str:
-    """Return the upstream that a problem with this cause is about, or "" if it has another cause."""
-    found = re.search(cause.value, text)
+    """Return the upstream that an older agent's problem with this cause is about, or "" if it has another cause."""
+    found = re.search(_CAUSE_PATTERNS[cause], text)
     return found[1] if found else ""

@@ -2,10 +2,12 @@
 
 import _socket
 import contextlib
+import errno
 import socket
 import struct
 from typing import Any, Final, cast
 
+from mesh.causes import Cause, Caused, restate
 from mesh.errors import ConfigError
 from mesh.proxy.resources import ListenerKey
 from mesh.source_ip import REPLY_TTL, REQUEST_TTL
@@ -21,6 +23,7 @@ _MAPPED = "::ffff:"  # the prefix of an IPv4 address on a socket that is bound t
 _NATIVE = {"__init__": _socket.socket.__init__, "close": _socket.socket.close, "_closed": False, "_io_refs": 0}
 _SOCKET: Final[Any] = type("socket", (socket.socket,), _NATIVE)
 _STREAM: Final[int] = _socket.SOCK_STREAM
+_CAUSES: Final = {errno.EADDRINUSE: Cause.PORT_IN_USE, errno.EADDRNOTAVAIL: Cause.ADDRESS_NOT_LOCAL}
 
 
 def listen(key: ListenerKey, *, alongside: bool = False, unbound: socket.socket | None = None) -> socket.socket:
@@ -51,7 +54,7 @@ def listen(key: ListenerKey, *, alongside: bool = False, unbound: socket.socket 
                 "; ports below 1024 need the capability CAP_NET_BIND_SERVICE. Add it to "
                 "AmbientCapabilities and CapabilityBoundingSet in the agent's systemd unit, or use a higher port"
             )
-        raise cannot_listen(key, cause) from error
+        raise cannot_listen(key, Caused(cause, _CAUSES.get(error.errno or 0, Cause.OTHER))) from error
     return sock
 
 
@@ -72,7 +75,7 @@ def tcp_socket(family: int) -> socket.socket:
 def cannot_listen(key: ListenerKey, cause: str) -> ConfigError:
     """Return the error for a listener that has no socket."""
     where = f" in the network namespace {key.namespace}" if key.namespace else ""
-    return ConfigError(f"cannot listen on {key.address} port {key.port}{where}: {cause}")
+    return ConfigError(restate(f"cannot listen on {key.address} port {key.port}{where}: {cause}", cause))
 
 
 def is_loopback(address: str) -> bool:

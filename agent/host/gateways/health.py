@@ -1,17 +1,16 @@
 """The health check in which a gateway instance publishes its listeners and its problems."""
 
-import errno
 import logging
-import os
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from agent.host.gateways.source import Wanted
 from agent.host.services.local_state import LocalState
 from agent.system.net.addresses import join_address
+from mesh.causes import Cause, as_caused, restate
 from mesh.errors import MeshError
 from mesh.gateways import reports
-from mesh.gateways.reports import CHECK_NAME, LISTENING, NO_LISTENERS, Reason
+from mesh.gateways.reports import CHECK_NAME, LISTENING, NO_LISTENERS, ListenerProblem, Reason
 from mesh.gateways.sockets import Member
 from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition, CheckStatus
@@ -47,11 +46,11 @@ def serving_report(wanted: Wanted, open_sockets: Collection[ListenerKey], closed
 
     A problem makes the check a warning, which keeps the instance in DNS results. Without any socket it is critical.
     """
-    problems = [str(one) for one in wanted.problems]
+    problems = list(map(_line_of, wanted.problems))
     for key, cause in sorted(closed.items()):
         members = wanted.members.get((key.address, key.port), ())
-        reason: Reason = "AddressNotUsable" if os.strerror(errno.EADDRNOTAVAIL) in cause else "PortUnavailable"
-        problems += [str(member.problem(reason, cause)) for member in members] or [cause]
+        reason: Reason = "AddressNotUsable" if as_caused(cause).cause == Cause.ADDRESS_NOT_LOCAL else "PortUnavailable"
+        problems += [_line_of(member.problem(reason, cause)) for member in members] or [cause]
     problems += wanted.warnings
     notes = []
     for key in sorted(open_sockets):
@@ -90,8 +89,12 @@ def without_token(report: Report, *, is_own: bool) -> Report:
     return report._replace(status=status, problems=(problem, *report.problems))
 
 
+def _line_of(problem: ListenerProblem) -> str:
+    return restate(str(problem), problem.message)
+
+
 def _lines(texts: list[str]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(" ".join(text.splitlines()) for text in texts))
+    return tuple(dict.fromkeys(restate(" ".join(text.splitlines()), text) for text in texts))
 
 
 class GatewayCheck:

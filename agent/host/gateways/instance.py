@@ -13,6 +13,7 @@ from agent.host.sidecars.departures import INBOUND_S
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.isolation import Isolation
 from agent.host.workers.supervisor import WorkerSupervisor
+from mesh.causes import restate
 from mesh.gateways.acme.challenges import confirmation
 from mesh.model.catalog import Service
 from mesh.model.check import CheckStatus
@@ -176,7 +177,7 @@ class GatewayInstance:
         for proxy_id in configs:
             closed |= self._isolation.withheld(proxy_id)
         rejections = filter(None, (delivery.refusal(proxy_id, config) for proxy_id, config in configs.items()))
-        rejected = [f"the workers rejected the gateway's new configuration: {rejection}" for rejection in rejections]
+        rejected = [restate(f"the workers rejected the gateway's new configuration: {one}", one) for one in rejections]
         if configs and not delivery.accepted:
             status = self.check.report.status if self._supervisor.running and not self._supervisor.fresh else "critical"
             return Report(status, tuple(rejected) or ("the gateway's workers are not running; see the agent's log",))

@@ -67,13 +67,17 @@ class GatewayManager:
         host.servers.subscribe(self._servers_changed)
 
     def problems(self) -> tuple[Problem, ...]:
-        """Return the current problems of all gateways."""
+        """Return the current problems of all gateways.
+
+        A failing JWKS fetch is not in a gateway's health check. It affects all instances alike, so a warning would take
+        them all out of the results that have only passing instances.
+        """
         checks = self._unstarted | {group: instance.check for group, instance in self._instances.items()}
         return tuple(
             Problem(service.service_id, service.service, reason)
             for group, (service, *_) in self._registered.items()
             if group in checks
-            for reason in checks[group].report.problems
+            for reason in (*checks[group].report.problems, *self._host.key_sets.problems(group))
         )
 
     def accepted(self, gateway: Service) -> SidecarConfig | None:

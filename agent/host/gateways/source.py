@@ -264,14 +264,14 @@ class EdgeSource(GatewaySource):
         proxy = without_waiting(result.config, former, self._backends.late)
         if not is_run_by_nomad(service):  # its registered address is the host's; its bootstrap has /ready
             proxy = with_ready_listener(proxy, public_address(own, service.proxy), service.port)
-        warnings = (*map(self._host.key_sets.problem, result.key_sources), self._certificates.namespace_problem(key))
+        warnings = filter(None, (self._certificates.namespace_problem(key),))
         expired = self._host.credentials.expired(service.service_id)
         others = (one for one in self._host.credentials.problems(service.service_id) if one not in expired.values())
         failed = sorted(self._renderer.failed_conditions())  # of listeners that are never rendered
         return Wanted(
             {proxy.proxy_id: proxy} if proxy.gateway or registration.is_external else {},  # Envoy waits for one
             (*result.problems, *_expiry_problems(result.members, expired)),
-            (*result.warnings, *failed, *_other_kind_warnings(service, config), *filter(None, warnings), *others),
+            (*result.warnings, *failed, *_other_kind_warnings(service, config), *warnings, *others),
             result.members,
             certificates=tuple(_file_certificates(result.members, credentials)),
         )

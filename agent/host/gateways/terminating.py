@@ -80,7 +80,6 @@ class TerminatingSource(GatewaySource):
         warnings += (text for one in ready for text in one.warnings)
         listeners = registered_port_listeners(own, (chain for one in ready for chain in one.chains), warnings)
         proxy = replace(without_listeners(own, served.get(service.service_id), warnings), gateway=listeners)
-        warnings += filter(None, map(host.key_sets.problem, self._key_sources))
         warnings += host.credentials.problems(service.service_id)
         lacks_leaves = any(self._certificates.leaf(user) is None for user in self._links)
         return Wanted({proxy.proxy_id: proxy}, warnings=tuple(warnings), until=again if lacks_leaves else math.inf)

@@ -11,7 +11,7 @@ from agent.host.sidecars.data_plane import DataPlane
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.tracing import Tracing
 from agent.system.backoff import Backoff
-from agent.system.netns.protocol import UNKNOWN_NAMESPACE
+from mesh.causes import Cause, as_caused
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
@@ -135,9 +135,8 @@ class Delivery:
         former, changes = self.taken, self._changes
         self.taken = await self._data_plane.configure(self._worker_config(sidecars))
         for key in self.taken.keys() - former.keys():
-            if self.taken[key].endswith(UNKNOWN_NAMESPACE) and any(
-                key in one.sockets for one in self.accepted.values()
-            ):
+            is_gone = as_caused(self.taken[key]).cause == Cause.UNKNOWN_NAMESPACE
+            if is_gone and any(key in one.sockets for one in self.accepted.values()):
                 _LOG.info("a sidecar listener was closed: %s", self.taken[key])  # as when a pod is deleted
             elif not any(one.gateway for one in sidecars.values()):  # a gateway logs it with its listener's name
                 _LOG.error("a sidecar listener is disabled: %s; the other listeners are not affected", self.taken[key])
@@ -167,7 +166,7 @@ class Delivery:
                 self._rejected.pop(proxy_id, None)
             except Refused as error:
                 self._rejected[proxy_id] = config
-                self._rejections[proxy_id] = config, str(error)
+                self._rejections[proxy_id] = config, as_caused(error)
                 _LOG.error("sidecar %s: the worker rejected its configuration: %s", proxy_id, error)
                 kept = with_rules(current[proxy_id], config) if proxy_id in current else None
                 if kept is not None and kept != current[proxy_id]:

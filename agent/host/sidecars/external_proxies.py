@@ -10,12 +10,15 @@ import trio
 
 from agent.host.services.owners import ProxyOwners
 from agent.system.subscribers import Subscribers
+from mesh.causes import Cause, Caused
 from mesh.model.catalog import Proxy
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
 from mesh.proxy.sync_status import SyncState
 
-NOT_CONNECTED = "the proxy is external, and no Envoy is connected for it; start one with `mesh connect envoy`"
+NOT_CONNECTED = Caused(
+    "the proxy is external, and no Envoy is connected for it; start one with `mesh connect envoy`", Cause.NO_ENVOY
+)
 DENIED = "Envoy gets no updates, not even a new deny, because its ACL token is denied"
 
 
@@ -107,7 +110,7 @@ class ExternalProxies:
         """Record why the token of a proxy's Envoy is denied, or "" once that is over. Notify as `set_status` does."""
         former = self.denials.pop(proxy_id, None)
         if reason:
-            self.denials[proxy_id] = f"{DENIED}: {reason}"
+            self.denials[proxy_id] = Caused(f"{DENIED}: {reason}", Cause.ENVOY_DENIED)
         if self.denials.get(proxy_id) != former:
             self._status_subscribers.tell(proxy_id)
 

@@ -43,6 +43,7 @@ from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.turn import Turn
 from mesh.acl.tenants import Tenants
+from mesh.causes import Cause, Caused, restate
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import ListServiceHealth, ListVirtualIps, MatchIntentions, ReadQuery
@@ -60,10 +61,11 @@ COALESCE_S = 0.01  # merges a burst of changes into one update; a deny must take
 COALESCE_S_MAX = 0.1  # upper limit of the pause after a push, which is as long as the push
 RENDERED_AT_ONCE = 32  # sidecars per push: a worker needs a few milliseconds for each new one
 GATE_CHECK_S = 1.0  # how often to check whether a push is allowed, since not every input reports its arrival
+_STARTING = Caused("the sidecar is not running yet", Cause.STARTING)
 
 
 class Problem(NamedTuple):
-    """A reason why a sidecar is not served, or not fully served, as registered."""
+    """A reason why a sidecar is not served, or not fully served, as registered. `as_caused` returns its cause."""
 
     proxy_id: str
     service: str
@@ -238,14 +240,14 @@ class SidecarManager:
         rejection = self._delivery.refusal(proxy_id, rendered.config)
         if rejection:
             former = "" if accepted is None else " and keeps the previous one"
-            yield f"a worker rejected the sidecar's configuration{former}: {rejection}"
+            yield restate(f"a worker rejected the sidecar's configuration{former}: {rejection}", rejection)
         elif accepted is None:
             no_leaf = self._certificates.refusal(proxy_id)
-            yield f"the sidecar has no certificate: {no_leaf}" if no_leaf else "the sidecar is not running yet"
+            yield f"the sidecar has no certificate: {no_leaf}" if no_leaf else _STARTING
         else:
             taken = self._delivery.taken
             for key in sorted(bound_keys(accepted) & taken.keys()):
-                yield f"{taken[key]}; the sidecar's other listeners are not affected"
+                yield restate(f"{taken[key]}; the sidecar's other listeners are not affected", taken[key])
         yield from () if self._external is None else self._external.problems(proxy_id)
         yield from self._collisions.get(proxy_id, {}).values()
         yield from self._isolation.problems(proxy_id)
@@ -540,7 +542,8 @@ class SidecarManager:
 def _collision(config: SidecarConfig, key: ListenerKey, owner: str) -> str:
     message = f"{key.address} port {key.port} is already in use by {owner}"
     transparent = any(one.role == "transparent" and one.bind_port == key.port for one in config.outbound)
-    return f"{message}; each sidecar needs its own TransparentProxy.OutboundListenerPort" if transparent else message
+    advice = "; each sidecar needs its own TransparentProxy.OutboundListenerPort" if transparent else ""
+    return Caused(message + advice, Cause.PORT_IN_USE)
 
 
 class WantedConfigs:

@@ -10,6 +10,7 @@ from agent.host.workers.drainer import Drainer
 from agent.host.workers.place import Worker, WorkerSlot
 from agent.host.workers.rollout import Placed, configure_worker, roll_out
 from agent.host.workers.socket_table import Bound, SocketTable
+from mesh.causes import as_caused
 from mesh.errors import ConfigError, Refused, Unreachable
 from mesh.proxy.resources import ListenerKey, bound_keys, listener_changes, without_listeners
 from mesh.proxy.sidecar_config import WorkerConfig
@@ -55,7 +56,7 @@ class Configurator:
         try:
             config, bound = await self._bind(config, change.opened, [place.number for place, _ in targets])
         except ConfigError as error:
-            raise Refused(str(error)) from error
+            raise Refused(as_caused(error)) from error
         accepted: list[Placed] = []
         try:
             await roll_out(config, targets, self._sockets, accepted)

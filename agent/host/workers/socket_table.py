@@ -14,6 +14,7 @@ from typing import NamedTuple
 from agent.dataplane.io.sockets import cannot_listen, listen
 from agent.system.netns.client import BrokerClient
 from agent.system.netns.protocol import Slot
+from mesh.causes import as_caused
 from mesh.errors import ConfigError, Unreachable
 from mesh.proxy.resources import ListenerKey
 
@@ -68,7 +69,7 @@ class SocketTable:
                     if alongside:
                         self.close(new)
                         raise
-                    taken[key] = str(error)
+                    taken[key] = as_caused(error)
                     break
                 new.append((number, key))
                 alongside = True
@@ -85,7 +86,7 @@ class SocketTable:
                     self._places[number][key] = await self._fetch(key, number)
                     fetched.append((number, key))
             except ConfigError as error:
-                taken[key] = str(error)
+                taken[key] = as_caused(error)
                 self.close(fetched)
             else:
                 new += fetched
@@ -97,7 +98,7 @@ class SocketTable:
         try:
             sock = await self._broker.listen(_slot(key, number), len(self._places))
         except Unreachable as error:
-            raise cannot_listen(key, str(error)) from error
+            raise cannot_listen(key, as_caused(error)) from error
         if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             return sock
         try:

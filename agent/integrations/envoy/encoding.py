@@ -10,6 +10,7 @@ import msgspec
 from agent.integrations.envoy.protos import Message, from_dict, message_class
 from agent.integrations.envoy.threads import in_thread
 from agent.system.slices import run_sliced
+from mesh.causes import Cause, Caused
 from mesh.envoy.resources import CLUSTER, ENDPOINTS, EXTENSION, LISTENER, ROUTES, SECRET, Json, Resources
 from mesh.errors import InvalidRequest
 from mesh.xds.messages import Request, Resource, Response, Snapshot, version_of
@@ -70,7 +71,10 @@ class Encoder:
     def problems(self) -> list[str]:
         """A description of each resource that is not valid protobuf."""
         return [
-            f"the {NOUNS[type_url]} {name!r} is invalid and is not sent to Envoy: {printable(reason)}"
+            Caused(
+                f"the {NOUNS[type_url]} {name!r} is invalid and is not sent to Envoy: {printable(reason)}",
+                Cause.ENVOY_REJECTED,
+            )
             for type_url, encoded in self._types.items()
             for name, reason in encoded.problems.items()
         ]

@@ -16,6 +16,7 @@ from agent.integrations.envoy.encoding import NOUNS, Encoder, printable
 from agent.integrations.envoy.protos import from_dict
 from agent.integrations.envoy.records import ProxyRecords
 from agent.integrations.envoy.threads import in_thread
+from mesh.causes import Cause, Caused
 from mesh.envoy.endpoint_changes import with_new_endpoints
 from mesh.envoy.options import mtls_age_max_s, options_for
 from mesh.envoy.render import render
@@ -123,12 +124,15 @@ class ServedProxy:
     def _problems(self) -> tuple[str, ...]:
         problems = self._encoder.problems
         if len(self.clients) > 1:
-            problems.append(
+            text = (
                 f"{len(self.clients)} Envoys are connected for this proxy; unless one is replacing the other, stop one"
             )
+            problems.append(Caused(text, Cause.SEVERAL_ENVOYS))
         rejections = sorted({one for client in self.clients for one in client.stream.rejections})
         problems += [
-            f"Envoy rejected the {NOUNS[one.type_url]} {one.name!r}: {printable(one.reason)}"
+            Caused(
+                f"Envoy rejected the {NOUNS[one.type_url]} {one.name!r}: {printable(one.reason)}", Cause.ENVOY_REJECTED
+            )
             for one in rejections[:PROBLEMS_MAX]
         ]
         return tuple(problems[:PROBLEMS_MAX])

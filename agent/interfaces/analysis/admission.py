@@ -43,12 +43,13 @@ class Admission(msgspec.Struct, frozen=True):
     status: int
     by: str
     reason: str = ""
+    is_default: bool = False  # no rule matched
 
     def with_remark(self, remark: str) -> "Admission":
         """Return the decision with a remark in parentheses, unless that is empty."""
         if not remark:
             return self
-        return Admission(self.status, f"{self.by} ({remark})", f"{self.reason} ({remark})")
+        return Admission(self.status, f"{self.by} ({remark})", f"{self.reason} ({remark})", self.is_default)
 
 
 class InboundSidecar:
@@ -193,7 +194,7 @@ class InboundSidecar:
         reason = decision_reason(verdict, caller.name, self._service, (*self._inputs.intentions, *shared))
         if verdict.audit_denied:
             return Admission(200, f"audit mode, which only reports the denial by {by}", reason)
-        return Admission(200 if verdict.allowed else 403, by, reason)
+        return Admission(200 if verdict.allowed else 403, by, reason, is_default=not verdict.rule)
 
 
 class _Rendered(NamedTuple):

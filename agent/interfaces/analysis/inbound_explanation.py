@@ -5,7 +5,7 @@ from functools import partial
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
-from agent.interfaces.analysis.admission import BY_DEFAULT, Admission
+from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import Arrivals, Intentions, strictest_decision
 from agent.interfaces.analysis.caller import find_caller
 from agent.interfaces.analysis.explanation import Destination, ExplainedRequest, Explanation, Instance
@@ -58,8 +58,8 @@ async def explain_inbound(
         admission = Admission(403, rejecting.text, rejecting.text)
     else:
         flag = f"peer:{origin.peer}/{name}" if origin.peer else name
-        is_default = admission.by.startswith(BY_DEFAULT)  # a new allow would silently override a replicated deny
-        fix = f"mesh intention create {flag} {service}" if is_default else f"change {admission.by}"
+        # Otherwise a new allow would silently override a replicated deny.
+        fix = f"mesh intention create {flag} {service}" if admission.is_default else f"change {admission.by}"
         hops.append(authorization_hop(admission, f"if it should be allowed: {fix}"))
     if located.remotes.gateways:
         hops.insert(1, local_gateway_hop(located))

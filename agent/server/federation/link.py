@@ -12,11 +12,13 @@ from msgspec.structs import replace
 from agent.cluster.gossip.servers import ServerMember
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
+from mesh.causes import as_caused
 from mesh.errors import DatacenterAway, MeshError
 from mesh.federation import import_problem
 from mesh.model.ca import CaRoots
 from mesh.model.check import ServiceHealth
 from mesh.model.command import Command, CommandResult, Rejected, RemoteClusterSet
+from mesh.model.formats import knows
 from mesh.model.query import (
     GetCaRoots,
     IndexedResult,
@@ -127,7 +129,7 @@ class Link:
                         result = await self._read(GetCaRoots(), options)
                         self._require_servers(result.value.trust_domain)
                     except MeshError as error:
-                        self._set_problem(str(error))
+                        self._set_problem(as_caused(error))
                         raise
                     self._set_problem("")
                     return result
@@ -162,9 +164,11 @@ class Link:
             self._is_reachable.set()
         elif self._is_reachable.is_set():
             self._is_reachable = trio.Event()
-        if problem != self._cluster.problem:
+        is_stored = bool(problem) and knows(self._federation.store.formats, "RemoteCluster.cause")
+        cause = str(as_caused(problem).cause) if is_stored else ""
+        if (problem, cause) != (self._cluster.problem, self._cluster.cause):
             _LOG.info("%s: %s", self._origin, problem or "it is reachable")
-            self._change(replace(self._cluster, problem=problem))
+            self._change(replace(self._cluster, problem=str(problem), cause=cause))
 
     def _take_roots(self, result: IndexedResult[CaRoots]) -> None:
         roots = result.value

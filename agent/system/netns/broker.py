@@ -33,6 +33,7 @@ from agent.system.netns.protocol import (
     Sockets,
     close_all,
 )
+from mesh.causes import as_caused
 from mesh.errors import ConfigError, LimitExceeded, NotFound, ProtocolError
 from mesh.names import network_namespace_problem
 
@@ -214,7 +215,7 @@ class Broker:
                 case _:
                     raise ProtocolError(f"invalid request {type(request).__name__}")
         except (NotFound, LimitExceeded) as error:
-            link.send(Sockets(str(error)))
+            link.send(Sockets(str(error), cause=as_caused(error).cause))
         except OSError as error:
             link.send(Sockets(f"the broker cannot create a socket: {error.strerror}"))
 

@@ -11,6 +11,7 @@ import trio
 from agent.system.netns import protocol
 from agent.system.netns.link import Link
 from agent.system.netns.protocol import Added, Dial, Listen, Message, Release, Removed, Slot, Sockets
+from mesh.causes import Cause, Caused
 from mesh.errors import ProtocolError, Unreachable
 
 _LOG = logging.getLogger("mesh.netns")
@@ -129,5 +130,7 @@ class BrokerClient:
 
 def _socket_of(call: _Call) -> socket.socket:
     if call.sock is None:
-        raise Unreachable((call.reply and call.reply.error) or "the agent has reached its limit of open files")
+        if call.reply and call.reply.error:
+            raise Unreachable(Caused(call.reply.error, call.reply.cause or Cause.OTHER))
+        raise Unreachable("the agent has reached its limit of open files")
     return call.sock

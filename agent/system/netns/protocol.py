@@ -20,12 +20,13 @@ from typing import Literal
 
 import msgspec
 
+from mesh.causes import Cause, Caused
 from mesh.errors import ProtocolError
 from mesh.wire import Codec
 
 SOCKETS_MAX = 64  # in one reply
 PACKET_BYTES_MAX = 2048
-UNKNOWN_NAMESPACE = "the broker has no namespace of that name"
+UNKNOWN_NAMESPACE = Caused("the broker has no namespace of that name", Cause.UNKNOWN_NAMESPACE)
 
 _ANCILLARY_BYTES = socket.CMSG_SPACE(SOCKETS_MAX * array.array("i").itemsize)
 
@@ -71,6 +72,7 @@ class Sockets(msgspec.Struct, frozen=True, tag=True):
 
     error: str = ""
     is_stale: bool = False
+    cause: str = ""  # of the error
 
 
 class Added(msgspec.Struct, frozen=True, tag=True):

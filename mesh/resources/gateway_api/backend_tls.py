@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from mesh.causes import no_effect
 from mesh.names import ServiceRef
 from mesh.proxy.external_match import is_ip_address
 from mesh.resources.caveats import Caveat
@@ -44,7 +45,7 @@ SCHEMA: Final = Fields(
             required=("hostname",),
             essential=("*",),
         ),
-        "options": WithNote(ByName(_TEXT), "this field has no effect: Mesh defines no options", waits=True),
+        "options": WithNote(ByName(_TEXT), no_effect("this field has no effect: Mesh defines no options"), waits=True),
     },
     required=("targetRefs", "validation"),
     essential=("targetRefs", "validation"),

@@ -4,6 +4,7 @@ import re
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Final
 
+from mesh.causes import no_effect
 from mesh.proxy.external_match import is_ip_address
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
@@ -156,7 +157,9 @@ def _check_tls(tls: Table, protocol: str, at: Keys) -> Iterator[Caveat]:
         if mode:
             yield Caveat("error", (*at, "options"), "client certificates can only be verified in the mode Terminate")
         if certificates:
-            yield Caveat("note", (*at, "certificateRefs"), "this field has no effect in the mode Passthrough")
+            yield Caveat(
+                "note", (*at, "certificateRefs"), no_effect("this field has no effect in the mode Passthrough")
+            )
     elif mode == "ISTIO_MUTUAL":
         if certificates:
             yield Caveat("error", (*at, "certificateRefs"), "ISTIO_MUTUAL uses the mesh certificate; remove this field")
@@ -179,7 +182,7 @@ def _check_namespaces(allowed: Table, at: Keys) -> Iterator[Caveat]:
     if namespaces.text("from") == "Selector" and "selector" not in namespaces:
         yield Caveat("note", at, "`from: Selector` without a selector matches no namespace")
     elif namespaces.text("from") != "Selector" and "selector" in namespaces:
-        yield Caveat("note", (*at, "selector"), "this field has no effect without `from: Selector`")
+        yield Caveat("note", (*at, "selector"), no_effect("this field has no effect without `from: Selector`"))
     for number, one in enumerate(namespaces.table("selector").tables("matchExpressions")):
         if (one.text("operator") in ("In", "NotIn")) != bool(one.texts("values")):
             text = "In and NotIn need values, and Exists and DoesNotExist cannot have any"

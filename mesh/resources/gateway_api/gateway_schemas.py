@@ -5,6 +5,7 @@ Every field is essential: a listener or a grant that has lost a part could admit
 
 from typing import Final
 
+from mesh.causes import no_effect
 from mesh.resources.gateway_api.parents import GATEWAY, GROUP
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote
 
@@ -67,7 +68,9 @@ _CLIENT_VALIDATION = _object(
         ),
     )
 )
-_NOT_DEPLOYED = "this field has no effect, because Mesh does not deploy gateways; start one with `mesh gateway`"
+_NOT_DEPLOYED = no_effect(
+    "this field has no effect, because Mesh does not deploy gateways; start one with `mesh gateway`"
+)
 
 GATEWAY_SPEC = _object(
     "gatewayClassName",
@@ -109,7 +112,7 @@ GATEWAY_CLASS_SPEC = _object(
     description=WithNote(TEXT, "it is only stored", told=False),
     parametersRef=WithNote(
         _object("kind", "name", **_REFERENCE.fields),
-        "this field has no effect; a gateway's settings are in the `Proxy.Config` of its registration",
+        no_effect("this field has no effect; a gateway's settings are in the `Proxy.Config` of its registration"),
         waits=True,
     ),
 )

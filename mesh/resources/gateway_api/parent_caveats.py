@@ -7,6 +7,7 @@ routes for services, and those manifests still apply.
 import re
 from collections.abc import Iterator
 
+from mesh.causes import no_effect
 from mesh.filters.login.gateway_api import extension_refs
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
@@ -62,7 +63,7 @@ def parent_caveats(document: Document) -> Iterator[Caveat]:
     if at_gateway:
         yield from _check_at_gateway(spec)
     elif "hostnames" in spec and document.kind != "TLSRoute":
-        text = "this field has no effect on a route for a service; match the `Host` header instead"
+        text = no_effect("this field has no effect on a route for a service; match the `Host` header instead")
         yield Caveat("note", ("spec", "hostnames"), text)
 
 

@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from functools import partial
 
+from mesh.causes import no_effect
 from mesh.resources.caveats import Caveat, invalid_rules, wildcard_changes
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.backends import backend_target, is_hostname
@@ -46,13 +47,15 @@ def connection_route_caveats(document: Document) -> Iterator[Caveat]:
         at: Keys = ("spec", "rules", number)
         yield from _check_backends(rule, at, traffic="connections")
         if number:
-            yield Caveat("note", at, "the rule has no effect, because the first rule takes all connections; remove it")
+            yield Caveat(
+                "note", at, no_effect("the rule has no effect, because the first rule takes all connections; remove it")
+            )
 
 
 def _empty_lists(spec: Table) -> Iterator[Caveat]:
     for field in ("parentRefs", "rules"):
         if not spec.tables(field):
-            yield Caveat("note", ("spec", field), "the list is missing or empty, so the route has no effect")
+            yield Caveat("note", ("spec", field), no_effect("the list is missing or empty, so the route has no effect"))
 
 
 def _has_filter(rule: Table, field: str) -> bool:

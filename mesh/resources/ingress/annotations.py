@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final, Literal, NamedTuple, TypeVar
 
+from mesh.causes import no_effect
 from mesh.errors import ConfigError
 from mesh.filters.body_limit import LIMIT_BYTES_MAX
 
@@ -88,7 +89,7 @@ class Annotations:
             if is_essential:
                 self.report("unsupported" if isinstance(error, NotSupported) else "invalid", name, str(error))
             else:
-                self.report("note", name, f"{error}, so this annotation has no effect")
+                self.report("note", name, no_effect(f"{error}, so this annotation has no effect"))
             return default
 
     def report(self, level: Level, name: str, text: str) -> None:
@@ -99,7 +100,7 @@ class Annotations:
         """Take the annotations whose names match, with a note for each."""
         for name in [one for one in self._left if re.fullmatch(f"{PREFIX}(?:{pattern})", one)]:
             del self._left[name]
-            self.findings.append(Finding("note", name, f"this annotation has no effect: {reason}"))
+            self.findings.append(Finding("note", name, no_effect(f"this annotation has no effect: {reason}")))
 
     def finish(self) -> tuple[Finding, ...]:
         """Return all findings, with one for each annotation that nothing has taken."""
@@ -108,7 +109,9 @@ class Annotations:
             if _RESTRICTING.search(name.lower().rpartition("/")[2]) and not is_off:
                 self.findings.append(Finding("unsupported", name, "it is not supported and may restrict access"))
             else:
-                self.findings.append(Finding("note", name, "this annotation has no effect: it is not supported"))
+                self.findings.append(
+                    Finding("note", name, no_effect("this annotation has no effect: it is not supported"))
+                )
         return tuple(self.findings)
 
 

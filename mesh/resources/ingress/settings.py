@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from mesh.causes import no_effect
 from mesh.filters.session_persistence import SameSite
 from mesh.model.match import NamedMatch, StringMatch
 from mesh.model.matching import compile_pattern
@@ -189,7 +190,9 @@ def _rate_limit(given: Annotations) -> RateLimit | None:
     multiplier = given.optional("limit-burst-multiplier", number, 5)
     is_per_second = not per_minute or 0 < per_second * 60 < per_minute
     if per_second and per_minute:
-        given.report("note", "limit-rpm" if is_per_second else "limit-rps", "it has no effect: the lower rate applies")
+        given.report(
+            "note", "limit-rpm" if is_per_second else "limit-rps", no_effect("it has no effect: the lower rate applies")
+        )
     count, interval_s = (per_second, 1.0) if is_per_second else (per_minute, 60.0)
     return RateLimit(min(count * multiplier + 1, 2**31), count, interval_s, status=503) if count else None
 
@@ -286,7 +289,7 @@ def _cors(given: Annotations) -> Cors | None:
     origins = given.essential("cors-allow-origin", list_of(str), ("*",))
     valid = [one for one in origins if re.fullmatch(r"[a-z]+://(?:\*\.)?[A-Za-z0-9.-]*(?::[0-9]+)?|\*|null", one)]
     for origin in (one for one in origins if one not in valid):  # ingress-nginx skips these too
-        given.report("note", "cors-allow-origin", f"{origin[:80]!r} is not an origin, so it has no effect")
+        given.report("note", "cors-allow-origin", no_effect(f"{origin[:80]!r} is not an origin, so it has no effect"))
     patterns = (re.escape(one).replace(r"\*", "[a-z0-9-]+") for one in valid)
     return Cors(
         (StringMatch("present"),) if "*" in valid else (StringMatch("regex", "|".join(patterns), ignore_case=True),),

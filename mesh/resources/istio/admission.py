@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from mesh.causes import no_effect
 from mesh.resources.document import Document
 from mesh.resources.istio.target_refs import with_target_list
 from mesh.resources.names import ROOT_NAMESPACE
@@ -101,7 +102,7 @@ def _traffic_policy(policy: _Spec, at: Keys) -> Iterator[Remark]:
     outlier = policy.get("outlierDetection", {})
     if outlier.get("consecutiveLocalOriginFailures") and not outlier.get("splitExternalLocalOriginErrors"):
         keys = (*at, "outlierDetection", "consecutiveLocalOriginFailures")
-        yield Remark(keys, "it has no effect unless splitExternalLocalOriginErrors is true; set that too")
+        yield Remark(keys, no_effect("it has no effect unless splitExternalLocalOriginErrors is true; set that too"))
     by_hash, hash_at = policy.get("loadBalancer", {}).get("consistentHash", {}), (*at, "loadBalancer", "consistentHash")
     if len(tables := [name for name in ("minimumRingSize", "ringHash", "maglev") if by_hash.get(name, 0) != 0]) > 1:
         yield Remark(hash_at, f"{' and '.join(tables)} are mutually exclusive")

@@ -7,6 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from mesh.causes import no_effect
 from mesh.errors import InvalidField
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
@@ -271,9 +272,13 @@ def caveats(document: Document) -> Iterator[Caveat]:
             yield Caveat("note", (*at, "httpsRedirect"), "this field has an effect only on a plain HTTP port")
         if server.tls is None:
             for field in _set_fields(tls, _TERMINATION_FIELDS):
-                yield Caveat("note", (*at, field), "this field has no effect: PASSTHROUGH does not terminate TLS")
+                yield Caveat(
+                    "note", (*at, field), no_effect("this field has no effect: PASSTHROUGH does not terminate TLS")
+                )
         elif tls.text("mode") == "SIMPLE":
             for field in _set_fields(tls, _CA_FIELDS):
-                yield Caveat("note", (*at, field), "this field has no effect: SIMPLE does not verify clients")
+                yield Caveat(
+                    "note", (*at, field), no_effect("this field has no effect: SIMPLE does not verify clients")
+                )
         if server.tls is not None and server.tls.options.cipher_suites and server.tls.options.min_version == "1.3":
-            yield Caveat("note", (*at, "cipherSuites"), "this field has no effect on TLS 1.3")
+            yield Caveat("note", (*at, "cipherSuites"), no_effect("this field has no effect on TLS 1.3"))

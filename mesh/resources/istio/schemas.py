@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from mesh.causes import no_effect
 from mesh.filters.ext_authz.istio import PROVIDER_REFERENCE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote
@@ -10,7 +11,9 @@ TEXT, FLAG, DURATION, REGEX, PORT = (Leaf(kind) for kind in ("text", "flag", "du
 WHOLE, PERCENT = Leaf("integer"), Leaf("number", most=100.0)
 TEXTS, LABELS = Many(TEXT), ByName(TEXT)
 
-_BY_PROTOCOL = "this field has no effect: sidecars use the service's configured protocol, and HTTP/2 for gRPC"
+_BY_PROTOCOL = no_effect(
+    "this field has no effect: sidecars use the service's configured protocol, and HTTP/2 for gRPC"
+)
 _GATEWAYS = Many(TEXT, whole=True)
 _NO_LOCALITY_RULES = "this setting is not supported; use `enabled` to prefer the nearest zone, or `failover`"
 
@@ -39,7 +42,7 @@ _RETRIES = Fields(
         "backoff": DURATION,
         "retryIgnorePreviousHosts": FLAG,
         "retryRemoteLocalities": WithNote(
-            FLAG, "this field has no effect: a retry can go to an instance in any locality"
+            FLAG, no_effect("this field has no effect: a retry can go to an instance in any locality")
         ),
     }
 )
@@ -281,7 +284,7 @@ _CONNECTION_POOL = Fields(
                 "h2UpgradePolicy": Leaf("text", choices=("DEFAULT", "DO_NOT_UPGRADE", "UPGRADE")),
                 "useClientProtocol": WithNote(FLAG, _BY_PROTOCOL, waits=True),
                 "maxConcurrentStreams": WithNote(
-                    WHOLE, "this field has no effect: sidecars open more connections as needed", waits=True
+                    WHOLE, no_effect("this field has no effect: sidecars open more connections as needed"), waits=True
                 ),
                 "http2KeepAlive": Fields({"interval": DURATION, "timeout": DURATION}),
             }

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from mesh.causes import no_effect
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
 from mesh.resources.istio.service_entry import endpoint_of, identities_of, protocol_of
@@ -11,7 +12,7 @@ def caveats(document: Document) -> Iterator[Caveat]:
     """Yield the caveats of a ServiceEntry."""
     spec = document.table
     if not spec.tables("ports"):
-        yield Caveat("note", ("spec", "ports"), "the entry has no effect without ports")
+        yield Caveat("note", ("spec", "ports"), no_effect("the entry has no effect without ports"))
     wildcards = [] if spec.texts("addresses") else [host for host in spec.texts("hosts") if "*" in host]
     for host in wildcards:
         if not host.startswith("*."):
@@ -39,7 +40,7 @@ def mtls_note(document: Document) -> str:
     endpoints = [endpoint_of(one) for one in spec.tables("endpoints")]
     if spec.text("location") != "MESH_INTERNAL":
         return (
-            "serviceAccount has no effect without MESH_INTERNAL"
+            no_effect("serviceAccount has no effect without MESH_INTERNAL")
             if any(one.service_account for one in endpoints)
             else ""
         )
@@ -51,4 +52,6 @@ def mtls_note(document: Document) -> str:
         return "calls fail: mTLS needs a serviceAccount on the endpoints, or a SPIFFE ID in subjectAltNames"
     if "workloadSelector" in spec:
         return "endpoints are called with mTLS if a selected WorkloadEntry has a serviceAccount, and else in plaintext"
-    return "MESH_INTERNAL has no effect without a serviceAccount on the endpoints: they are called without mTLS"
+    return no_effect(
+        "MESH_INTERNAL has no effect without a serviceAccount on the endpoints: they are called without mTLS"
+    )

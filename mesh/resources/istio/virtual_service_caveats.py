@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from mesh.causes import no_effect
 from mesh.resources.caveats import Caveat, invalid_rules, wildcard_changes
 from mesh.resources.document import Document
 from mesh.resources.istio import binding
@@ -22,7 +23,7 @@ def caveats(document: Document) -> Iterator[Caveat]:
     if not spec.texts("hosts"):
         yield from _check_delegate(spec)
     if not any(spec.tables(field) for field in ("http", "tcp", "tls")):
-        yield Caveat("note", ("spec",), "the resource has no rules, so it has no effect")
+        yield Caveat("note", ("spec",), no_effect("the resource has no rules, so it has no effect"))
     yield from _check_bindings(spec, document.namespace)
     for number, given in enumerate(spec.tables("http")):
         at: Keys = ("spec", "http", number)
@@ -71,7 +72,9 @@ def _check_bindings(spec: Table, namespace: str) -> Iterator[Caveat]:
         named = binding.gateway_names(match, namespace)
         if spec.texts("hosts") and (unlisted := [name for name in named if name not in listed]):
             yield Caveat(
-                "note", ("spec", *keys, "gateways"), f"{unlisted[0]} has no effect unless spec.gateways has it"
+                "note",
+                ("spec", *keys, "gateways"),
+                no_effect(f"{unlisted[0]} has no effect unless spec.gateways has it"),
             )
         if binding.MESH in listed and binding.MESH in (named or listed):
             for field in ("headers", "withoutHeaders"):
@@ -108,13 +111,13 @@ def _check_actions(route: Table, at: Keys) -> Iterator[Caveat]:
             yield Caveat("change", (*at, field), "copies keep their Host header (earlier releases appended -shadow)")
     for field in ("mirrorPercentage", "mirrorPercent"):
         if field in route and "mirror" not in route:
-            yield Caveat("note", (*at, field), "this field has no effect without `mirror`")
+            yield Caveat("note", (*at, field), no_effect("this field has no effect without `mirror`"))
 
 
 def _fault_caveats(route: Table, at: Keys) -> Iterator[Caveat]:
     fault = route.table("fault")
     if "fault" in route and not fault.plain():
-        yield Caveat("note", (*at, "fault"), "this field has no effect without `delay` or `abort`")
+        yield Caveat("note", (*at, "fault"), no_effect("this field has no effect without `delay` or `abort`"))
     for field in fault.plain():
         if fault.table(field).plain().keys().isdisjoint(("percentage", "percent")):
             now = "without `percentage` it applies to no request, as in Istio"

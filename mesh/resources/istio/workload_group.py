@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
+from mesh.causes import no_effect
 from mesh.errors import InvalidField
 from mesh.model.kubernetes_services import LOCALITY_KEY
 from mesh.model.workload_identity import DEFAULT_NAMESPACE, NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
@@ -34,7 +35,10 @@ _PROBES: Final[dict[str, Schema]] = {
 SCHEMA: Final = Fields(
     {
         "metadata": Fields(
-            {"labels": LABELS, "annotations": WithNote(LABELS, "this field has no effect: instances have only labels")}
+            {
+                "labels": LABELS,
+                "annotations": WithNote(LABELS, no_effect("this field has no effect: instances have only labels")),
+            }
         ),
         "template": Fields(
             {
@@ -53,7 +57,8 @@ SCHEMA: Final = Fields(
                 **_PROBES,
                 **dict.fromkeys(("timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"), WHOLE),
                 "initialDelaySeconds": WithNote(
-                    WHOLE, "this field has no effect: an instance gets no traffic until its first probe passes"
+                    WHOLE,
+                    no_effect("this field has no effect: an instance gets no traffic until its first probe passes"),
                 ),
             },
             one_of=tuple(_PROBES),

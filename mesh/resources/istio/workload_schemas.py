@@ -1,5 +1,6 @@
 """Schemas of Istio's Sidecar, ServiceEntry, WorkloadEntry and Telemetry resources, and of the mesh-wide settings."""
 
+from mesh.causes import no_effect
 from mesh.filters.ext_authz.istio import PROVIDERS
 from mesh.resources.istio.schemas import FLAG, LABELS, PERCENT, PORT, TEXT, TEXTS, WHOLE
 from mesh.resources.istio.target_refs import TARGET_FIELDS
@@ -149,7 +150,8 @@ TELEMETRY = Fields(
                     "randomSamplingPercentage": PERCENT,
                     "disableSpanReporting": FLAG,
                     "providers": WithNote(
-                        _PROVIDERS, "this field has no effect: spans go to each agent's `OTEL_EXPORTER_OTLP_ENDPOINT`"
+                        _PROVIDERS,
+                        no_effect("this field has no effect: spans go to each agent's `OTEL_EXPORTER_OTLP_ENDPOINT`"),
                     ),
                     "match": Unsupported(
                         "tracing settings apply to both inbound and outbound requests; remove this field"

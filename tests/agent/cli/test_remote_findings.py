@@ -8,6 +8,7 @@ from agent.interfaces.analysis.checks.cluster import Overview
 from agent.interfaces.analysis.checks.remote_clusters import Peering, RemoteCluster, check_remote_clusters
 from agent.interfaces.analysis.checks.traffic import check_traffic
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, FailingHop, ServiceRow, Traffic
+from mesh.causes import as_caused
 from mesh.federation import import_problem
 
 EDGE = EdgeRow(source="web", destination="api@dc2", requests=10, failed=10)
@@ -33,6 +34,9 @@ def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
     assert (found.name, found.level) == ("datacenter dc2", level)
     assert problem in found.text
     assert fix in found.mend
+    for text in ("reworded", "an earlier release of different clusters"):
+        cluster = RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=text, cause=as_caused(problem).cause)
+        assert [(one.level, one.mend) for one in check_remote_clusters([cluster], ())] == [(level, found.mend)]
 
 
 @pytest.mark.parametrize(

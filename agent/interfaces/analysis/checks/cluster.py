@@ -7,9 +7,10 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.common.parsing.error_texts import Cause, cause_of, failing_check_in, name_in
+from agent.common.parsing.error_texts import cause_of, failing_check_in, name_in
 from agent.interfaces.analysis.checks.finding import Finding, Level, config_finding
 from agent.interfaces.analysis.traffic_metrics import Traffic
+from mesh.causes import Cause
 from mesh.model import check
 from mesh.names import fold
 
@@ -179,6 +180,8 @@ class Problem(msgspec.Struct, rename="pascal", frozen=True):
     proxy_id: str
     reason: str
     service: str = ""
+    cause: str = ""  # agents before 0.5.0 send neither
+    subject: str = ""
 
 
 class Envoy(msgspec.Struct, rename="pascal", frozen=True):
@@ -205,14 +208,10 @@ class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def check_agent(own: AgentSelf) -> Iterator[Finding]:
-    """Check the agent's latest reload, JWKS fetches, clock offset, open-file limit and gossip health."""
+    """Check the agent's latest reload, clock offset, open-file limit and gossip health."""
     if error := own.stats.get("reload", {}).get("last_error"):
         text = f"the latest reload failed, so the agent still uses its earlier configuration: {error}"
         yield Finding("agent", "reload", "failure", text, "correct the configuration, and run `mesh reload`")
-    jwks = own.stats.get("jwks", {})
-    if error := jwks.get("last_error"):
-        text = f"the keys of {jwks['failing']} of the JWT issuers and login providers cannot be fetched: {error}"
-        yield Finding("agent", "jwks", "warning", text, "check the issuer's address and that this host can reach it")
     runtime = own.stats.get("runtime", {})
     behind_s = float(runtime.get("clock_behind_s", 0))
     if behind_s:
@@ -464,7 +463,7 @@ def check_services(overview: Overview, local: Sequence[Problem] = (), node: str 
 
     `local` has the problems of the proxies on this `node`, which may be the cause.
     """
-    stopped = {fold(one.service): one for one in local if cause_of(one.reason, (Cause.NO_ENVOY,))}
+    stopped = {fold(one.service): one for one in local if cause_of(one.reason, (Cause.NO_ENVOY,), sent=one.cause)}
     for service in overview.services:
         if service.critical:
             level: Level = "failure" if service.critical >= service.instances else "warning"
@@ -538,13 +537,14 @@ def check_catalog(node: CatalogNode | None, local: Iterable[str]) -> Iterator[Fi
 
 def check_proxies(proxies: Proxies) -> Iterator[Finding]:
     """Report the agent's sidecars and gateways that do not run as they were registered."""
-    for problem in proxies.problems:
-        cause = cause_of(problem.reason, _PROXY_FIXES)
+    yield from _check_jwks([one for one in proxies.problems if one.cause == Cause.JWKS_FETCH])
+    for problem in (one for one in proxies.problems if one.cause != Cause.JWKS_FETCH):
+        cause = cause_of(problem.reason, _PROXY_FIXES, sent=problem.cause)
         fix = _PROXY_FIXES[cause] if cause else _REGISTRATION_FIX
         if cause is Cause.NO_ENVOY:
             fix = _envoy_fix(problem)
         elif cause is Cause.REMOTE_UPSTREAM:
-            fix += name_in(problem.reason, cause)
+            fix += problem.subject if problem.cause else name_in(problem.reason, cause)
         # Every call through a listener without its port fails. Envoy keeps a previous version with outdated rules.
         is_down = cause in (Cause.PORT_IN_USE, Cause.ENVOY_REJECTED, Cause.ENVOY_DENIED)
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
@@ -552,6 +552,14 @@ def check_proxies(proxies: Proxies) -> Iterator[Finding]:
         for text in envoy.approximations:
             fix = "if the difference matters, use the built-in proxy, or change the setting that needs this feature"
             yield Finding("services", envoy.proxy_id, "warning", f"approximated in Envoy: {text}", fix)
+
+
+def _check_jwks(problems: Sequence[Problem]) -> Iterator[Finding]:
+    """Report each JWKS that cannot be fetched once, with the proxies that need it."""
+    for source, reason in {one.subject: one.reason for one in problems}.items():
+        names = list_names(sorted({one.proxy_id for one in problems if one.subject == source}))
+        fix = "check the issuer's address and that this host can reach it"
+        yield Finding("agent", "jwks", "warning", f"{names}: {reason}", fix)
 
 
 def check_not_listening(traffic: Traffic, overview: Overview) -> Iterator[Finding]:

@@ -6,9 +6,10 @@ from typing import Final
 import msgspec
 
 from agent.cluster.gossip.servers import CLUSTER_TAG, REPLICA_TAG, SERVER_ROLE, SUBSCRIPTIONS_TAG
-from agent.common.parsing.error_texts import Cause, cause_of
+from agent.common.parsing.error_texts import JOIN_CAUSES, cause_of
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, check_leader, list_names
 from agent.interfaces.analysis.checks.finding import Finding
+from mesh.causes import Cause
 
 _ALIVE, _FAILED = 1, 4
 _REASONS_MAX: Final = 3  # of a join, which has one for each address
@@ -26,6 +27,10 @@ _JOIN_CAUSES: Final = {
     Cause.WAN_PORT: (
         "retry_join has a WAN port",
         "use the LAN gossip port (8301) in retry_join, and restart the agent",
+    ),
+    Cause.JOIN_REJECTED: (
+        "a member rejects it",
+        "correct what the member reports, or correct retry_join, and restart the agent",
     ),
     None: (
         "no agent responds at its join addresses",
@@ -55,11 +60,12 @@ def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: s
     """
     yield from _check_identities(own, members)
     servers = [one for one in members if one.tags.get("role") == SERVER_ROLE]
-    error = own.stats.get("join", {}).get("last_error", "") if own else ""
+    join = own.stats.get("join", {}) if own else {}
+    error = join.get("last_error", "")
     # A single server that works is only at fault if it is configured to join others.
     is_meant_to_join = not leader or bool(own and own.debug_config.get("RetryJoinLAN"))
     if error and is_meant_to_join and len(members) <= 1:
-        yield _check_join(error, has_leader=bool(leader))
+        yield _check_join(error, join.get("cause", ""), has_leader=bool(leader))
         if not leader:
             yield Finding("cluster", "leader", "failure", "no leader is known", "make this agent join its cluster")
             return
@@ -98,8 +104,8 @@ def _check_identities(own: AgentSelf | None, members: Sequence[Member]) -> Itera
             yield Finding("cluster", "node ID", "failure", text, fix)
 
 
-def _check_join(error: str, *, has_leader: bool) -> Finding:
-    cause, fix = _JOIN_CAUSES[cause_of(error, filter(None, _JOIN_CAUSES))]
+def _check_join(error: str, sent: str, *, has_leader: bool) -> Finding:
+    cause, fix = _JOIN_CAUSES[cause_of(error, JOIN_CAUSES, sent=sent)]
     text = f"this agent cannot join, because {cause} ({'; '.join(error.split('; ')[:_REASONS_MAX])})"
     if has_leader:
         text += "; it leads a cluster of its own"

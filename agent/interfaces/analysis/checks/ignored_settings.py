@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from agent.common.definitions.config_entry import entry_notices
-from agent.common.definitions.resources import name_of
+from agent.common.definitions.resources import ignored_notes, name_of
 from agent.interfaces.analysis.checks.finding import Finding, config_finding
 from mesh.model.catalog import Service
 from mesh.model.config_entry import RESOURCE, ConfigEntry
@@ -13,15 +13,10 @@ from mesh.traffic.proxy_keys import ignored_keys
 _CODE = "no-effect"
 
 
-def is_about_no_effect(note: str) -> bool:
-    """Return whether a resource's note reports a part without effect. All such notes have these words."""
-    return "no effect" in note
-
-
 def ignored_settings(entries: Iterable[ConfigEntry], services: Iterable[Service]) -> Iterator[Finding]:
     """Yield a finding for each ignored part of a config entry, a resource or a proxy's registration."""
     for entry in entries:
-        notes = filter(is_about_no_effect, document_of(entry).notes) if entry.kind == RESOURCE else entry_notices(entry)
+        notes = ignored_notes(document_of(entry)) if entry.kind == RESOURCE else entry_notices(entry)
         yield from (
             config_finding(_CODE, name_of(entry.kind, entry.name), one, "remove or correct it") for one in notes
         )

@@ -4,8 +4,9 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from agent.common.parsing.error_texts import Cause, cause_of
+from agent.common.parsing.error_texts import cause_of
 from agent.interfaces.analysis.checks.finding import Finding
+from mesh.causes import Cause
 
 
 class RemoteCluster(msgspec.Struct, rename="pascal", frozen=True):
@@ -17,6 +18,7 @@ class RemoteCluster(msgspec.Struct, rename="pascal", frozen=True):
     gateways: int = 0
     healthy_gateways: int = 0
     problem: str = ""
+    cause: str = ""
 
 
 class Peering(msgspec.Struct, rename="pascal", frozen=True):
@@ -45,7 +47,7 @@ def check_remote_clusters(clusters: Sequence[RemoteCluster], peerings: Sequence[
 def _check_datacenter(name: str, cluster: RemoteCluster) -> Finding:
     effect = "its last known instances stay in use" if cluster.is_trusted else "no call to or from it succeeds"
     text = f"{cluster.problem}; {effect}"
-    cause = cause_of(cluster.problem, (Cause.EARLIER_RELEASE, Cause.SPLIT_DATACENTER))
+    cause = cause_of(cluster.problem, (Cause.EARLIER_RELEASE, Cause.SPLIT_DATACENTER), sent=cluster.cause)
     if cause is Cause.EARLIER_RELEASE:
         return Finding("cluster", name, "warning", text, f"upgrade the servers of {cluster.name}")
     if cause is Cause.SPLIT_DATACENTER:

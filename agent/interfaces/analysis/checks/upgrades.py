@@ -7,8 +7,8 @@ from agent.common.config.documents import read_yaml
 from agent.common.definitions.resources import read_resources
 from agent.common.parsing.yaml_limits import MisplacedYaml
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
-from agent.interfaces.analysis.checks.ignored_settings import is_about_no_effect
 from agent.interfaces.analysis.workloads import MemberTags, Workloads
+from mesh.causes import Cause, as_caused
 from mesh.effective.workload import MESH_ENTRY
 from mesh.errors import ConfigError
 from mesh.http.receiver import HEAD_BYTES_MAX
@@ -80,7 +80,8 @@ def ignored_addresses(entries: Iterable[ConfigEntry], workloads: Workloads, memb
 def upgrade_problems(document: Document) -> Iterator[tuple[str, str, str]]:
     """Yield the code, text and advice of each finding about a stored resource that can be translated."""
     text = mtls_note(document) if document.kind == "ServiceEntry" else ""
-    if text and not is_about_no_effect(text) and not any(note.endswith(text) for note in document.notes):
+    is_noted = any(note.startswith("spec.location:") for note in document.notes)  # since 0.4.0
+    if text and as_caused(text).cause != Cause.NO_EFFECT and not is_noted:
         advice = "check that this is intended, then apply the resource again; MESH_EXTERNAL keeps plaintext"
         yield "changed-meaning", f"spec.location: {text} (earlier releases used no mTLS)", advice
     if document.reviewed:

@@ -11,6 +11,7 @@ from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.local import endpoint_json
 from agent.interfaces.api.observability.tap import NDJSON_TYPE, QUERY, PollResult, stream_requests, tap_filter
 from agent.system.runtime import Runtime
+from mesh.causes import as_caused
 from mesh.errors import Unreachable
 from mesh.proxy.description import Description
 from mesh.proxy.tap import TapFilter, TapRecord
@@ -33,6 +34,8 @@ class ProblemShape(TypedDict):
     ProxyId: str
     Service: str
     Reason: Annotated[str, "The reason why the configuration is not served"]
+    Cause: Annotated[str, "The cause as a name that does not change, such as `port_in_use`, or `other`"]
+    Subject: Annotated[str, "The upstream for the cause `remote_upstream`, and the key source for `jwks_fetch`"]
 
 
 XdsState = Literal["not connected", "pending", "rejected", "synced"]
@@ -107,11 +110,7 @@ class AgentProxyApi(Endpoints):
     async def _config(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         service = request.params.get("service")
-        problems: list[ProblemShape] = [
-            {"ProxyId": problem.proxy_id, "Service": problem.service, "Reason": problem.reason}
-            for problem in self._problems()
-            if service in ("", problem.proxy_id, problem.service)
-        ]
+        problems = [_problem_json(one) for one in self._problems() if service in ("", one.proxy_id, one.service)]
         envoys = [one for one in self._envoys() if service in ("", one["ProxyId"], one["Service"])]
         try:
             workers = await self._views.describe(service)
@@ -183,6 +182,17 @@ def _xds_state(status: ExternalStatus) -> XdsState:
     if status.has_rejected:
         return "rejected"
     return "synced" if status.is_synced else "pending"
+
+
+def _problem_json(problem: Problem) -> ProblemShape:
+    reason = as_caused(problem.reason)
+    return {
+        "ProxyId": problem.proxy_id,
+        "Service": problem.service,
+        "Reason": str(reason),
+        "Cause": reason.cause,
+        "Subject": reason.subject,
+    }
 
 
 def _not_served(service: str) -> ApiResponse:

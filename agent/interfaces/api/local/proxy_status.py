@@ -37,7 +37,7 @@ class ProxyStatusApi(Endpoints):
     async def _list(self, request: ApiRequest) -> ApiResponse:
         problems: dict[str, list[str]] = {}
         for problem in self._host.proxy_problems():
-            problems.setdefault(problem.proxy_id, []).append(problem.reason)
+            problems.setdefault(problem.proxy_id, []).append(str(problem.reason))
         rows: list[ProxyStatus] = [
             {
                 "ProxyId": one.service_id,

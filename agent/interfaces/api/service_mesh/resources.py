@@ -11,7 +11,7 @@ from agent.cluster.state.chain_check import check_apply, offload, proposed_entri
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.definitions.access_faults import NOT_DROPPED
 from agent.common.definitions.certificate_check import require_stored_key
-from agent.common.definitions.resources import TEXT_BYTES_MAX, Accepted, name_of
+from agent.common.definitions.resources import TEXT_BYTES_MAX, Accepted, ignored_notes, name_of
 from agent.common.http.permission import Need, Permission, Precheck, by_handler
 from agent.common.http.request import (
     FILTERED_HEADER,
@@ -27,7 +27,6 @@ from agent.interfaces.analysis.certificate_notes import validity_notes
 from agent.interfaces.analysis.changes import TrafficChange, traffic_changes
 from agent.interfaces.analysis.checks.egress import egress_findings
 from agent.interfaces.analysis.checks.finding import Finding
-from agent.interfaces.analysis.checks.ignored_settings import is_about_no_effect
 from agent.interfaces.analysis.checks.policies import DEFAULTS_KINDS, PolicyChecks
 from agent.interfaces.analysis.checks.routes import WRONG_NAMESPACE, route_findings
 from agent.interfaces.analysis.checks.traffic_config import analyse
@@ -243,7 +242,10 @@ class ResourcesApi(StateFamily):
             if not require_applied(await self._backend(request).apply(command)):
                 return json_response(value=False)
             for accepted in (one for one, change in changes if change in ("created", "changed")):
-                log_notices(accepted.name, list(filter(is_about_no_effect, accepted.notes)))
+                entry = accepted.entry
+                log_notices(
+                    accepted.name, ignored_notes(document_of(entry)) if entry.kind == RESOURCE else accepted.notes
+                )
         result: AppliedResources = {
             "Resources": [
                 _applied_json(accepted, change, notes, subsets, route_notes, effects, previews)

@@ -8,7 +8,6 @@ import trio
 
 from agent.cluster.jwks.fetch import fetch_keys
 from agent.cluster.jwks.key_sets import KeySets
-from agent.interfaces.analysis.checks.cluster import AgentSelf, check_agent
 from mesh.errors import Unreachable
 from mesh.jwt.keys import JWKS_BYTES_MAX
 from mesh.jwt.rules import KeySource
@@ -79,9 +78,7 @@ async def test_the_last_good_keys_stay_in_use_until_new_ones_arrive(tmp_path):
             while not key_sets.problem(source):
                 await trio.sleep(0.01)
             assert key_sets.keys(source) == KEYS
-            finding = next(check_agent(AgentSelf({}, {"jwks": key_sets.statistics()})))
-            assert finding.level == "warning"
-            assert finding.text.endswith(f"cannot be fetched: http://{address}/ returned HTTP 503")
+            assert key_sets.problem(source).endswith("returned HTTP 503; meanwhile the cached keys stay in use")
             told = trio.Event()
             responses.update(line="200 OK", body=jwks(jwk(key_id="two")).encode())
             await told.wait()

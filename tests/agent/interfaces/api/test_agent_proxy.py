@@ -132,7 +132,15 @@ def served():
 def test_the_configuration_covers_all_workers_and_lists_what_is_not_served(served):
     served.problems.append(Problem("web-sidecar-proxy", "web", "its port is taken"))
     response = httpx.get(f"{served.url}/v1/agent/proxy/config?service=web").json()
-    assert response["Problems"] == [{"ProxyId": "web-sidecar-proxy", "Service": "web", "Reason": "its port is taken"}]
+    assert response["Problems"] == [
+        {
+            "ProxyId": "web-sidecar-proxy",
+            "Service": "web",
+            "Reason": "its port is taken",
+            "Cause": "other",
+            "Subject": "",
+        }
+    ]
     (only,) = response["Workers"]
     assert (only["Pid"], only["Version"], only["Refused"]) == (1, 5, None)
     assert (only["Endpoints"][0]["State"], only["Endpoints"][0]["CircuitBreaker"]) == ("healthy", "")

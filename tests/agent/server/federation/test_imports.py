@@ -87,6 +87,7 @@ async def test_a_second_cluster_with_a_datacenters_name_is_reported_and_never_tr
         await until(lambda: CLUSTER_TAG in namesake.cluster.wan.gossip.local_member().tags)
         await pool.join(["{}:{}".format(*namesake.cluster.wan.gossip.address)])
         await until(lambda: "belong to different clusters" in table.clusters[WEST].problem)
+        await until(lambda: table.clusters[WEST].cause == "split_datacenter")
         await west.kill()
         await until(lambda: "than the unreachable west.west" in table.clusters[WEST].problem)
         assert table.clusters[WEST].roots_pem == roots
