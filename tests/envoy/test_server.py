@@ -208,6 +208,7 @@ def test_several_envoys_for_one_proxy_are_served_reported_and_limited(agent):
         extra.subscribe("idle-sidecar-proxy", CLUSTER)
         assert extra.status().startswith("RESOURCE_EXHAUSTED: 4 Envoys are already connected")
         wait_until(lambda: b"4 Envoys are connected for this proxy" in agent.get("/v1/agent/proxy/config"))
+        assert b'"Cause":"several_envoys"' in agent.get("/v1/agent/proxy/config")
 
 
 def test_an_endpoint_change_sends_only_that_clusters_endpoints(agent):
@@ -297,6 +298,7 @@ def test_nacks_and_invalid_overrides_are_reported_until_they_are_corrected(agent
         wait_for(agent, "odd", "rejected")
         for command in ("proxy-config envoy", "check"):
             assert "Envoy rejected the cluster 'local_app'" in " ".join(reported(command).split())
+        assert "otherwise upgrade Envoy" in reported("check")
         register(agent, "odd", 21014, envoy_local_cluster_json='{"name": "local_app", "timeout": "1s"}')
         wait_until(lambda: b'"Approximations":["envoy_local_cluster_json' in agent.get("/v1/agent/proxy/config"))
         assert "approximated in Envoy: envoy_local_cluster_json does not match" in reported("proxy-config envoy")

@@ -165,6 +165,7 @@ async def test_a_leaf_is_not_shared_between_namespaces_or_tokens(autojump_clock,
     assert (problems[0], problems[3]) == ("", "")
     assert "lacks permission 'service:write' on \"/ns/prod/sa/web\"" in problems[1]
     assert "'a b' is invalid" in problems[2]
+    assert problems[1].cause == problems[2].cause == "certificate_denied"
 
 
 async def test_a_denied_namespace_is_logged_once_and_obtained_after_a_grant(autojump_clock, servers, nursery, caplog):

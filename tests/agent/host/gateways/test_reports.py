@@ -5,16 +5,21 @@ import trio
 import trio.testing
 
 from agent.common.definitions import service_definition
-from agent.host.gateways.health import STARTING, GatewayCheck, Report
+from agent.host.gateways.health import STARTING, GatewayCheck, Report, serving_report
+from agent.host.gateways.source import Wanted
 from agent.host.services.entries import truncate_output
 from agent.host.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.ca.key_pairs import matching_key_pem
+from mesh.causes import Cause, Caused
 from mesh.errors import ConfigError
-from mesh.gateways.model import Gateway, Status
+from mesh.gateways.model import Gateway, Listener, Status
+from mesh.gateways.reports import problems_in
+from mesh.gateways.sockets import Member
 from mesh.gateways.status import gateway_status, problems_of
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Service
+from mesh.proxy.resources import ListenerKey
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.traffic.credentials import Credential
@@ -26,6 +31,17 @@ from tests.support.gateways.gateway_api import Cluster, gateway, listener
 def test_many_problems_do_not_cut_off_the_confirmation_of_challenges():
     report = Report("warning", ("a certificate has expired",) * 1000, confirmations=("confirmed",))
     assert "confirmed" in truncate_output(report.output, 4096).splitlines()
+
+
+@pytest.mark.parametrize(
+    ("cause", "reason"), [(Cause.PORT_IN_USE, "PortUnavailable"), (Cause.ADDRESS_NOT_LOCAL, "AddressNotUsable")]
+)
+def test_a_socket_that_cannot_be_opened_is_reported_by_its_cause(cause, reason):
+    member = Member(Gateway(Source("Gateway", "edge"), ()), Listener("web", 80, "http"))
+    wanted, closed = Wanted({}, members={("::1", 80): (member,)}), {ListenerKey("::1", 80): Caused("reworded", cause)}
+    report = serving_report(wanted, (), closed)
+    assert [one.reason for one in problems_in(report.output)] == [reason]
+    assert [one.cause for one in report.problems] == [cause]
 
 
 async def register_edge(state, port):

@@ -152,6 +152,7 @@ async def test_a_port_conflict_between_transparent_sidecars_names_the_owner(auto
         (problem,) = agent.manager.problems()
         assert "127.0.0.1 port 15001 is already in use by" in problem.reason
         assert "OutboundListenerPort" in problem.reason
+        assert problem.reason.cause == "port_in_use"
 
 
 async def test_an_application_that_does_not_listen_is_named(autojump_clock, backend):

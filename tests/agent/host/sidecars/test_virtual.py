@@ -116,6 +116,7 @@ def test_the_limit_on_virtual_services_is_reported():
     warnings = ["kept"]
     assert len(listeners(*services, warnings=warnings)) == SERVICES_MAX
     assert warnings[1:] == [f"only the first {SERVICES_MAX} services get a virtual IP on this host"]
+    assert warnings[1].cause == "no_virtual_ip"
 
 
 def test_only_changed_services_are_rendered_again():

@@ -276,6 +276,7 @@ async def test_a_proxy_is_critical_from_the_revocation_of_its_token_until_a_vali
     assert await stream.receive() == ([], "ACL not found")
     assert await failing_checks(agent) == [("critical", f"{DENIED}: ACL not found")]
     assert agent.external.problems(PROXY_ID) == (f"{DENIED}: ACL not found",)
+    assert agent.external.problems(PROXY_ID)[0].cause == "envoy_denied"
     assert [one.state for one in agent.monitor.reports()] == ["denied"]
     await served(agent, WIDE_TOKEN)
     await agent.exchange({"type_url": LISTENER})  # the old Envoy keeps trying

@@ -63,6 +63,7 @@ async def test_an_invalid_resource_is_named_and_does_not_affect_the_others(confi
     assert [one.body is None for one in snapshot[LISTENER].values()] == [True, False]
     (problem,) = encoder.problems
     assert named in problem
+    assert problem.cause == "envoy_rejected"
     await encoder.encode(Resources(listeners={"in": {"name": "in"}}))
     assert not encoder.problems
 
