@@ -18,10 +18,12 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
-PRESERVE_SOURCE_IP: Final = "preserve_source_ip"  # a key of `Proxy.config`
+from mesh.proxy_settings import ProxySettings
+
+PRESERVE_SOURCE_IP: Final = ProxySettings.preserve_source_ip.key
 REQUEST_TTL: Final = 1
 REPLY_TTL: Final = 255
-RULES_HINT: Final = "preserve_source_ip needs the nftables rules of `mesh redirect-traffic` for inbound connections"
+RULES_HINT: Final = f"{PRESERVE_SOURCE_IP} needs the nftables rules of `mesh redirect-traffic` for inbound connections"
 
 # The priorities precede all other translations. `ct status` needs both bits, which only a swapped connection has.
 _CHAINS: Final = """\
@@ -45,14 +47,13 @@ _CHAINS: Final = """\
 
 def source_ip_problem(config: Mapping[str, object], application: str) -> str:
     """Return why a proxy's setting cannot apply to an application at this address, or ""."""
-    value = config.get(PRESERVE_SOURCE_IP, False)
-    if not isinstance(value, bool):
-        return f"{PRESERVE_SOURCE_IP} must be true or false"
+    if not ProxySettings(config).preserve_source_ip:
+        return ""
     with suppress(ValueError):
         address = ip_address(application)
         if not (address.is_loopback or address.is_unspecified):  # the kernel routes no reply from those to a caller
             return ""
-    return f"{PRESERVE_SOURCE_IP} needs an IP address other than loopback in local_service_address" if value else ""
+    return f"{PRESERVE_SOURCE_IP} needs an IP address other than loopback in local_service_address"
 
 
 def source_ip_chains(from_proxy: str) -> str:

@@ -31,6 +31,7 @@ SECTIONS: dict[str, dict[str, Listed]] = {
         "config": Listed("agent.cli.service_mesh.config_entries", "config", "Read and write config entries"),
         "connect": Listed("agent.cli.service_mesh.connect", "connect", "Run Envoy, configure the CA, expose services"),
         "create": Listed("agent.cli.service_mesh.secrets", "create", "Store a certificate and its key as a Secret"),
+        "defaults": Listed("agent.cli.service_mesh.defaults", "defaults", "Show or update the cluster's defaults"),
         "delete": Listed("agent.cli.service_mesh.resources", "delete", "Delete resources"),
         "diff": Listed("agent.cli.service_mesh.resources", "diff", "Show what `apply` would change"),
         "explain": Listed(

@@ -43,6 +43,7 @@ import struct
 import msgspec
 import trio
 
+from mesh.agent_levels import AGENT_LEVEL
 from mesh.authz.observed import ObservedListener
 from mesh.errors import ProtocolError, Unreachable
 from mesh.proxy.description import Description
@@ -53,7 +54,7 @@ from mesh.proxy.tap import TapFilter, TapRecord
 from mesh.traffic_metrics.memory import Shown
 from mesh.wire import WIRE_BYTES_MAX, Codec
 
-PROTOCOL = 8
+PROTOCOL = AGENT_LEVEL
 USAGE_PROTOCOL = 7  # the first version that knows `Usage`
 PROBE_PROTOCOL = 7  # the first version that knows `ProbeHosts`
 OUTDATED_PROTOCOL = 8  # the first version that knows `FindOutdated`

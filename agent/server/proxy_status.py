@@ -15,7 +15,7 @@ from typing import Final, Protocol
 import trio
 
 from agent.cluster.gossip.driver import GossipDriver
-from agent.cluster.gossip.servers import PIN_TAG, VERSION_TAG, ServerList
+from agent.cluster.gossip.servers import PIN_TAG, VERSION_TAG, ServerList, agent_level
 from agent.cluster.state.guard import Guard
 from agent.common.rpc.calls import ClusterProxies, DiagnosticsCall, EdgesGatherCall, ProxyStatusCall
 from agent.common.telemetry import Metrics
@@ -23,6 +23,7 @@ from agent.common.telemetry.metrics import Reading
 from agent.server.ca.node_names import is_revoked
 from agent.server.state.backend import ServerBackend
 from agent.system.turn import Turn
+from mesh.agent_levels import LEVEL_0_3
 from mesh.errors import MeshError
 from mesh.gossip.members import Member
 from mesh.names import fold
@@ -35,7 +36,6 @@ _LOG = logging.getLogger("mesh.subscriptions")
 REFRESH_S: Final = 10.0
 NAMED_MAX: Final = 100  # stale agents with a time series of their own
 _EDGES_SINCE_S: Final = 1.0  # older agents take the query for one about their traffic in this window
-_WITHOUT_SUBSCRIPTIONS: Final = ("0.1.", "0.2.")
 
 
 class Server(Protocol):
@@ -133,5 +133,4 @@ class ProxyStatuses:
 
 
 def _can_subscribe(member: Member) -> bool:
-    version = member.tags.get(VERSION_TAG, "")
-    return bool(version) and not version.startswith(_WITHOUT_SUBSCRIPTIONS)
+    return (agent_level(member.tags) or 0) >= LEVEL_0_3

@@ -33,6 +33,7 @@ from agent.common.rpc.calls import (
     JoinCheckCall,
     JournalCall,
     MeetCall,
+    OlderAgentsCall,
     OperatorCall,
     PrivateKeyCall,
     ProxyStatusCall,
@@ -220,7 +221,8 @@ class ServerCluster(Cluster):
             self.raft, self.servers, self._pool, node_id=node_id, expect=config.expected_voters
         )
         self.servers.serves = lambda server: server.cluster_id in ("", self.store.cluster_id)
-        self._formats = ClusterFormats(self.servers, self.raft, lambda: self.store.formats)
+        secondaries = self._remote.older_agents if config.token_datacenter == config.datacenter else tuple
+        self._formats = ClusterFormats(self.servers, self.raft, lambda: self.store.formats, secondaries)
         self.voters = self._make_voters(raft)
 
         hold_s = config.performance.rpc_hold_timeout_s
@@ -468,6 +470,7 @@ class ServerCluster(Cluster):
         response(JoinCheckCall, checker.answer)
         response(MeetCall, self.agent_authority.meet)
         response(TrustCall, self._trust.answer)
+        response(OlderAgentsCall, self._formats.answer)
         response(AgentTlsCall, lambda call: self.agent_authority.operate(call.action))
 
     def _make_wan(self, tags: dict[str, str]) -> WanPool | None:

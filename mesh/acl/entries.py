@@ -22,6 +22,7 @@ _READ: Final[Mapping[str, _By]] = {
     "service-traffic": "service",
     SERVICE_INTENTIONS: "intention",
     "proxy-defaults": "anybody",
+    "cluster-defaults": "anybody",
     "mesh": "anybody",
     "ingress-gateway": "service",
     "terminating-gateway": "service",

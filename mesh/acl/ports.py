@@ -7,11 +7,12 @@ from ipaddress import IPv6Address, ip_address
 from typing import Final, Literal, NamedTuple
 from urllib.parse import urlsplit
 
-from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
+from mesh.model.catalog import INBOUND_REDIRECT_PORT, SIDECAR_KIND, Proxy, Service
 from mesh.model.check import CheckDefinition
 from mesh.model.owners import socket_namespace
 from mesh.model.ports import served_ports
 from mesh.model.workload_ports import WORKLOAD_PORTS, workload_ports
+from mesh.proxy_settings import ProxySettings
 
 Use = Literal["declare", "check", "listen", "forward"]
 """The ways to use a port: a service declares it, a check calls it, or a sidecar listens on it or forwards to it."""
@@ -122,14 +123,14 @@ def declared_ports(service: Service | None) -> frozenset[int]:
 
 
 def _listeners(service: Service, proxy: Proxy, is_local: IsLocal) -> Iterator[PortUse]:
-    chosen, bind_port = proxy.config.get("bind_address"), proxy.config.get("bind_port")
-    public = chosen if isinstance(chosen, str) and chosen else service.address
+    settings = ProxySettings(proxy.config)
+    public = settings.bind_address or service.address
     if port_use("listen", public, 0, is_local).host:
         public = ""  # a name: the sidecar listens on the host's default address
     yield port_use("listen", public, service.port, is_local, "the sidecar's Port")
-    if isinstance(bind_port, int | float) and 0 < bind_port < 65536:
-        yield port_use("listen", public, int(bind_port), is_local, "Config.bind_port")
-    yield port_use("listen", public, proxy.inbound_redirect_port, is_local, "Config.inbound_redirect_port")
+    if 0 < settings.bind_port < 65536:
+        yield port_use("listen", public, settings.bind_port, is_local, f"Config.{ProxySettings.bind_port.key}")
+    yield port_use("listen", public, proxy.inbound_redirect_port, is_local, f"Config.{INBOUND_REDIRECT_PORT}")
     for upstream in proxy.upstreams:
         address, field = upstream.local_bind_address or _LOOPBACK, f"upstream {upstream.destination_name}"
         yield port_use("listen", address, upstream.local_bind_port, is_local, field)

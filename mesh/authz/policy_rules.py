@@ -1,10 +1,11 @@
 """The rules of an AuthorizationPolicy, in the form that a sidecar receives."""
 
 from collections.abc import Iterator
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
+from mesh.agent_levels import STORED_AS_DENIAL
 from mesh.authz.principals import Principal, PrincipalList
 from mesh.model.intention import WILDCARD
 from mesh.model.permission import Permission, ValueList
@@ -93,7 +94,7 @@ class PolicyRules(msgspec.Struct, frozen=True):
     action: Literal["allow", "deny"]
     rules: tuple[PolicyRule, ...]
     dry_run: bool = False
-    provider: str = ""
+    provider: Annotated[str, STORED_AS_DENIAL] = ""
 
     @property
     def asks(self) -> str:

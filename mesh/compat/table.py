@@ -915,7 +915,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "agent.sidecars.render": {
         "EXPOSED_ENDPOINT": "mesh.proxyconfig.exposed:EXPOSED_ENDPOINT",
-        "HEAD_KIB_MAX": "mesh.proxyconfig.connection_settings:HEAD_KIB_MAX",
+        "HEAD_KIB_MAX": "mesh.proxy_settings:HEAD_KIB_MAX",
         "HostFacts": "mesh.proxyconfig.inputs:HostInputs",
         "LOOPBACK_V6": "mesh.proxyconfig.outbound:LOOPBACK_V6",
         "Rendered": "mesh.proxyconfig.render:Rendered",
@@ -1191,8 +1191,15 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "begun": "mesh.proxy.trace_context:begin_trace",
         "replaced": "mesh.proxy.trace_context:replace_context",
     },
+    "mesh.proxyconfig.connection_settings": {
+        "HEAD_KIB_MAX": "mesh.proxy_settings:HEAD_KIB_MAX",
+        "bounded_number": "mesh.compat.proxy_config:bounded_number",
+        "head_bytes_max": "mesh.compat.proxy_config:head_bytes_max",
+        "timeout_s": "mesh.compat.proxy_config:timeout_s",
+    },
     "mesh.proxyconfig.endpoints": {"_filterable": "mesh.proxyconfig.endpoints:_filterable_row"},
     "mesh.proxyconfig.gateway": {"GatewayFacts": "mesh.proxyconfig.gateway:GatewayInputs"},
+    "mesh.proxyconfig.gateway_settings": {"networks_in": "mesh.compat.proxy_config:networks_in"},
     "mesh.proxyconfig.inputs": {
         "ExposedChecks": "agent.host.checks.exposed:ExposedChecks",
         "HostFacts": "mesh.proxyconfig.inputs:HostInputs",
@@ -1200,6 +1207,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "mesh.proxyconfig.mesh_gateway": {
         "HOP_PROBATION": "mesh.proxyconfig.mesh_gateway:HOP_FAILURE_ACCRUAL",
+        "LOCAL_NETWORKS": "mesh.compat.proxy_config:LOCAL_NETWORKS",
         "MeshGatewayFacts": "mesh.proxyconfig.mesh_gateway:MeshGatewayInputs",
     },
     "mesh.proxyconfig.remote_endpoints": {"dialable": "mesh.proxyconfig.remote_endpoints:dialable_gateways"},
@@ -1212,6 +1220,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "supported": "mesh.proxyconfig.upstreams:listener_protocol",
     },
     "mesh.proxyconfig.virtual": {
+        "PRELOAD_SERVICES": "mesh.compat.proxy_config:PRELOAD_SERVICES",
+        "preload_limit": "mesh.compat.proxy_config:preload_limit",
         "home_in": "mesh.proxyconfig.virtual:namespace_in",
         "homes_in": "mesh.proxyconfig.virtual:namespaces_in",
     },
@@ -1292,6 +1302,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "restored": "mesh.state.snapshot:restore_store",
     },
     "mesh.state.transactions": {"trial": "mesh.state.transactions:dry_run"},
+    "mesh.state.validation": {"CONFIG_KINDS": "mesh.compat.proxy_config:CONFIG_KINDS"},
     "mesh.state.watch": {"ACL_RIGHTS": "mesh.state.watch:ACL_PERMISSIONS"},
     "mesh.subscriptions.deltas": {"applied": "mesh.subscriptions.deltas:apply_delta"},
     "mesh.traffic.consul": {

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from mesh.effective.workload import MESH_ENTRY, WorkloadConfig, workload_config
 from mesh.errors import ConfigError
+from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.resources.document import Document
 from mesh.resources.mesh_wide import WorkloadPolicies
 from mesh.resources.names import Namespaces
@@ -13,7 +14,7 @@ from mesh.resources.translate import Translation
 from mesh.traffic.effective import PROXY_DEFAULTS, EntryKey, TrafficConfig, changed_keys
 from mesh.traffic.entries.defaults import MeshEntry
 
-MESH_WIDE_KEYS = (PROXY_DEFAULTS, MESH_ENTRY)  # the config entries that apply to every workload
+MESH_WIDE_KEYS = (CLUSTER_DEFAULTS, PROXY_DEFAULTS, MESH_ENTRY)  # the config entries that apply to every workload
 
 
 @dataclass(frozen=True, eq=False)

@@ -11,6 +11,7 @@ from mesh.kubernetes.workload import INBOUND_PORT, OUTBOUND_PORT, Enrollment, Wo
 from mesh.model.catalog import DECLARED_TAGS, EDGE_KINDS, INBOUND_REDIRECT_PORT, INDIRECT_PORTS
 from mesh.model.ports import PORTS_MAX
 from mesh.model.workload_ports import WORKLOAD_PORTS, WorkloadPorts
+from mesh.proxy_settings import ProxySettings
 from mesh.source_ip import PRESERVE_SOURCE_IP
 
 _ID_PART_MAX: Final = 110  # two parts, the UID's prefix and the sidecar's suffix fit in the 255 bytes of an ID
@@ -104,7 +105,7 @@ def _sidecar(
     workload: Workload, service: WorkloadService, service_id: str, address: str, *, is_remote: bool
 ) -> dict[str, object]:
     transparent: dict[str, object] = {"DialedDirectly": True}  # a call to the pod's own IP needs mTLS too
-    config: dict[str, object] = {"network_namespace": workload.uid} if is_remote else {}
+    config: dict[str, object] = {ProxySettings.network_namespace.key: workload.uid} if is_remote else {}
     proxy: dict[str, object] = {
         # Kubernetes would send the connection to the pod's address. Without redirection, only loopback is protected.
         "LocalServiceAddress": address if workload.is_transparent else "127.0.0.1",
@@ -146,9 +147,10 @@ def _sidecar(
 
 def _gateway(gateway: WorkloadGateway, service: WorkloadService, address: str) -> dict[str, object]:
     config = {
-        "managed_gateway": True,
-        "bind_address": "::" if ":" in address else "0.0.0.0",  # `kubectl port-forward` connects over loopback
-        "port_map": {str(listener): own for listener, own in gateway.port_map},
+        ProxySettings.managed_gateway.key: True,
+        # `kubectl port-forward` connects over loopback.
+        ProxySettings.bind_address.key: "::" if ":" in address else "0.0.0.0",
+        ProxySettings.port_map.key: {str(listener): own for listener, own in gateway.port_map},
     }
     port = 0 if gateway.kind in EDGE_KINDS else service.proxy_port
     return {"Kind": gateway.kind, "Port": port, "Proxy": {"Config": config}}

@@ -5,6 +5,7 @@ from typing import Final, Literal
 import msgspec
 
 from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 
 # Any JSON value. Used for opaque configuration that Mesh stores and passes on.
 JsonValue = None | bool | int | float | str | list["JsonValue"] | dict[str, "JsonValue"]
@@ -152,9 +153,9 @@ class Expose(msgspec.Struct, frozen=True, gc=False):
     paths: tuple[ExposedPath, ...] = ()
 
 
-NETWORK_NAMESPACE = "network_namespace"  # a key of `Proxy.config` that only a registration can set
-INBOUND_REDIRECT_PORT = "inbound_redirect_port"  # a key of `Proxy.config`
-INDIRECT_PORTS = "indirect_ports"  # a key of `Proxy.config` that only a registration can set
+NETWORK_NAMESPACE = ProxySettings.network_namespace.key
+INBOUND_REDIRECT_PORT = ProxySettings.inbound_redirect_port.key
+INDIRECT_PORTS = ProxySettings.indirect_ports.key
 
 
 class Proxy(msgspec.Struct, frozen=True, gc=False):
@@ -182,16 +183,12 @@ class Proxy(msgspec.Struct, frozen=True, gc=False):
     @property
     def inbound_redirect_port(self) -> int:
         """The port that receives redirected inbound connections, or 0 if there is none or it is invalid."""
-        port = self.config.get(INBOUND_REDIRECT_PORT)
-        return int(port) if isinstance(port, int | float) and 1 < port < 65536 else 0
+        return ProxySettings(self.config).inbound_redirect_port
 
     @property
     def indirect_ports(self) -> tuple[int, ...]:
         """The application's ports to which `dialed_directly` does not apply, without invalid values."""
-        ports = self.config.get(INDIRECT_PORTS)
-        if not isinstance(ports, list | tuple):
-            return ()
-        return tuple(int(port) for port in ports if isinstance(port, int | float) and 0 < port < 65536)
+        return ProxySettings(self.config).indirect_ports
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
@@ -235,6 +232,11 @@ class Service(msgspec.Struct, frozen=True, gc=False):
     modify_index: int = 0
     locality: Locality | None = None
     ports: tuple[ServicePort, ...] = ()  # set for a multi-port service; `port` is then the default port
+
+    @property
+    def proxy_settings(self) -> ProxySettings:
+        """The settings in the proxy's `Config`, or the defaults if this is no proxy."""
+        return ProxySettings(None if self.proxy is None else self.proxy.config)
 
     def may_call(self, service: str) -> bool:
         """Return whether this is an edge gateway, a transparent proxy, or a sidecar with that upstream."""

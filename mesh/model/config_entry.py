@@ -9,6 +9,9 @@ from mesh.names import fold
 
 SERVICE_INTENTIONS = "service-intentions"
 RESOURCE = "resource"  # an Istio or Gateway API resource (see mesh.resources); written only by EntriesApply
+# The proxy settings that a cluster started with, or has adopted since. Those of proxy-defaults take precedence.
+CLUSTER_DEFAULTS = ("cluster-defaults", "global")
+GENERAL_KINDS = (CLUSTER_DEFAULTS[0], "proxy-defaults")  # the kinds with settings for all proxies, the weaker first
 
 
 class ConfigEntry(msgspec.Struct, frozen=True, dict=True):

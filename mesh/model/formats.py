@@ -13,7 +13,7 @@ from msgspec import inspect
 
 from mesh.model.acl import AclAuthMethod
 from mesh.model.command import AclSet, Command, ConfigEntrySet, EntriesApply
-from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.packed_entries import written_by
 from mesh.model.private_keys import private_key_of
 from mesh.names import is_service_wildcard
@@ -101,6 +101,7 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "DNS-01 and external account binding",  # an older leader would order without them
     "oidc auth methods",  # an older server would show the client secret to readers
     "RemoteCluster.cause",
+    "cluster-defaults",
 )
 
 LEVEL: Final = len(ADDITIONS)
@@ -130,6 +131,8 @@ def level_of(command: Command) -> int:
         level = max(level, _LEVELS["wildcard DestinationRules"])
     if isinstance(command, AclSet) and isinstance(command.row, AclAuthMethod) and command.row.kind == "oidc":
         level = max(level, _LEVELS["oidc auth methods"])
+    if any(one.kind == CLUSTER_DEFAULTS[0] for one in written):
+        level = max(level, _LEVELS["cluster-defaults"])
     if any(map(names_peers, written)):
         level = max(level, _LEVELS["service-intentions Peer"])
     return max(level, _LEVELS["service-intentions JWT"]) if any(map(_requires_jwt, written)) else level

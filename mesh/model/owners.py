@@ -7,13 +7,13 @@ Earlier releases accepted any value for that key, so an unrelated one, such as a
 from difflib import get_close_matches
 from typing import Final, Literal, get_args
 
-from mesh.model.catalog import NETWORK_NAMESPACE, Service
+from mesh.model.catalog import Service
 from mesh.model.summary import EXTERNAL_SOURCE
-from mesh.model.workload_ports import WORKLOAD_PORTS
+from mesh.proxy_settings import SETTINGS, ProxySettings
 
 Owner = Literal["worker", "external"]
 OWNERS: Final[tuple[Owner, ...]] = get_args(Owner)
-OWNER: Final = "owner"  # a key of `Proxy.config` that only a registration can set
+OWNER: Final = ProxySettings.owner.key
 _SIMILARITY_MIN: Final = 0.82  # two swapped letters in "worker"
 _NOMAD_ID_PREFIX: Final = "_nomad-task-"  # a sidecar with its own `meta` does not inherit `external-source`
 
@@ -27,7 +27,7 @@ def is_misspelled_owner(value: object) -> bool:
 
 def is_registration_only(key: str, value: object) -> bool:
     """Return whether an item of a proxy's opaque configuration cannot be a default for all proxies."""
-    return key in (NETWORK_NAMESPACE, WORKLOAD_PORTS) or (key == OWNER and value in OWNERS)
+    return key in SETTINGS and SETTINGS[key].is_registration_only and (key != OWNER or value in OWNERS)
 
 
 def _is_from_nomad(service: Service) -> bool:

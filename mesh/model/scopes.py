@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, ConfigEntry
 from mesh.model.intention import is_audit
 from mesh.model.linked_services import destination_of
 from mesh.names import fold, is_service_wildcard, split_qualified_name
@@ -23,7 +23,7 @@ WORKLOAD_ENTRIES: Final = "workload-entries"
 GATEWAYS: Final = "gateways"  # gateways, their routes, and the certificates and grants that they refer to
 ANY_LABEL: Final = "any-label"  # the union of all label scopes
 
-_MESH_WIDE_KINDS: Final = ("mesh", "proxy-defaults", "jwt-provider")
+_MESH_WIDE_KINDS: Final = ("mesh", *GENERAL_KINDS, "jwt-provider")
 _SERVICE_KINDS: Final = (
     "service-defaults", "service-router", "service-splitter", "service-resolver", "service-traffic",
 )  # fmt: skip

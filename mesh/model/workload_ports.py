@@ -12,8 +12,9 @@ import msgspec
 from mesh.model.catalog import Proxy, Service
 from mesh.model.ports import PORTS_MAX
 from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.proxy_settings import ProxySettings
 
-WORKLOAD_PORTS: Final = "workload_ports"  # a key of `Proxy.config` that only a registration can set
+WORKLOAD_PORTS: Final = ProxySettings.workload_ports.key
 ANY_PORT: Final = "*"  # the port name of a listener from which workers derive one for each port that is called
 DESTINATIONS_MAX: Final = 33  # for one port: its owner, and each Service of the pod
 

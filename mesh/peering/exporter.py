@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from mesh.effective.compiler import ConfigCompiler
 from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.check import ServiceHealth
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, exports_by_peer, peers_through_gateways
 from mesh.model.ports import AUTO
@@ -46,7 +46,7 @@ STEP_SERVICES_MAX: Final = 100  # that one call examines, so that the driver's e
 _PART_BYTES_MAX: Final = UPDATE_BYTES_MAX // 4  # a part ends after this size, and an update after twice this size
 
 _EXPORTS: Final = config_key(EXPORTS_KIND, EXPORTS_NAME)
-_PROXY_DEFAULTS: Final = config_key("proxy-defaults", "global")
+_GENERAL: Final = tuple(config_key(kind, "global") for kind in GENERAL_KINDS)
 _CLUSTER_KEYS: Final = (ROOTS, MESH_GATEWAYS, config_key("mesh", "mesh"), EVERYTHING)
 
 
@@ -203,14 +203,12 @@ class Exporter:
             is_known = key in known and known[key][0] is row
             instances[key] = known[key] if is_known else (row, _instance(row, has_address=has_addresses))
         scopes = service_scopes(name)
-        defaults = store.config.get("proxy-defaults", "global")
-        entries = [entry for scope in scopes for entry in store.config.in_scope(scope)] + (
-            [defaults] if defaults else []
-        )
+        entries = [entry for scope in scopes for entry in store.config.in_scope(scope)]
+        entries += (entry for kind in GENERAL_KINDS for entry in store.config.of_kind(kind))
         home = service_namespace(name, (row.service.meta for row in applications))
         is_same = former is not None and former.protocol_inputs == (entries, home)
         protocol = former.protocol if former and is_same else _protocol(name, entries, home)
-        watch_keys = frozenset((service_key(name), *meshed.watch_keys, *map(config_scope_key, scopes), _PROXY_DEFAULTS))
+        watch_keys = frozenset((service_key(name), *meshed.watch_keys, *map(config_scope_key, scopes), *_GENERAL))
         return _Sent(name, protocol, (entries, home), instances, has_addresses, watch_keys)
 
 

@@ -6,7 +6,6 @@ they are configured. The elements of several hops are joined by commas, with the
 
 import base64
 from collections.abc import Sequence
-from typing import Literal
 from urllib.parse import quote
 
 import msgspec
@@ -19,8 +18,7 @@ from mesh.proxy.client_cert_header import Edit as Edit
 from mesh.proxy.client_cert_header import ForwardClientCert as ForwardClientCert
 from mesh.proxy.client_cert_header import compile_edit as compile_edit
 from mesh.proxy.client_cert_header import remove_header as remove_header
-
-ClientCertField = Literal["subject", "uri", "dns", "cert"]
+from mesh.proxy_settings import ClientCertField as ClientCertField
 
 _MUST_QUOTE = frozenset(',;="\\')
 

@@ -1,14 +1,14 @@
 """Editing of x-forwarded-client-cert in incoming requests, so that a caller cannot forge it."""
 
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Final
 
 from mesh.http.fields import Headers
+from mesh.proxy_settings import ForwardClientCert as ForwardClientCert
 
 HEADER: Final = b"x-forwarded-client-cert"
 _HEADER_BYTES: Final = len(HEADER)
 
-ForwardClientCert = Literal["sanitize", "forward", "append_forward", "sanitize_set", "always_forward"]
 Edit = Callable[[Headers, bytes], Headers]
 
 

@@ -8,12 +8,13 @@ data plane needs, so another data plane could be driven by it too. Times are flo
 from collections.abc import Iterable
 from functools import cached_property
 from itertools import zip_longest
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
+from mesh.agent_levels import HARMLESS_0_4, LEVEL_0_4, STORED_AS_DENIAL, FailsClosed, Restricts
 from mesh.authz.rules import SourceRule as SourceRule
-from mesh.filters.ext_authz import ExtAuthzProvider
+from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
 from mesh.filters.login import LoginProvider
 from mesh.http.path import PathPolicy
 from mesh.http.receiver import HEAD_BYTES_MAX
@@ -50,6 +51,20 @@ VIA = " via "  # in the ID of an endpoint, precedes the address of the mesh gate
 LOCAL_APPLICATION = "local_app"  # Consul's name for the only target of an inbound listener
 
 
+_AS_TCP = FailsClosed(since=LEVEL_0_4, how="it relays TCP, and denies the calls that need HTTP conditions")
+_ALLOWED_ADDRESSES = Restricts(since=LEVEL_0_4, inputs=("terminating-gateway:Services.AllowedAddresses",))
+_HEAD_LIMIT = Restricts(since=LEVEL_0_4, inputs=("service-defaults:MaxRequestHeadersKB",))
+_EXTENSIONS = Restricts(  # a CUSTOM policy is stored as a denial
+    since=LEVEL_0_4,
+    inputs=tuple(f"{kind}-defaults:EnvoyExtensions.Name={CONSUL_EXTENSION}" for kind in ("proxy", "service")),
+)
+
+
+def _tls_limits(direction: str) -> Restricts:
+    limits = "TLSMinVersion=TLSv1_3", "CipherSuites"
+    return Restricts(since=LEVEL_0_4, inputs=tuple(f"mesh:TLS.{direction}.{one}" for one in limits))
+
+
 class EndpointConfig(msgspec.Struct, frozen=True):
     """One address of a target. `id` (node/service ID) is unique within the target and stable across updates.
 
@@ -69,7 +84,9 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     server_name: str = ""  # replaces the target's SNI, for a gateway or a remote cluster
     spiffe_id: str = ""  # if set, the only one of the target's expected IDs that this endpoint may have
     imported: str = ""  # the label of its service, such as `api@dc2`, if that is in another cluster
-    denied: tuple[str, ...] = ()  # the addresses that a host name must not resolve to; "" stands for this host
+    denied: Annotated[
+        tuple[str, ...], _ALLOWED_ADDRESSES
+    ] = ()  # the addresses that a host name must not resolve to; "" stands for this host
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -165,8 +182,10 @@ class TargetConfig(msgspec.Struct, frozen=True):
     server_names: tuple[str, ...] = ()  # see `SniRouting`
     local_only: bool = False  # see `SniRouting`
     imported: str = ""  # the label of its own service, if that is in another cluster
-    detects: bool = False  # announce HTTP in the handshake, for sidecars that detect protocols or deny a gateway
-    preserves_source_ip: bool = False  # as in `InboundListener`
+    detects: Annotated[bool, HARMLESS_0_4] = (
+        False  # announce HTTP in the handshake, for sidecars that detect protocols or deny a gateway
+    )
+    preserves_source_ip: Annotated[bool, HARMLESS_0_4] = False  # as in `InboundListener`
 
 
 MtlsMode = Literal["strict", "permissive"]
@@ -204,10 +223,18 @@ class InboundListener(msgspec.Struct, frozen=True):
     port_name: str = ""  # of the application's port, if the service names its ports
     is_default_port: bool = True
     other_ports: tuple["InboundListener", ...] = ()  # served on this listener's socket, to callers that name them
-    detects: bool = False  # serve each connection as HTTP or TCP; `protocol` is for data planes that cannot
-    on_demand: bool = False  # only callers that name the port reach it, so workers set it up at its first connection
-    except_ports: tuple[int, ...] = ()  # of the listener for any port; see `mesh.proxy.any_port`
-    preserves_source_ip: bool = False  # the application sees the caller's address; see `mesh.source_ip`
+    detects: Annotated[bool, _AS_TCP] = (
+        False  # serve each connection as HTTP or TCP; `protocol` is for data planes that cannot
+    )
+    on_demand: Annotated[bool, HARMLESS_0_4] = (
+        False  # only callers that name the port reach it, so workers set it up at its first connection
+    )
+    except_ports: Annotated[
+        tuple[int, ...], HARMLESS_0_4
+    ] = ()  # of the listener for any port; see `mesh.proxy.any_port`
+    preserves_source_ip: Annotated[bool, HARMLESS_0_4] = (
+        False  # the application sees the caller's address; see `mesh.source_ip`
+    )
 
     @property
     def ports(self) -> tuple["InboundListener", ...]:
@@ -282,9 +309,9 @@ class OutboundListener(msgspec.Struct, frozen=True):
     tcp_routes: tuple[TcpRule, ...] = ()  # like `routes`, for the protocol tcp
     external: ExternalMatch | None = None
     out_of_scope: tuple[str, ...] = ()
-    claimed: tuple[str, ...] = ()
-    detects: bool = False  # as in `InboundListener`
-    except_ports: tuple[int, ...] = ()  # likewise
+    claimed: Annotated[tuple[str, ...], HARMLESS_0_4] = ()
+    detects: Annotated[bool, HARMLESS_0_4] = False  # as in `InboundListener`
+    except_ports: Annotated[tuple[int, ...], HARMLESS_0_4] = ()  # likewise
 
 
 class TerminatedTls(msgspec.Struct, frozen=True):
@@ -296,7 +323,7 @@ class TerminatedTls(msgspec.Struct, frozen=True):
     certificates: tuple[Credential, ...]
     client_cas: tuple[Credential, ...] = ()
     options: TlsOptions = TlsOptions()
-    http2: bool = True  # an HTTP chain offers it in the handshake
+    http2: Annotated[bool, HARMLESS_0_4] = True  # an HTTP chain offers it in the handshake
 
 
 class ChainIdentity(msgspec.Struct, frozen=True):
@@ -414,7 +441,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     logged_sides: tuple[LoggedSide, ...] = ("inbound", "outbound")
     logged_statuses: tuple[int, ...] | None = None  # HTTP statuses to log, with 0 for no response; None logs all
     trace_sampling: float | None = None  # overrides the worker's; if negative, no spans and traces pass unchanged
-    head_bytes_max: int = HEAD_BYTES_MAX  # of a request's headers; applies to new connections
+    head_bytes_max: Annotated[int, _HEAD_LIMIT] = HEAD_BYTES_MAX  # of a request's headers; applies to new connections
     response_head_bytes_max: int = HEAD_BYTES_MAX  # of a response's headers, and of its trailers; on new connections
     # Keepalive, and the idle timeout and maximum duration of TCP relays, unless a target's policy sets them.
     connection_defaults: PoolPolicy = PoolPolicy()
@@ -424,14 +451,20 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     network_namespace: str = ""  # of all its sockets; empty for that of the worker
     inbound_redirect_port: int = 0  # receives redirected connections for all sidecars on the address of `inbound`
     remote_bundles: tuple[TrustBundle, ...] = ()
-    incoming_tls: TlsOptions = TlsOptions()  # the versions and cipher suites of mTLS from other proxies
-    outgoing_tls: TlsOptions = TlsOptions()  # and to them
-    ext_authz: tuple[ExtAuthzProvider, ...] = ()  # the providers that its policies name
-    filter_targets: tuple[TargetConfig, ...] = ()  # the services that its HTTP filters call
-    metric_overrides: tuple[MetricOverride, ...] = ()
-    logins: tuple[LoginProvider, ...] = ()  # the providers that a gateway's policies and routes name
-    login_secrets: tuple[tuple[CredentialRef, Credential], ...] = ()  # of those, and of its rules
-    span_tags: tuple[tuple[str, str], ...] = ()  # attributes of every span
+    incoming_tls: Annotated[TlsOptions, _tls_limits("Incoming")] = (
+        TlsOptions()
+    )  # the versions and cipher suites of mTLS from other proxies
+    outgoing_tls: Annotated[TlsOptions, _tls_limits("Outgoing")] = TlsOptions()  # and to them
+    ext_authz: Annotated[tuple[ExtAuthzProvider, ...], _EXTENSIONS] = ()  # the providers that its policies name
+    filter_targets: Annotated[tuple[TargetConfig, ...], HARMLESS_0_4] = ()  # the services that its HTTP filters call
+    metric_overrides: Annotated[tuple[MetricOverride, ...], HARMLESS_0_4] = ()
+    logins: Annotated[
+        tuple[LoginProvider, ...], STORED_AS_DENIAL
+    ] = ()  # the providers that a gateway's policies and routes name
+    login_secrets: Annotated[
+        tuple[tuple[CredentialRef, Credential], ...], HARMLESS_0_4
+    ] = ()  # of those, and of its rules
+    span_tags: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_4] = ()  # attributes of every span
 
     def key_of(self, address: str, port: int) -> ListenerKey:
         """Return the key of this sidecar's socket on an address and port."""

@@ -28,6 +28,7 @@ from mesh.model.intention import Intention
 from mesh.model.remotes import RemoteCluster
 from mesh.model.tuples import unpacks_as
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig, TargetConfig, TerminatedTls
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.escaped_slashes import guarded_host, tests_paths
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.proxyconfig.gateway_backends import (
@@ -54,13 +55,12 @@ from mesh.resources.token_providers import providers_in, providers_named, with_k
 from mesh.traffic.client_tls import ClientTls
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.external_hosts import host_label
-from mesh.traffic.fields import LenientTable
 from mesh.traffic.remote_chains import datacenters_of
 from mesh.traffic.route import RouteTable
 from mesh.traffic.shift import Shift, shifted_tcp_rules
 from mesh.traffic.tcp_route import TcpRule
 
-_UPSTREAM_KEYS = ("connect_timeout_ms",)  # the keys of the gateway's configuration that apply to all its backends
+_UPSTREAM_KEYS = (ProxySettings.connect_timeout_ms.key,)  # the gateway's settings that apply to all its backends
 
 
 @dataclass(frozen=True)
@@ -236,7 +236,7 @@ class GatewayRenderer:
         shifts = canary_shifts(config)
         known = former.routes if former is not None and former.shifts == shifts else {}
         groups = {chain_name(socket, group): group for socket in sockets for group in socket.groups}
-        guards = service.proxy is None or "escaped_slashes" not in service.proxy.config
+        guards = ProxySettings.escaped_slashes not in service.proxy_settings
         routes = {name: _routes(name, one, known.get(name), shifts, guards=guards) for name, one in groups.items()}
         targets = [backend.target for one in routes.values() for backend in one.backends]
         labels = labels_of(service.service, service.meta, service.tags)
@@ -389,7 +389,7 @@ class _Rendering:
         own, port = self._inputs.proxy, settings.port_map.get(socket.port, socket.port)
         chains = tuple(self._chain(chain_name(socket, group), group, settings) for group in socket.groups)
         members = tuple(member for group in socket.groups for member in group.members)
-        given = LenientTable(own.service.proxy and own.service.proxy.config).count("max_inbound_connections")
+        given = own.service.proxy_settings.max_inbound_connections
         for address in (socket.address,) if socket.address else settings.addresses:
             if owners := self.members.get((address, port)):
                 message = Caused(f"{address} port {port} is already in use by {owners[0].label}", Cause.PORT_IN_USE)

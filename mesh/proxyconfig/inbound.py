@@ -1,9 +1,8 @@
 """Rendering of a sidecar's inbound listener: mTLS, authorization, JWT verification and rate limits."""
 
 from collections.abc import Iterable, Mapping
-from typing import TypedDict, get_args
+from typing import TypedDict
 
-import msgspec
 from msgspec.structs import replace
 
 from mesh.authz import SourceRule, rule_problems, source_rules
@@ -21,13 +20,14 @@ from mesh.model.intention import WILDCARD
 from mesh.model.match import RouteMatch
 from mesh.model.ports import AUTO, PORTS_MAX, application_ports, are_peers, is_never_http, may_be_http, port_protocol
 from mesh.model.workload_ports import ANY_PORT, direct_port_name, direct_port_number, workload_ports
-from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
+from mesh.proxy.client_cert import ForwardClientCert
 from mesh.proxy.sidecar_config import (
-    CONNECT_TIMEOUT_S,
+    LISTENER_CONNECTIONS_MAX,
     LOCAL_APPLICATION,
     InboundListener,
 )
-from mesh.proxyconfig.connection_settings import timeout_s
+from mesh.proxy_settings import ProxySettings
+from mesh.proxyconfig.connection_settings import seconds
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
 from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.port_owners import port_owner, port_services, port_workload
@@ -35,11 +35,10 @@ from mesh.proxyconfig.remote_trust import calling_peers
 from mesh.proxyconfig.upstreams import listener_protocol, needs_http2
 from mesh.resources.istio.authorization import ports_in
 from mesh.resources.token_providers import providers_in, providers_named, tests_jwt_claims, with_keys
-from mesh.source_ip import PRESERVE_SOURCE_IP, source_ip_problem
+from mesh.source_ip import source_ip_problem
 from mesh.traffic.consul import path_match_of
 from mesh.traffic.effective import Entries, is_http_like
 from mesh.traffic.entries.defaults import MeshEntry, ServiceDefaults
-from mesh.traffic.fields import LenientTable
 from mesh.traffic.policy import RateLimit
 from mesh.traffic.resolver import rate_limit_of
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
@@ -47,8 +46,7 @@ from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedT
 
 def inbound_listener(facts: SidecarInputs, proxy: Proxy, warnings: list[str]) -> InboundListener | None:
     """Return the listener of the application's default port, with those of its other ports, or None if it has none."""
-    settings = LenientTable(proxy.config)
-    port = settings.count("bind_port") or facts.service.port
+    port = ProxySettings(proxy.config, warnings).bind_port or facts.service.port
     application_port = proxy.local_service_port or facts.application_port
     if proxy.local_service_socket_path:
         warnings.append("local_service_socket_path is not supported, so the sidecar has no inbound listener")
@@ -105,7 +103,7 @@ def _port_rules(inputs: SidecarInputs, proxy: Proxy, port: ServicePort, *, audit
 
 def detects_protocol(proxy: Proxy, port: ServicePort) -> bool:
     """Return whether one of the application's ports has the protocol `auto`."""
-    return port_protocol(port, declared=LenientTable(proxy.config).text("protocol").lower(), implied="") == AUTO
+    return port_protocol(port, declared=ProxySettings(proxy.config).protocol.lower(), implied="") == AUTO
 
 
 def inbound_protocol(config: EffectiveConfig, workload: WorkloadConfig, proxy: Proxy, port: ServicePort) -> str:
@@ -115,7 +113,7 @@ def inbound_protocol(config: EffectiveConfig, workload: WorkloadConfig, proxy: P
     """
     if detects_protocol(proxy, port):
         return workload.inbound_protocol(port.port, "")
-    declared = LenientTable(proxy.config).text("protocol")
+    declared = ProxySettings(proxy.config).protocol
     declared = "" if declared.lower() == AUTO else declared
     if not declared and may_be_http(port) and workload.must_verify_tokens:
         return "http"
@@ -133,7 +131,8 @@ def _port_listener(
     port: ServicePort,
     warnings: list[str],
 ) -> InboundListener:
-    service, settings, application_port = proxy.destination_service_name, LenientTable(proxy.config), port.port
+    service, application_port = proxy.destination_service_name, port.port
+    settings = ProxySettings(proxy.config, warnings)
     owner = port_owner(proxy, port)
     called = owner if direct_port_number(port.name) else service
     audit = inputs.audits(called) and inputs.audits(owner)
@@ -165,14 +164,16 @@ def _port_listener(
         default_allow=inputs.host.default_allow,
         audit=audit,
         mtls=workload.mtls_at(application_port).value,
-        forward_client_cert=_forward_client_cert(inputs, proxy, warnings),
-        client_cert_fields=_client_cert_fields(inputs, proxy, warnings),
+        forward_client_cert=_forward_client_cert(inputs, settings),
+        client_cert_fields=settings.forward_client_cert_fields,
         path_policy=path_policy(inputs.config.entries, warnings),
-        connect_timeout_s=settings.milliseconds("local_connect_timeout_ms") or CONNECT_TIMEOUT_S,
-        request_timeout_s=settings.milliseconds("local_request_timeout_ms") or 0.0,
-        idle_timeout_s=timeout_s(proxy.config, "local_idle_timeout_ms", warnings),
+        connect_timeout_s=settings.local_connect_timeout_ms / 1000,
+        request_timeout_s=settings.local_request_timeout_ms / 1000,
+        idle_timeout_s=seconds(settings.local_idle_timeout_ms),
         preserves_source_ip=_preserves_source_ip(proxy, warnings),
-        connections_max=inputs.workload.connections_max.value or settings.count("max_inbound_connections") or 8192,
+        connections_max=inputs.workload.connections_max.value
+        or settings.max_inbound_connections
+        or LISTENER_CONNECTIONS_MAX,
         **_rate_limits(inputs.service_defaults, warnings),
     )
 
@@ -181,7 +182,7 @@ def _preserves_source_ip(proxy: Proxy, warnings: list[str]) -> bool:
     problem = source_ip_problem(proxy.config, proxy.local_service_address)
     if problem:
         warnings.append(f"{problem}, so it has no effect")
-    return not problem and proxy.config.get(PRESERVE_SOURCE_IP) is True
+    return not problem and ProxySettings(proxy.config, warnings).preserve_source_ip
 
 
 def token_issuers(facts: SidecarInputs, inbound: InboundListener | None, warnings: list[str]) -> tuple[Provider, ...]:
@@ -249,7 +250,7 @@ def public_address(facts: SidecarInputs, proxy: Proxy) -> str | None:
 
     As in Consul, `bind_address` overrides the registered address. The host's bind address is the fallback.
     """
-    if chosen := LenientTable(proxy.config).text("bind_address"):
+    if chosen := ProxySettings(proxy.config).bind_address:
         return ip_address(chosen)
     fallback = facts.host.bind_address
     if proxy.network_namespace:  # the host's address does not exist there
@@ -257,37 +258,17 @@ def public_address(facts: SidecarInputs, proxy: Proxy) -> str | None:
     return ip_address(facts.service.address) or fallback
 
 
-def _forward_client_cert(inputs: SidecarInputs, proxy: Proxy, warnings: list[str]) -> ForwardClientCert:
-    """Return the mode in the opaque key `forward_client_cert`.
+def _forward_client_cert(inputs: SidecarInputs, settings: ProxySettings) -> ForwardClientCert:
+    """Return the handling of x-forwarded-client-cert.
 
-    As in Consul, SanitizeXForwardedClientCert in the `mesh` config entry overrides the key, and by default the
+    As in Consul, SanitizeXForwardedClientCert in the `mesh` config entry overrides the setting, and by default the
     application receives the caller's identity. Consul appends to the header that the caller sent, whereas Mesh replaces
     it. Sidecars send no such header, so appending would only let a client without a sidecar prepend other identities to
     its own.
     """
     if MeshEntry.of(inputs.config.entries.get(MESH_ENTRY)).http.sanitize_x_forwarded_client_cert:
         return "sanitize"
-    given = proxy.config.get("forward_client_cert") or "sanitize_set"
-    try:
-        mode: ForwardClientCert = msgspec.convert(given, ForwardClientCert)
-    except msgspec.ValidationError:
-        modes = ", ".join(get_args(ForwardClientCert))
-        warnings.append(f"forward_client_cert must be one of {modes}, so x-forwarded-client-cert is dropped")
-        return "sanitize"
-    return mode
-
-
-def _client_cert_fields(inputs: SidecarInputs, proxy: Proxy, warnings: list[str]) -> tuple[ClientCertField, ...]:
-    """Return the fields that the opaque key `forward_client_cert_fields` adds to By and Hash. The default is URI."""
-    given = proxy.config.get("forward_client_cert_fields")
-    if given is None:
-        return ("uri",)
-    try:
-        return msgspec.convert(given, tuple[ClientCertField, ...])
-    except msgspec.ValidationError:
-        names = ", ".join(get_args(ClientCertField))
-        warnings.append(f"forward_client_cert_fields must be a list of {names}; using [uri]")
-        return ("uri",)
+    return settings.forward_client_cert
 
 
 _ESCAPED_SLASHES: Mapping[str, EscapedSlashes] = {

@@ -39,20 +39,18 @@ from mesh.proxy.sidecar_config import (
     SniRouting,
     TargetConfig,
 )
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
 from mesh.proxyconfig.gateway_port import registered_port_listeners
-from mesh.proxyconfig.gateway_settings import networks_in
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.remote_endpoints import dialable_gateways
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.server_names import instance_server_name, service_server_name
 from mesh.traffic.entries.routing import ServiceResolver
-from mesh.traffic.fields import LenientTable
 from mesh.traffic.policy import LoadBalancing, Probation
 
 CHAIN_NAME: Final = "mesh"
-LOCAL_NETWORKS: Final = "local_networks"  # the key in Proxy.Config
 
 _SERVERS: Final = "consul"  # reserved, so no mesh service has this target name
 _LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1/128")
@@ -115,7 +113,7 @@ class MeshGatewayRenderer:
         """Render the gateway's configuration. An invalid access log format keeps its value from `former`."""
         own = facts.proxy
         assert own.service.proxy is not None
-        timeout_s = LenientTable(own.service.proxy.config).milliseconds("connect_timeout_ms")
+        timeout_s = ProxySettings(own.service.proxy.config, warnings).connect_timeout_ms / 1000
         relay = replace(_RELAY, connect_timeout_s=timeout_s) if timeout_s else _RELAY
         self._update_services(facts, relay)
         is_federated = any(one.origin.datacenter for one in facts.remotes)
@@ -158,8 +156,8 @@ class MeshGatewayRenderer:
         """Return the local clients: the configured networks, or else the nodes and mesh instances in the catalog."""
         proxy = inputs.proxy.service.proxy
         assert proxy is not None
-        if LOCAL_NETWORKS in proxy.config:
-            return SniRouting(local_networks=networks_in(proxy.config, LOCAL_NETWORKS, warnings))
+        if (networks := ProxySettings(proxy.config, warnings).local_networks) is not None:
+            return SniRouting(local_networks=networks)
         if inputs.nodes is not self._nodes:
             addresses = _ip_addresses(node.address for node in inputs.nodes)
             self._count(self._node_addresses, addresses)

@@ -22,7 +22,6 @@ from mesh.traffic.chain import Chain, ChainTarget
 from mesh.traffic.client_tls import ClientTls
 from mesh.traffic.effective import is_http_like, may_carry_http
 from mesh.traffic.external_hosts import display_name, is_external
-from mesh.traffic.fields import LenientTable
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.policy import LoadBalancing
 from mesh.traffic.ports import Port, TlsPolicy, policy_at, tls_of
@@ -270,8 +269,8 @@ def _endpoints_of(host: ExternalHost, subset_filter: str) -> tuple[EndpointConfi
 def port_of(service: Service, numbers: Sequence[int]) -> int:
     """Return the port at which to call a registered instance, or 0 if it has several and none has these numbers."""
     if service.kind in EDGE_KINDS:  # its registered port is not that of a listener
-        port_map = LenientTable(service.proxy and service.proxy.config).table("port_map")
-        return (port_map.count(str(numbers[0])) or numbers[0]) if numbers else 0
+        port_map = service.proxy_settings.port_map
+        return port_map.get(numbers[0], numbers[0]) if numbers else 0
     if len(service.ports) > 1 and numbers:
         return next((one.port for one in service.ports if one.dialed in numbers), 0)
     return service.port

@@ -17,11 +17,12 @@ from mesh.proxy.sidecar_config import (
     OutboundListener,
     SidecarConfig,
 )
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.endpoints import LOOPBACK
 from mesh.proxyconfig.external_listeners import ExternalListeners
 from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.upstreams import UpstreamInputs, outbound_listener
-from mesh.proxyconfig.virtual import VirtualListeners, namespace_in, preload_limit
+from mesh.proxyconfig.virtual import VirtualListeners, namespace_in
 
 LOOPBACK_V6 = "::1"
 
@@ -56,7 +57,7 @@ def outbound_listeners(
             listener = external.transparent(address, port, mesh_only=workload.mesh_only.value)
             listeners.append(replace(listener, out_of_scope=out_of_scope))
         by_address = {one.bind_address: one for one in before if one.role == "virtual" and not one.bind_port}
-        preload_limit(proxy, warnings)
+        ProxySettings.preload_services.read(proxy.config, warnings)  # only to report an invalid value
         listeners.extend(
             virtual.render(
                 services,

@@ -7,15 +7,16 @@ from msgspec.structs import replace
 from mesh.model.catalog import Expose, ExposedPath, Proxy, ProxyMode, TransparentProxy
 from mesh.model.owners import is_registration_only
 from mesh.names import fold
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, traffic_config
+from mesh.proxy_settings import SETTINGS, ProxySettings
+from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, general_settings, traffic_config
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 
 
 def with_defaults(proxy: Proxy, entries: Entries | TrafficConfig) -> Proxy:
     """Return the proxy with defaults for its mode, `TransparentProxy`, `Expose` and its configuration keys.
 
-    The registration takes precedence over service-defaults, and service-defaults over proxy-defaults. DialedDirectly
-    and Expose.Checks are enabled if any of the three sets them.
+    The registration takes precedence over service-defaults, which precedes proxy-defaults and the cluster's
+    defaults. DialedDirectly and Expose.Checks are enabled if any of them sets them.
     """
     config = traffic_config(entries)
     mode, settings, expose = proxy.mode, proxy.transparent_proxy, proxy.expose
@@ -39,22 +40,27 @@ def with_defaults(proxy: Proxy, entries: Entries | TrafficConfig) -> Proxy:
 
 
 def _opaque_config(proxy: Proxy, traffic: TrafficConfig) -> dict[str, object]:
-    """Return the merged opaque configuration. An empty value in the registration counts as not set."""
+    """Return the merged opaque configuration."""
     service = traffic.service(proxy.destination_service_name)
-    general, own = ProxyDefaults.of(traffic.entries.get(PROXY_DEFAULTS)).config, service.defaults
-    config = {key: value for key, value in general.items() if not is_registration_only(key, value)}
+    general, own = general_settings(traffic.entries), service.defaults
+    config = {key: one.value for key, one in general.items() if not is_registration_only(key, one.value)}
     settings = {
-        "protocol": own.protocol,
-        "max_inbound_connections": own.max_inbound_connections,
-        "local_connect_timeout_ms": own.local_connect_timeout_ms,
-        "local_request_timeout_ms": own.local_request_timeout_ms,
-        "max_request_headers_kb": own.max_request_headers_kb,
+        ProxySettings.protocol.key: own.protocol,
+        ProxySettings.max_inbound_connections.key: own.max_inbound_connections,
+        ProxySettings.local_connect_timeout_ms.key: own.local_connect_timeout_ms,
+        ProxySettings.local_request_timeout_ms.key: own.local_request_timeout_ms,
+        ProxySettings.max_request_headers_kb.key: own.max_request_headers_kb,
         "balance_inbound_connections": own.balance_inbound_connections,
     }
     config |= {key: value for key, value in settings.items() if value}
     if service.is_protocol_implied and not proxy.local_service_ports:  # a port's name precedes an implied protocol
-        config["protocol"] = service.protocol.value
-    return config | {key: value for key, value in proxy.config.items() if value or key not in config}
+        config[ProxySettings.protocol.key] = service.protocol.value
+    return config | {key: value for key, value in proxy.config.items() if key not in config or _overrides(key, value)}
+
+
+def _overrides(key: str, value: object) -> bool:
+    """Return whether a registration's value replaces a default. As in Consul, an empty one lifts no restriction."""
+    return bool(value) or (value is False and key in SETTINGS and not SETTINGS[key].restricts)
 
 
 def _mode(given: str) -> ProxyMode:

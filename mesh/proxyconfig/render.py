@@ -12,8 +12,9 @@ from mesh.proxy.sidecar_config import (
     InboundListener,
     SidecarConfig,
 )
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.access_logs import sidecar_access_log
-from mesh.proxyconfig.connection_settings import connection_defaults, head_bytes_max
+from mesh.proxyconfig.connection_settings import connection_defaults
 from mesh.proxyconfig.endpoints import instance_locality
 from mesh.proxyconfig.exposed import exposed_listeners
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_ports, with_tokens
@@ -70,6 +71,7 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
     """Render what sidecars and gateways have in common: the identity, the telemetry and the connection settings."""
     proxy, trust_domain = facts.service.proxy, facts.roots.trust_domain
     assert proxy is not None, "only proxies are rendered"
+    settings = ProxySettings(proxy.config, warnings)
     logs, logged_sides = sidecar_access_log(facts, former, warnings)
     tls = mesh_tls_of(MeshEntry.of(facts.config.entries.get(MESH_ENTRY)))
     warnings += (f"the mesh config entry is not applied as written: {one}" for one in tls.errors)
@@ -91,8 +93,8 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
         trace_sampling=facts.workload.trace_sampling.value,
         metric_overrides=facts.workload.metric_overrides,
         span_tags=facts.workload.span_tags,
-        head_bytes_max=head_bytes_max(proxy.config, "max_request_headers_kb", warnings),
-        response_head_bytes_max=head_bytes_max(proxy.config, "max_response_headers_kb", warnings),
+        head_bytes_max=settings.max_request_headers_kb * 1024,
+        response_head_bytes_max=settings.max_response_headers_kb * 1024,
         connection_defaults=connection_defaults(proxy.config, warnings),
         network_namespace=socket_namespace(facts.service),
         inbound_redirect_port=proxy.inbound_redirect_port,

@@ -37,7 +37,7 @@ from mesh.proxy.sidecar_config import (
     OriginatedTls,
     TargetConfig,
 )
-from mesh.proxyconfig.connection_settings import HEAD_KIB_MAX
+from mesh.proxy_settings import HEAD_KIB_MAX
 from mesh.proxyconfig.endpoints import endpoint_of, matching_instances
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, with_tokens
 from mesh.proxyconfig.inputs import SidecarInputs
@@ -46,7 +46,6 @@ from mesh.proxyconfig.server_names import destination_server_name, instance_serv
 from mesh.resources.names import labels_of
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.entries.gateways import LinkedService, TerminatingEntry
-from mesh.traffic.fields import LenientTable
 from mesh.traffic.gateways import external_services
 from mesh.traffic.policy import LoadBalancing, PoolPolicy
 from mesh.traffic.resolver import load_balancing_of
@@ -285,8 +284,7 @@ class _Chains:
             client = None if link.client is None else credential(link.client)
             tls = OriginatedTls(link.server_name, ca=credential(link.ca), client=client)
             self._warnings += (one.problem for one in (tls.ca, tls.client) if one is not None and one.problem)
-        gateway = self._inputs.proxy.service.proxy
-        timeout_s = LenientTable(gateway and gateway.config).milliseconds("connect_timeout_ms")
+        timeout_s = self._inputs.proxy.service.proxy_settings.connect_timeout_ms / 1000
         return TargetConfig(
             name,
             (),

@@ -26,6 +26,8 @@ from mesh.proxy.sidecar_config import (
     WorkerConfig,
     changed_sidecars,
 )
+from mesh.proxy_settings import KEEPALIVE_MAX_S as KEEPALIVE_MAX_S
+from mesh.proxy_settings import KEEPALIVE_PROBES_MAX as KEEPALIVE_PROBES_MAX
 from mesh.traffic.policy import (
     LoadBalancing,
     PoolPolicy,
@@ -38,8 +40,6 @@ from mesh.traffic.validation import check_routes
 
 SECONDS_MAX = 366 * 86400.0  # limit on any duration: a longer one is a mistake
 COUNT_MAX = 2**32
-KEEPALIVE_MAX_S = 32767.0  # the Linux limit
-KEEPALIVE_PROBES_MAX = 127  # the Linux limit
 PRIORITY_MAX = 128  # Envoy's limit
 RETRY_BUFFER_BYTES_MAX = 16 * 1024 * 1024
 SIDECARS_MAX = 4096

@@ -16,7 +16,6 @@ from mesh.model.catalog import (
     DECLARED_TAGS,
     TERMINATING_KIND,
     AddressedService,
-    Proxy,
     ServiceAddresses,
     Upstream,
     VirtualIp,
@@ -30,6 +29,7 @@ from mesh.model.ports import served_ports
 from mesh.model.workload_ports import ANY_PORT, direct_port_name, workload_ports
 from mesh.names import fold, service_spiffe_id
 from mesh.proxy.sidecar_config import ExternalMatch, OutboundListener, TargetConfig
+from mesh.proxy_settings import SERVICES_MAX as SERVICES_MAX
 from mesh.proxyconfig.endpoints import endpoint_id, ip_address
 from mesh.proxyconfig.external_listeners import RenderedHosts
 from mesh.proxyconfig.port_routes import PortTarget
@@ -43,17 +43,6 @@ from mesh.traffic.ports import Port, application_port
 from mesh.traffic.service_ports import matched_ports
 
 _HTTPS_PORT = 443
-SERVICES_MAX = 1024  # per sidecar, as for declared upstreams; each service costs memory in every worker
-PRELOAD_SERVICES = 20  # a sidecar that may call no more services than this loads them all in advance
-
-
-def preload_limit(proxy: Proxy, warnings: list[str]) -> int:
-    """Return the proxy's setting `preload_services`."""
-    given = proxy.config.get("preload_services", PRELOAD_SERVICES)
-    if isinstance(given, int | float) and not isinstance(given, bool) and 0 <= given <= SERVICES_MAX:
-        return int(given)
-    warnings.append(f"preload_services must be a number from 0 to {SERVICES_MAX}; using {PRELOAD_SERVICES}")
-    return PRELOAD_SERVICES
 
 
 def addresses_of(row: VirtualIp) -> ServiceAddresses | None:

@@ -17,10 +17,10 @@ from mesh.model.replication import Replica, ReplicationState, is_replicable, unp
 from mesh.names import fold
 from mesh.state.config import ConfigTable, EntryKey
 from mesh.state.intentions import IntentionTable
-from mesh.state.validation import CONFIG_KINDS, require_config_entry, require_intention, require_json, require_resource
+from mesh.state.validation import ENTRY_KINDS, require_config_entry, require_intention, require_json, require_resource
 from mesh.state.watch import REPLICATION, WatchKey, config_kind_key
 
-ENTRY_WATCH_KEYS: Final = tuple(map(config_kind_key, (*sorted(CONFIG_KINDS), RESOURCE)))
+ENTRY_WATCH_KEYS: Final = tuple(map(config_kind_key, (*sorted(ENTRY_KINDS), RESOURCE)))
 """The watch keys that cover every config entry, resource and intention."""
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from mesh.errors import Code, Refused
 from mesh.model.catalog import SIDECAR_KIND, ProxyMode, Service
-from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import MODE_KEY, MODES, WILDCARD, Intention, IntentionAction, peer_source
 from mesh.model.peering import is_peer_name
 from mesh.model.permission import permission_of, permissions_of
@@ -26,8 +26,14 @@ _INTEGER_MIN, _INTEGER_MAX = -(2**63), 2**64 - 1
 
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 
-SINGLETON_NAMES = {"proxy-defaults": "global", "mesh": "mesh", "exported-services": "default", "rate-limit": "global"}
-CONFIG_KINDS = frozenset(
+SINGLETON_NAMES = {
+    "proxy-defaults": "global",
+    "mesh": "mesh",
+    "exported-services": "default",
+    "rate-limit": "global",
+    CLUSTER_DEFAULTS[0]: CLUSTER_DEFAULTS[1],
+}
+ENTRY_KINDS = frozenset(
     {
         "service-defaults",
         "service-router",
@@ -130,7 +136,7 @@ def require_config_entry(entry: ConfigEntry, *, tokens: bool = True) -> None:
 
     If `tokens` is false, intentions with a JWT requirement are invalid.
     """
-    if entry.kind not in CONFIG_KINDS:
+    if entry.kind not in ENTRY_KINDS:
         raise Refused(f"invalid config entry kind: {entry.kind}", code=Code.UNKNOWN_KIND, path="Kind")
     if not entry.name:
         raise Refused("Name is required")

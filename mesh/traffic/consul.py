@@ -1,6 +1,7 @@
 """Conversion of the fields of Consul's service-router and service-splitter entries to the route model."""
 
 from mesh.errors import ConfigError
+from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.match import NamedMatch, PathKind, PathMatch, RouteMatch, StringKind, StringMatch
 from mesh.traffic.entries.gateways import HeaderFilter, RetryFilter, TimeoutFilter
 from mesh.traffic.entries.routing import (
@@ -16,7 +17,7 @@ from mesh.traffic.policy import RetryCondition, RetryPolicy, Timeouts
 from mesh.traffic.route import HeaderEdits
 
 CHAIN_KINDS = (
-    "proxy-defaults", "service-defaults", "service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC,
+    *GENERAL_KINDS, "service-defaults", "service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC,
 )  # fmt: skip
 
 RETRY_CONDITIONS: tuple[RetryCondition, ...] = (

@@ -1,19 +1,21 @@
 """The settings of a gateway for clients outside the mesh: trusted proxies, limits for each client, and TLS."""
 
 from collections.abc import Iterator
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
+from mesh.agent_levels import HARMLESS_0_4, ONLY_FOR_INGRESSES
 from mesh.filters.body_limit import describe_body_limit
 from mesh.filters.compression import Encoding
 from mesh.filters.error_pages import ErrorPages
+from mesh.proxy_settings import ProxySettings
+from mesh.proxy_settings import UnderscoreAction as UnderscoreAction
 from mesh.traffic.policy import RateLimit
 
-CONNECTIONS_PER_CLIENT_MAX = 1024
+CONNECTIONS_PER_CLIENT_MAX = ProxySettings.max_connections_per_client.default
 
 ClientAuth = Literal["none", "optional", "required"]
-UnderscoreAction = Literal["reject", "drop", "allow"]  # for request headers with an underscore in their name
 TlsVersion = Literal["1.0", "1.1", "1.2", "1.3"]
 
 
@@ -30,9 +32,11 @@ class EdgePolicy(msgspec.Struct, frozen=True):
     connections_per_client_max: int = CONNECTIONS_PER_CLIENT_MAX
     requests_per_client: RateLimit | None = None
     headers_with_underscores: UnderscoreAction = "reject"
-    body_bytes_max: int = 0  # of the requests of rules without a limit of their own
-    compression: tuple[Encoding, ...] = ()  # in the order of preference
-    error_pages: ErrorPages | None = None  # None: errors show their cause
+    body_bytes_max: Annotated[int, ProxySettings.max_request_body_bytes] = (
+        0  # of the requests of rules without a limit of their own
+    )
+    compression: Annotated[tuple[Encoding, ...], HARMLESS_0_4] = ()  # in the order of preference
+    error_pages: Annotated[ErrorPages | None, HARMLESS_0_4] = None  # None: errors show their cause
 
     def describe(self) -> Iterator[str]:
         """Describe the settings for all routes, for `mesh explain`."""
@@ -57,4 +61,6 @@ class TlsOptions(msgspec.Struct, frozen=True):
     client_auth: ClientAuth = "none"
     client_names: tuple[str, ...] = ()
     client_hashes: tuple[str, ...] = ()
-    client_intermediates_max: int = 0  # the CAs between a client's certificate and its root; 0: any number
+    client_intermediates_max: Annotated[int, ONLY_FOR_INGRESSES] = (
+        0  # the CAs between a client's certificate and its root; 0: any number
+    )

@@ -21,16 +21,17 @@ from typing import Self, TypeVar
 
 import msgspec
 
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.match import RouteMatch
 from mesh.model.ports import AUTO
 from mesh.model.workload_identity import DEFAULT_NAMESPACE
 from mesh.names import ServiceRef, fold
+from mesh.proxy_settings import ProxySettings
 from mesh.traffic.client_tls import BackendTls
-from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
+from mesh.traffic.entries.defaults import ClusterDefaults, ProxyDefaults, ServiceDefaults
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.external_hosts import ANY_HOST, display_name, is_external
-from mesh.traffic.fields import LenientTable, Table
+from mesh.traffic.fields import Table
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTraffic, TargetPolicy, service_traffic
 from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import (
@@ -135,6 +136,21 @@ def traffic_config(config: Entries | TrafficConfig) -> TrafficConfig:
     return config if isinstance(config, TrafficConfig) else TrafficConfig(config)
 
 
+def general_settings(entries: Entries) -> dict[str, Sourced[object]]:
+    """Return the proxy settings of the whole mesh: those of proxy-defaults, and otherwise the cluster's defaults."""
+    return {
+        key: Sourced(value, entry_source(entry))
+        for entry in filter(None, (entries.get(CLUSTER_DEFAULTS), entries.get(PROXY_DEFAULTS)))
+        for key, value in general_config(entry).items()
+        if value not in (None, "")
+    }
+
+
+def general_config(entry: ConfigEntry) -> Mapping[str, object]:
+    """Return the `Config` of a proxy-defaults or cluster-defaults entry."""
+    return (ClusterDefaults if entry.key == CLUSTER_DEFAULTS else ProxyDefaults).of(entry).config
+
+
 def changed_keys(before: Mapping[KeyT, object], after: Mapping[KeyT, object]) -> frozenset[KeyT]:
     """Return the keys that were added, changed or removed."""
     changed = (key for key, value in after.items() if (former := before.get(key)) is not value and former != value)
@@ -190,10 +206,9 @@ class ServiceConfig:
         own = self.entry("service-defaults")
         if own and (declared := ServiceDefaults.of(own).protocol):
             return Sourced(declared.lower(), entry_source(own))
-        general = self._config.entries.get(PROXY_DEFAULTS)
-        declared = LenientTable(ProxyDefaults.of(general).config).text("protocol").lower()
-        if general and declared and (not own or declared == AUTO):
-            return Sourced(declared, entry_source(general))
+        general = general_settings(self._config.entries).get(ProxySettings.protocol.key)
+        if general and (declared := str(general.value).lower()) and (not own or declared == AUTO):
+            return Sourced(declared, general.source)
         return Sourced("http", self.resources.needs_http) if self.resources.needs_http else Sourced("tcp")
 
     @property

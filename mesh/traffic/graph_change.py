@@ -7,7 +7,7 @@ refer to that service, and the services with L7 intentions.
 from collections.abc import Iterable, Set
 
 from mesh.errors import ConfigError, concerning
-from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.model.ports import AUTO
 from mesh.names import fold, qualified_name, split_qualified_name
@@ -55,7 +55,7 @@ def check_effects(
     before, after = traffic_config(before), traffic_config(after)
     changed = {name for _kind, name in changed_keys(before.entries, after.entries)}
     changed |= changed_keys(before.resources, after.resources)
-    is_general = before.entries.get(PROXY_DEFAULTS) != after.entries.get(PROXY_DEFAULTS)
+    is_general = any(before.entries.get(key) != after.entries.get(key) for key in (CLUSTER_DEFAULTS, PROXY_DEFAULTS))
     for service, names in sorted(_routed_services(after, (*_BRANCHING, SERVICE_TRAFFIC)).items()):
         if is_general or not changed.isdisjoint(names):
             is_changed = fold(parse_service(service).name) in changed
@@ -133,7 +133,7 @@ class _Change:
         if self._kind == INGRESS:
             written = self._entries.get((INGRESS, self._name))
             return set(), [] if written is None else [written]
-        if self._kind == "proxy-defaults":
+        if self._kind in GENERAL_KINDS:
             services = {name for kind, name in self._entries if kind in _BRANCHING}
             return services, [entry for entry in self._entries.values() if entry.kind == INGRESS]
         related = [entry for entry in self._entries.values() if self._name in related_services(entry)]
@@ -233,7 +233,7 @@ class _Change:
     def _check_neutral(self) -> None:
         """Raise ConfigError if the change breaks a service-traffic entry or a resource, as removing a subset can."""
         for service, names in _routed_services(self._after, (SERVICE_TRAFFIC,)).items():
-            if self._kind == "proxy-defaults" or self._name in names:
+            if self._kind in GENERAL_KINDS or self._name in names:
                 key = SERVICE_TRAFFIC, service
                 is_changed = self._before.entries.get(key) != self._entries.get(key)
                 _check_chains(service, names, self._before, self._after, self._datacenter, is_changed=is_changed)

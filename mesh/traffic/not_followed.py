@@ -5,22 +5,25 @@ they ignore in such an entry.
 """
 
 import difflib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from mesh.errors import Located
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.destinations import intention_name_problem
 from mesh.model.owners import is_registration_only
 from mesh.model.peering import EXPORTS_KIND
+from mesh.proxy_settings import PROTOCOLS as PROTOCOLS
+from mesh.proxy_settings import ProxySettings, invalid_settings
+from mesh.traffic.effective import general_config
 from mesh.traffic.entries.defaults import MeshEntry, ProxyDefaults, ServiceDefaults, UpstreamSettings
 from mesh.traffic.entries.gateways import TerminatingEntry
 from mesh.traffic.entries.security import ExportedServices, ServiceIntentions
 from mesh.traffic.gateways import TERMINATING
 from mesh.traffic.mesh_tls import mesh_tls_of
-from mesh.traffic.proxy_keys import unknown_proxy_keys
+from mesh.traffic.proxy_keys import ignored_proxy_keys
 from mesh.traffic.rule_checks import quoted
 
-PROTOCOLS = ("tcp", "http", "http2", "grpc", "auto")
+_PROTOCOL = ProxySettings.protocol.key
 _SLASHES = ("", "IMPLEMENTATION_SPECIFIC_DEFAULT", "KEEP_UNCHANGED", "REJECT_REQUEST", "UNESCAPE_AND_FORWARD",
             "UNESCAPE_AND_REDIRECT")  # fmt: skip
 
@@ -54,8 +57,8 @@ def without_effect(entry: ConfigEntry) -> Iterator[str]:
             yield f"{path} has no effect{ending}"
     if entry.kind == "mesh":
         yield from mesh_tls_of(MeshEntry.of(entry)).notices
-    if entry.kind == "proxy-defaults":
-        yield from unknown_proxy_keys(ProxyDefaults.of(entry).config)
+    if entry.kind in GENERAL_KINDS:
+        yield from ignored_proxy_keys(general_config(entry))
     for name in central_overrides(ServiceDefaults.of(entry)) if entry.kind == "service-defaults" else ():
         key = CENTRAL_OVERRIDES[name]
         yield f"{name} has no effect: set {key} in the upstream's Config in the registration instead"
@@ -73,16 +76,16 @@ def central_overrides(defaults: ServiceDefaults) -> tuple[str, ...]:
     return tuple(name for name in CENTRAL_OVERRIDES if is_set(upstreams, name))
 
 
-def is_set(value: object, path: str) -> bool:
-    """Return whether a field has a value other than an empty one or `default`. For `path`, see `_IDLE_FIELDS`."""
+def is_set(value: object, path: str, wanted: str = "") -> bool:
+    """Return whether a field is `wanted`, or else is neither empty nor `default`. For `path`, see `_IDLE_FIELDS`."""
     if isinstance(value, list | tuple):
-        return any(is_set(one, path) for one in value)
+        return any(is_set(one, path, wanted) for one in value)
     if not path:
-        return bool(value) and value != "default"
+        return value == wanted if wanted else bool(value) and value != "default"
     if not isinstance(value, dict):
         return False
     name, _, rest = path.partition(".")
-    return is_set(list(value.values()) if name == "*" else value.get(name), rest)
+    return is_set(list(value.values()) if name == "*" else value.get(name), rest, wanted)
 
 
 def protocol_problem(protocol: str, where: str) -> str:
@@ -102,6 +105,18 @@ def _gateway_mode_problems(settings: ServiceDefaults | ProxyDefaults | UpstreamS
         )
 
 
+def _config_problems(config: Mapping[str, object]) -> Iterator[str]:
+    if problem := protocol_problem(str(config.get(_PROTOCOL) or ""), f"Config.{_PROTOCOL}"):
+        yield Located(problem, f"Config.{_PROTOCOL}")
+    for setting, problem in invalid_settings(config):
+        if setting.restricts:
+            yield Located(f"Config.{problem}", f"Config[{setting.key}]")
+    for key, value in config.items():
+        if is_registration_only(key, value):
+            text = f"Config.{key} cannot be a default: set it in the registration of each sidecar"
+            yield Located(text, f"Config[{key}]")
+
+
 def not_followed(entry: ConfigEntry) -> Iterator[str]:
     """Yield an error message for each unsupported setting in the entry."""
     match entry.kind:
@@ -117,14 +132,10 @@ def not_followed(entry: ConfigEntry) -> Iterator[str]:
             yield from filter(None, [Located(intention_name_problem(entry.name), "Name")])
             yield from filter(None, (one.located(intention_name_problem(one.name), "Name") for one in sources))
         case "proxy-defaults":
-            general = ProxyDefaults.of(entry)
-            yield from _gateway_mode_problems(general, "")
-            if problem := protocol_problem(str(general.config.get("protocol") or ""), "Config.protocol"):
-                yield Located(problem, "Config.protocol")
-            for key, value in general.config.items():
-                if is_registration_only(key, value):
-                    text = f"Config.{key} cannot be a default: set it in the registration of each sidecar"
-                    yield Located(text, f"Config[{key}]")
+            yield from _gateway_mode_problems(ProxyDefaults.of(entry), "")
+            yield from _config_problems(general_config(entry))
+        case "cluster-defaults":
+            yield from _config_problems(general_config(entry))
         case "mesh":
             yield from (Located(one, "TLS") for one in mesh_tls_of(MeshEntry.of(entry)).errors)
             paths = MeshEntry.of(entry).http.incoming.request_normalization

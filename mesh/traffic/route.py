@@ -6,11 +6,12 @@ matches, the response is 404 with the flag NR. Header edits apply in this order:
 """
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from mesh.agent_levels import HARMLESS_0_4, LEVEL_0_4, ONLY_FOR_INGRESSES, STORED_AS_DENIAL, Restricts
 from mesh.filters.basic_auth import BasicAuth
 from mesh.filters.cors import Cors as Cors
 from mesh.filters.ext_authz import ExtAuthzProvider
@@ -24,6 +25,11 @@ from mesh.model.match import RouteMatch
 from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
 
 WHOLE_PATH = "(?s).+"  # the pattern of a RegexRewrite that replaces the whole path
+
+_ANNOTATION, _OWN_RULE = "resource:annotations.mesh/", "service-traffic:Traffic.routes.hosts.rules."
+_BODY_LIMIT = Restricts(since=LEVEL_0_4, inputs=(f"{_ANNOTATION}max-request-body", f"{_OWN_RULE}body_bytes_max"))
+_CLIENT_LIMIT = Restricts(since=LEVEL_0_4, inputs=(f"{_ANNOTATION}client-rate-limit", f"{_OWN_RULE}client_rate_limit"))
+_REWRITE = Restricts(since=LEVEL_0_4, inputs=(f"{_ANNOTATION}rewrite-path",))  # it can confine clients to a subtree
 
 
 class RegexRewrite(msgspec.Struct, frozen=True):
@@ -50,7 +56,7 @@ class WeightedTarget(msgspec.Struct, frozen=True):
     request_headers: HeaderEdits = HeaderEdits()
     response_headers: HeaderEdits = HeaderEdits()
     port: int = 0  # of the target's service; 0: the port that corresponds to the one that was called
-    port_name: str = ""  # in place of `port`, only at gateways
+    port_name: Annotated[str, HARMLESS_0_4] = ""  # in place of `port`, only at gateways
 
 
 class Forward(msgspec.Struct, frozen=True, tag=True):
@@ -62,7 +68,7 @@ class Forward(msgspec.Struct, frozen=True, tag=True):
 
     targets: tuple[WeightedTarget, ...]
     prefix_rewrite: str | None = None
-    regex_rewrite: RegexRewrite | None = None
+    regex_rewrite: Annotated[RegexRewrite | None, _REWRITE] = None
     host_rewrite: str = ""
 
 
@@ -81,8 +87,8 @@ class Redirect(msgspec.Struct, frozen=True, tag=True):
     prefix_rewrite: str | None = None
     strip_query: bool = False
     keep_port: bool = False
-    regex_rewrite: RegexRewrite | None = None
-    strip_slash: bool = False  # the last one of a path other than `/`, if there is no query
+    regex_rewrite: Annotated[RegexRewrite | None, HARMLESS_0_4] = None
+    strip_slash: Annotated[bool, HARMLESS_0_4] = False  # the last one of a path other than `/`, if there is no query
 
 
 class DirectResponse(msgspec.Struct, frozen=True, tag=True):
@@ -115,15 +121,19 @@ class Rule(msgspec.Struct, frozen=True):
     request_headers: HeaderEdits = HeaderEdits()
     response_headers: HeaderEdits = HeaderEdits()
     mirror_keeps_host: bool = False
-    ext_authz: ExtAuthzProvider | None = None
-    skips_ext_authz: bool = False  # the listener's providers that are asked after routing do not apply
-    body_bytes_max: int = 0  # of a request, which otherwise gets 413; 0: no limit
-    client_rate_limit: RateLimit | None = None  # a bucket for each client address; `tokens_max` is the burst
-    session_persistence: SessionPersistence | None = None
-    basic_auth: BasicAuth | None = None
-    login: str = ""  # the name of a provider; see `mesh.filters.login`
-    source_ranges: SourceRanges | None = None
-    connect_timeout_status: int = 503
+    ext_authz: Annotated[ExtAuthzProvider | None, STORED_AS_DENIAL] = None
+    skips_ext_authz: Annotated[bool, HARMLESS_0_4] = (
+        False  # the listener's providers that are asked after routing do not apply
+    )
+    body_bytes_max: Annotated[int, _BODY_LIMIT] = 0  # of a request, which otherwise gets 413; 0: no limit
+    client_rate_limit: Annotated[RateLimit | None, _CLIENT_LIMIT] = (
+        None  # a bucket for each client address; `tokens_max` is the burst
+    )
+    session_persistence: Annotated[SessionPersistence | None, HARMLESS_0_4] = None
+    basic_auth: Annotated[BasicAuth | None, ONLY_FOR_INGRESSES] = None
+    login: Annotated[str, STORED_AS_DENIAL] = ""  # the name of a provider; see `mesh.filters.login`
+    source_ranges: Annotated[SourceRanges | None, ONLY_FOR_INGRESSES] = None
+    connect_timeout_status: Annotated[int, HARMLESS_0_4] = 503
 
     @property
     def access_checks(self) -> tuple[SourceRanges | ExtAuthzProvider | BasicAuth | str, ...]:

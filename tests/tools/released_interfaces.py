@@ -10,9 +10,9 @@ from agent.cli.main import cli
 from agent.cli.registry import COMMANDS
 from agent.common.config.keys import KEYS
 from agent.interfaces.api.openapi import OpenApi
+from mesh.proxy_settings import SETTINGS, UPSTREAM_SETTINGS
 from mesh.resources import kinds
 from mesh.resources.schema import ByName, Fields, Many, Unsupported, WithNote
-from mesh.traffic.proxy_keys import PROXY_KEYS, UPSTREAM_KEYS
 from tests.support.state.declared_routes import ROUTES
 
 
@@ -76,8 +76,8 @@ def _resource_fields(schema: object, path: str) -> Iterator[str]:
 def interfaces() -> Iterator[str]:
     yield from _command(cli, "mesh")
     yield from (f"agent configuration {key}" for key in KEYS)
-    yield from (f"proxy Config {key}" for key in PROXY_KEYS)
-    yield from (f"upstream Config {key}" for key in UPSTREAM_KEYS)
+    yield from (f"proxy Config {key}" for key in SETTINGS)
+    yield from (f"upstream Config {key}" for key in UPSTREAM_SETTINGS)
     yield from _routes()
     groups = kinds.KINDS, kinds.TEMPLATE_KINDS, kinds.INGRESS_KINDS, kinds.CERTIFICATE_KINDS, [kinds.MESH_SETTINGS]
     for kind in (kind for group in groups for kind in group):

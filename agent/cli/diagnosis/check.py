@@ -274,6 +274,7 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
             queries.optional(f"/v1/config/{kind}-defaults", tuple[Defaults, ...]) for kind in ("proxy", "service")
         ]
         if None not in defaults:
+            defaults.append(queries.optional("/v1/config/cluster-defaults", tuple[Defaults, ...]))  # since 0.5.0
             yield from suggest_detection(metrics, [one for found in defaults for one in found or ()])
 
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)

@@ -14,6 +14,7 @@ from agent.cli.common.platform import require_linux
 from agent.cli.local import nftables
 from agent.system.net.addresses import has_ipv6
 from mesh.errors import ConfigError
+from mesh.proxy_settings import ProxySettings
 from mesh.redirection import AGENT_PORTS, OUTBOUND_PORT, Redirection, nftables_script
 
 _SIDECAR_SUFFIX = "-sidecar-proxy"
@@ -184,7 +185,7 @@ def _ports(
             )
         outbound = _number(_field(proxy, "TransparentProxy"), "OutboundListenerPort") or OUTBOUND_PORT
     if inbound is None:
-        inbound = _number(_field(proxy, "Config"), "bind_port") or _number(sidecar, "Port")
+        inbound = _number(_field(proxy, "Config"), ProxySettings.bind_port.key) or _number(sidecar, "Port")
     if not own:
         named = _field(proxy, "LocalServicePorts")
         own = [_number(proxy, "LocalServicePort")]

@@ -13,7 +13,7 @@ from mesh.errors import ConfigError
 from mesh.model.workload_identity import DEFAULT_NAMESPACE
 from mesh.resources.document import document_of
 from mesh.resources.istio.workload_group import WORKLOAD_GROUP, definition_of
-from mesh.state.validation import CONFIG_KINDS
+from mesh.state.validation import ENTRY_KINDS
 
 _LISTS = ("checks", "upstreams", "paths", "ports")  # the fields of a service definition that are lists of objects
 
@@ -24,7 +24,7 @@ def definitions_in(api: Api, file: str) -> list[dict[str, Json]]:
     try:
         return service_definitions(document)
     except ConfigError as error:
-        is_entry = str(document.tree.get("Kind", document.tree.get("kind"))) in CONFIG_KINDS
+        is_entry = str(document.tree.get("Kind", document.tree.get("kind"))) in ENTRY_KINDS
         api.fail(f"{error}; if this is a config entry, use `mesh apply -f {file}`" if is_entry else str(error))
 
 

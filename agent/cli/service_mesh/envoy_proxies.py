@@ -10,6 +10,7 @@ from agent.system.net.addresses import join_address
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, SIDECAR_KIND, TERMINATING_KIND
 from mesh.model.owners import OWNER
 from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 
 Registered = dict[str, Any]  # a response of /v1/agent/service/:id
 
@@ -73,14 +74,15 @@ def gateway_definition(
     host, port = flag_address("-address", address, default_port=GATEWAY_PORT) if address else ("", GATEWAY_PORT)
     tagged: dict[str, Json] = {"lan": {"Address": host, "Port": port}} if host else {}
     config: dict[str, Json] = {OWNER: "external"}
+    no_default_bind = ProxySettings.envoy_gateway_no_default_bind.key
     if not host:  # the check connects to loopback, and the agent's `bind_addr` may be another address
-        config["bind_address"] = "127.0.0.1" if binds else "0.0.0.0"
+        config[ProxySettings.bind_address.key] = "127.0.0.1" if binds else "0.0.0.0"
     binds_ports = kind in (MESH_GATEWAY_KIND, TERMINATING_KIND)  # the others take their ports from their listeners
     if wan_address:
         wan_host, wan_port = flag_address("-wan-address", wan_address, default_port=port)
         tagged["wan"] = {"Address": wan_host, "Port": wan_port}
         if binds_ports and not binds and is_bindable(host) and is_bindable(wan_host):  # as in Consul
-            config |= {"envoy_gateway_no_default_bind": True, "envoy_gateway_bind_tagged_addresses": True}
+            config |= {no_default_bind: True, ProxySettings.envoy_gateway_bind_tagged_addresses.key: True}
     checked = host or "127.0.0.1", port
     if binds:
         named: dict[str, Json] = {}
@@ -92,7 +94,7 @@ def gateway_definition(
             named[label] = {"Address": bind_host or "0.0.0.0", "Port": bind_port}
             if binds_ports:  # otherwise the check goes to /ready's port, which is open even without any listener
                 checked = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(bind_host, bind_host), bind_port
-        config |= {"envoy_gateway_no_default_bind": True, "envoy_gateway_bind_addresses": named}
+        config |= {no_default_bind: True, ProxySettings.envoy_gateway_bind_addresses.key: named}
     check: Json = {
         "Name": f"{kind} listening",
         "TCP": join_address(checked),

@@ -15,6 +15,7 @@ from mesh.gateways.default_labels import default_labels
 from mesh.gateways.reports import CERTIFICATE, CHALLENGES, CHECK_NAME, LISTENING, NO_LISTENERS, STARTING
 from mesh.model.catalog import EDGE_KINDS, GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND
 from mesh.proxy.server_names import is_server_name
+from mesh.proxy_settings import SETTINGS, ProxySettings
 
 WAIT_S = 30.0
 _POLL_S = 0.05
@@ -36,7 +37,7 @@ def _port_map(_context: click.Context, _option: click.Parameter, given: tuple[st
 
 port_map_flag = click.option(
     "-port",
-    "port_map",
+    ProxySettings.port_map.key,
     multiple=True,
     callback=_port_map,
     metavar="LISTENER=HOST",
@@ -67,7 +68,12 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
 )
 @click.option("-id", "service_id", default="", help="The service ID. [default: NAME]")
 @click.option("-address", default="", help="The address in the catalog, on which it listens. [default: the node's]")
-@click.option("-bind", "bind_address", callback=_ip_address, help="Listen on this IP address instead, such as 0.0.0.0.")
+@click.option(
+    "-bind",
+    ProxySettings.bind_address.key,
+    callback=_ip_address,
+    help="Listen on this IP address instead, such as 0.0.0.0.",
+)
 @port_map_flag
 @click.option(
     "-ready-port",
@@ -84,7 +90,7 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
 )
 @click.option(
     "-local-network",
-    "local_networks",
+    ProxySettings.local_networks.key,
     multiple=True,
     callback=_networks,
     metavar="CIDR",
@@ -94,7 +100,7 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
 @click.option("-label", "labels", type=Pair(), multiple=True, help="A label that selectors match. May be repeated.")
 @click.option(
     "-trusted-proxy",
-    "trusted_proxies",
+    ProxySettings.trusted_proxies.key,
     multiple=True,
     callback=_networks,
     metavar="CIDR",
@@ -143,14 +149,13 @@ def gateway(
             api.fail(f"this agent has no gateway with the ID {service_id}")
         _stop(api, service_id)
         return
-    if flags["proxy_protocol"] and not flags["trusted_proxies"]:
+    # The flags are named after the settings. 0 is a value, but an empty list or False means that a flag is missing.
+    config = {key: value for key, value in flags.items() if key in SETTINGS and (value or type(value) is int)}
+    settings = ProxySettings(config)
+    if settings.proxy_protocol and not settings.trusted_proxies:
         raise click.UsageError("-proxy-protocol needs -trusted-proxy with the networks of your load balancers")
-    keys = ("bind_address", "port_map", "trusted_proxies", "proxy_protocol", "local_networks")
-    config = {key: flags[key] for key in keys if flags[key]}
-    limits = ("max_connections_per_client", "max_requests_per_second_per_client")
-    config |= {key: flags[key] for key in limits if flags[key] is not None}
     kind = kind or _kind_for(api, name, former)
-    if kind != MESH_GATEWAY_KIND and (wan_address is not None or flags["local_networks"]):
+    if kind != MESH_GATEWAY_KIND and (wan_address is not None or settings.local_networks):
         raise click.UsageError("-wan-address and -local-network need -kind mesh-gateway")
     port = ready_port or (0 if kind in EDGE_KINDS else _MESH_PORT)
     definition: dict[str, Json] = {
@@ -160,7 +165,7 @@ def gateway(
         "Address": address,
         "Port": port,
         "Meta": {**default_labels(name), **dict(labels), **({"namespace": of_namespace} if of_namespace else {})},
-        "Proxy": {"Config": {**config, "managed_gateway": True}},
+        "Proxy": {"Config": {**config, ProxySettings.managed_gateway.key: True}},
     }
     if wan_address is not None:
         definition["TaggedAddresses"] = {"wan": _wan_address(wan_address, port)}

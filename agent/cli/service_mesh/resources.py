@@ -33,12 +33,12 @@ from mesh.model.ownership import OWNER_KEY
 from mesh.resources.document import document_of
 from mesh.resources.kinds import ALL_KINDS, KINDS, MESH_SETTINGS, kinds_named
 from mesh.resources.translate import translate_or_skip
-from mesh.state.validation import CONFIG_KINDS
+from mesh.state.validation import ENTRY_KINDS
 from mesh.traffic.external_hosts import is_external
 
 F = TypeVar("F", bound=Callable[..., object])
 
-_VALIDATION_S_MAX = 600.0  # an agent needs minutes to validate ten thousand resources
+VALIDATION_S_MAX = 600.0  # an agent needs minutes to validate ten thousand resources
 _COLUMNS = ("Kind", "Namespace", "Name", "State")
 _DELETED_TOGETHER = 1000
 _DIFFERENT = 2  # exit status when `diff` finds changes or `analyze` finds problems
@@ -105,7 +105,7 @@ def apply(
     """
     if prune and warn_only:
         raise click.UsageError("-prune cannot be combined with -warn-only, because it would delete what is skipped")
-    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
+    api = connect(answer_timeout_s=VALIDATION_S_MAX)
     folder = _folder(api, files, of_namespace, is_needed=prune or adopt, dry_run=dry_run)
     # With -prune, the dry run would list the rejected resources as deleted.
     previews = dry_run and not prune
@@ -173,11 +173,11 @@ def get(
     As in kubectl, KIND can be singular, plural, short or qualified (virtualservice, virtualservices, vs,
     virtualservices.networking.istio.io), or several kinds separated by commas.
     """
-    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
+    api = connect(answer_timeout_s=VALIDATION_S_MAX)
     namespace, selected = "" if everywhere else of_namespace, _parse_selection(api, words)
     found = [] if selected else _resources(api, "", "" if files else namespace)
     for kinds, name in selected:
-        kind, is_entry = kinds[0], kinds[0] in CONFIG_KINDS
+        kind, is_entry = kinds[0], kinds[0] in ENTRY_KINDS
         rows = [*map(_entry_row, _entries(api, kind))] if is_entry else _rows_of_kinds(api, kinds, namespace)
         named = [row for row in rows if name in ("", row["Name"])]
         if name and not named:
@@ -215,8 +215,13 @@ def diff(*, files: tuple[str, ...], of_namespace: str, output_format: str, **_: 
 
     It also lists the recent calls that would be denied or allowed. The exit status is 2 if there are changes.
     """
-    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
-    reading, services = _read_all(api, files, of_namespace)
+    api = connect(answer_timeout_s=VALIDATION_S_MAX)
+    if print_changes(api, *_read_all(api, files, of_namespace), output_format):
+        raise SystemExit(_DIFFERENT)
+
+
+def print_changes(api: Api, reading: Reading, services: Sequence[Definition], output_format: str) -> bool:
+    """Print what applying resources and services would change. Return False if nothing would."""
     if reading.accepted and _put(api, reading, {"dry-run": ""}, accept=(403,)) is None:
         click.echo(
             "Note: the token lacks permission to apply these files, so `mesh apply` may find further errors", err=True
@@ -245,8 +250,7 @@ def diff(*, files: tuple[str, ...], of_namespace: str, output_format: str, **_: 
         if isinstance(report, dict) and changed_edges(report):
             click.echo()
             print_report(report, DEFAULT_SINCE)
-    if changed:
-        raise SystemExit(_DIFFERENT)
+    return bool(changed)
 
 
 def dry_run_manifests(api: Api, files: Sequence[str], params: Mapping[str, str]) -> Json:
@@ -314,7 +318,7 @@ def delete(
         raise click.UsageError("specify either -f FILE or KIND NAME")
     if keep and not files:
         raise click.UsageError("-except needs -f FILE")
-    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
+    api = connect(answer_timeout_s=VALIDATION_S_MAX)
     if owner:
         _delete_owned(api, owner, dry_run=dry_run)
     for kinds, name in _parse_selection(api, words):
@@ -375,7 +379,7 @@ def _only_kind(api: Api, kinds: Sequence[str], name: str, namespace: str) -> str
 
 
 def _delete_one(api: Api, kind: str, name: str, of_namespace: str, *, dry_run: bool) -> None:
-    if kind in CONFIG_KINDS:
+    if kind in ENTRY_KINDS:
         path, named = f"/v1/config/{segment(kind)}/{segment(name)}", json.dumps({"Kind": kind, "Name": name})
         is_there = api.get_or_none(path) is not None
     else:
@@ -402,7 +406,7 @@ def analyze(*, files: tuple[str, ...], of_namespace: str, output_format: str, **
     ineffective policies. With -f, the files are analyzed as if they were applied. The exit status is 2 if there are
     findings.
     """
-    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
+    api = connect(answer_timeout_s=VALIDATION_S_MAX)
     reading = _read(api, files, of_namespace)
     response = api.call("POST", "/v1/resources/analysis", body=_body(reading))
     findings = _objects(response.json())
@@ -464,7 +468,7 @@ def explain(
     """
     if (service or path != "/" or port or sni) if url else (client or not (caller and service)):
         raise click.UsageError("specify either -from and -to, or a URL such as https://shop.example/cart")
-    api = connect(answer_timeout_s=_VALIDATION_S_MAX)
+    api = connect(answer_timeout_s=VALIDATION_S_MAX)
     reading = _read(api, files, of_namespace)
     query_params = {"source": caller, "destination": service, "method": method, "path": path, "header": headers}
     query_params |= {
@@ -514,7 +518,7 @@ def _parse_selection(api: Api, words: Sequence[str]) -> list[tuple[tuple[str, ..
 
 def _full_kinds(api: Api, given: str) -> tuple[str, ...]:
     """Return the resource kinds or the config entry kind that `given` stands for. Exit if there is none."""
-    if given in CONFIG_KINDS:
+    if given in ENTRY_KINDS:
         return (given,)
     found = tuple(kind.name for kind in kinds_named(given))
     if not found:

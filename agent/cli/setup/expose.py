@@ -24,6 +24,7 @@ from mesh.errors import Refused
 from mesh.gateways.default_labels import default_labels
 from mesh.gateways.reports import LISTENING, problems_in
 from mesh.proxy.server_names import covers
+from mesh.proxy_settings import ProxySettings
 
 _HOST: Final = re.compile(r"(?=.{1,240}$)([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z]([a-z0-9-]{0,61}[a-z0-9])?")
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -139,14 +140,16 @@ def _start_gateway(changes: Changes, api: Api, name: str, port_map: dict[str, in
     if running := api.attempt("GET", "/v1/agent/services").json().get(name):
         if running.get("Kind") != "api-gateway":
             raise Refused(f"the service {name} of this host is not an API gateway; choose another name with -gateway")
-        if port_map and port_map != running["Proxy"].get("Config", {}).get("port_map"):
+        if port_map and port_map != running["Proxy"].get("Config", {}).get(ProxySettings.port_map.key):
             raise Refused(f"the gateway {name} already runs here with other ports; change them with `mesh gateway`")
         return
     ports = [port_map.get(str(port), port) for port in (80, 443)]
     for port in ports:
         host_checks.require_free(port, "0.0.0.0", "stop that program, or use -port 80=8080 -port 443=8443")
     local_agent.allow_port(changes, min(ports))
-    config: dict[str, Json] = {"managed_gateway": True, **({"port_map": {**port_map}} if port_map else {})}
+    config: dict[str, Json] = {ProxySettings.managed_gateway.key: True}
+    if port_map:
+        config[ProxySettings.port_map.key] = {**port_map}
     definition: Json = {
         "Kind": "api-gateway",
         "Name": name,

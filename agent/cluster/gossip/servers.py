@@ -6,10 +6,11 @@ from collections.abc import Callable, Mapping
 import msgspec
 import trio
 
-from agent.cluster.gossip.security_tags import own_intention_policy
+from agent.cluster.gossip.security_tags import INTENTIONS_TAG, own_intention_policy
 from agent.system.net.addresses import Address
 from agent.system.subscribers import Subscribers
 from agent.system.version import VERSION
+from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, OlderAgents
 from mesh.causes import Cause, Caused
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
 from mesh.gossip.members import Member
@@ -21,6 +22,8 @@ from mesh.names import is_node_name
 SERVER_ROLE = "consul"  # Consul's own values: `consul members` and Serf tools read them
 CLIENT_ROLE = "node"
 VERSION_TAG = "mesh"  # the Mesh version; `build` holds the Consul API version, which clients parse
+LEVEL_TAG = "level"  # the agent level (mesh.agent_levels)
+OLDEST_TAG = "oldest"  # WAN pool only: the lowest level of the agents that get the primary's entries from this server
 FORMATS_TAG = "formats"  # servers: the supported log format level (mesh.model.formats); absent means 0
 CLUSTER_TAG = "cid"  # servers: the ID of the cluster that their Raft log belongs to
 RETENTION_TAG = "rc_tm"  # clients: how long they stay listed after failing or leaving, as a Go duration
@@ -35,6 +38,8 @@ SUBSCRIPTIONS_TAG = "ft_sub"  # servers: "1" if they serve subscriptions
 PEERING_PORT_TAG = "grpc_tls_port"  # servers: the port on which they accept peers, once they listen
 ENCRYPTED, CERTIFIED = "1", "2"
 WAN_PORT_TAG = "wan_join_port"  # LAN pool only: a server's WAN gossip port, or 0 if WAN gossip is disabled
+# The releases that have no LEVEL_TAG, by the start of their VERSION_TAG. Later releases are never added.
+_UNADVERTISED_LEVELS = {"0.2.": LEVEL_0_2, "0.3.": LEVEL_0_3, "0.4.": LEVEL_0_4}
 
 
 class ServerMember(msgspec.Struct, frozen=True):
@@ -57,6 +62,7 @@ class ServerMember(msgspec.Struct, frozen=True):
     supports_replicas: bool = False
     has_subscriptions: bool = False
     peering_port: int = 0  # 0 while it does not listen for peers
+    oldest_level: int = 0  # see OLDEST_TAG; 0 if it does not report one
 
 
 def server_tags(
@@ -92,11 +98,18 @@ def retention_s(tags: Mapping[str, str]) -> float:
         return 0.0
 
 
-def predates_0_4(tags: Mapping[str, str]) -> bool:
-    """Return whether a member's tags are those of a Mesh agent before release 0.4.0, and not of Serf or Consul."""
-    if VERSION_TAG not in tags:
-        return tags.get("build", "").endswith(":mesh")
-    return tags[VERSION_TAG].startswith(("0.1.", "0.2.", "0.3."))
+def agent_level(tags: Mapping[str, str]) -> int | None:
+    """Return the level of a member's agent, or None if the member is not a Mesh agent, but Serf's or Consul's."""
+    if level := _number(tags.get(LEVEL_TAG, "")):
+        return level
+    if VERSION_TAG in tags:
+        return _UNADVERTISED_LEVELS.get(tags[VERSION_TAG][:4], LEVEL_0_3 if INTENTIONS_TAG in tags else LEVEL_0_2)
+    return LEVEL_0_1 if tags.get("build", "").endswith(":mesh") else None
+
+
+def is_below(level: int, tags: Mapping[str, str] | None) -> bool:
+    """Return whether the tags are those of a Mesh agent below this level. A node that is no member has None."""
+    return (agent_level(tags or {}) or level) < level
 
 
 def _common_tags(datacenter: str, node_id: str, build: str) -> dict[str, str]:
@@ -109,6 +122,7 @@ def _common_tags(datacenter: str, node_id: str, build: str) -> dict[str, str]:
         "vsn_max": "3",
         "build": f"{build}:mesh",
         VERSION_TAG: VERSION,
+        LEVEL_TAG: str(AGENT_LEVEL),
     }
 
 
@@ -161,6 +175,7 @@ def parse_server(member: Member, datacenter: str) -> ServerMember | None:
         supports_replicas=tags.get(REPLICA_SUPPORT_TAG) == "1",
         has_subscriptions=tags.get(SUBSCRIPTIONS_TAG) == "1",
         peering_port=peering_port if (peering_port := _number(tags.get(PEERING_PORT_TAG, ""))) < 65536 else 0,
+        oldest_level=_number(tags.get(OLDEST_TAG, "")),
     )
 
 
@@ -176,9 +191,8 @@ class ServerList:
 
     def __init__(self, datacenter: str, rng: random.Random) -> None:
         self.datacenter = datacenter
-        self.older_agents: set[str] = set()
-        """The servers and clients before 0.4.0 that have not left. The workers of a failed agent may still serve."""
-        self.upgrade_changes = Subscribers[[]]()  # notified when the first of those arrives, and when the last is gone
+        self.upgrade_changes = Subscribers[[]]()  # notified when `oldest_level` changes
+        self._older: dict[int, set[str]] = {}  # the names of the agents of each level below AGENT_LEVEL
         self._rng = rng
         self._by_id: dict[str, ServerMember] = {}
         self._order: list[str] = []  # IDs of live servers, the preferred one first
@@ -200,13 +214,14 @@ class ServerList:
         count, server = len(self._by_id), None
         match event:
             case MemberJoined(member) | MemberUpdated(member) | MemberFailed(member) | MemberLeft(member):
-                self._set_older(member.name, is_older=member.status != "left" and predates_0_4(member.tags))
+                is_present = member.status != "left" and member.tags.get("dc", self.datacenter) == self.datacenter
+                self._set_level(member.name, agent_level(member.tags) if is_present else None)
                 server = parse_server(member, self.datacenter)
                 self._forget_other_ids(member.name, None if server is None else server.node_id)
                 if server is not None:
                     self._put(server)
             case MemberReaped(member):
-                self._set_older(member.name, is_older=False)
+                self._set_level(member.name, None)
                 self._forget_other_ids(member.name, None)
         if server is None and len(self._by_id) == count:
             return
@@ -215,10 +230,25 @@ class ServerList:
         for callback in self._subscribers:
             callback()
 
-    def _set_older(self, name: str, *, is_older: bool) -> None:
-        had_any = bool(self.older_agents)
-        (self.older_agents.add if is_older else self.older_agents.discard)(name)
-        if bool(self.older_agents) != had_any:
+    @property
+    def oldest_level(self) -> int:
+        """The lowest level of the servers and clients that have not left. A failed agent's workers may still serve."""
+        return min(self._older, default=AGENT_LEVEL)
+
+    def older_agents(self) -> list[OlderAgents]:
+        """Return those of the agents that are below this agent's level, the oldest first."""
+        return [
+            OlderAgents(level=level, name=min(them), count=len(them)) for level, them in sorted(self._older.items())
+        ]
+
+    def _set_level(self, name: str, level: int | None) -> None:
+        before = self.oldest_level
+        for names in self._older.values():
+            names.discard(name)
+        if level is not None and level < AGENT_LEVEL:
+            self._older.setdefault(level, set()).add(name)
+        self._older = {level: names for level, names in self._older.items() if names}
+        if self.oldest_level != before:
             self.upgrade_changes.tell()
 
     def _put(self, server: ServerMember) -> None:

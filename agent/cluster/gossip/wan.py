@@ -11,9 +11,10 @@ import trio
 
 from agent.cluster.gossip.driver import GossipDriver
 from agent.cluster.gossip.keyring_file import KeyringFile
-from agent.cluster.gossip.servers import SERVER_ROLE, WAN_PORT_TAG, ServerList
+from agent.cluster.gossip.servers import OLDEST_TAG, SERVER_ROLE, WAN_PORT_TAG, ServerList
 from agent.common.config import AgentConfig
 from agent.system.net.addresses import Address, join_address
+from mesh.agent_levels import AGENT_LEVEL
 from mesh.causes import Cause, Caused
 from mesh.errors import Unreachable
 from mesh.gossip.config import GossipConfig
@@ -63,7 +64,7 @@ class WanPool:
             name=wan_name(config.node_name, config.datacenter),
             bind=(config.gossip_bind("wan"), port),
             advertise=(config.advertise_address_wan or config.advertise_address, port),
-            tags=tags,
+            tags=tags | {OLDEST_TAG: str(AGENT_LEVEL)},
             config=gossip,
             keys=keys.keys,
             rng=rng,
@@ -71,6 +72,12 @@ class WanPool:
             admit=not_of_a_wan,
             keep_keys=keys.save,
         )
+        if config.token_datacenter != config.datacenter:
+            servers.upgrade_changes.add(lambda: self._publish_oldest(servers.oldest_level))
+
+    def _publish_oldest(self, level: int) -> None:
+        """Report the oldest agent to the primary datacenter, which then rejects the restrictions that it ignores."""
+        self.gossip.set_tags({**self.gossip.local_member().tags, OLDEST_TAG: str(level)})
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run WAN gossip until cancelled. Raises ConfigError if the port cannot be bound."""

@@ -20,10 +20,11 @@ from mesh.effective.conflicts import conflicts, scope_notes
 from mesh.errors import ConfigError, MeshError, Refused, concerning
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Proxy, Service, Upstream
-from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import Intention
 from mesh.model.query import ListConfigEntries, ListIntentions, ListOverriddenEntries, ListVirtualIps, ReadOptions
 from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.access_logs import log_format_problem
 from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.proxy_defaults import with_defaults
@@ -62,7 +63,7 @@ _turn = trio.CapacityLimiter(1)
 # The kinds that sidecars are rendered from. They are always validated in a thread: one entry can have thousands of
 # rules.
 _ROUTING = ("service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC)
-_SERVED = (*_ROUTING, "service-defaults", "proxy-defaults")
+_SERVED = (*_ROUTING, "service-defaults", *GENERAL_KINDS)
 _KINDS = (*CHAIN_KINDS, INGRESS, TERMINATING, EXPORTED)
 
 
@@ -118,7 +119,9 @@ def _check_served(
     proxy = Proxy(
         service,
         # Validate the routes regardless of the service's current protocol.
-        upstreams=tuple(Upstream(name, local_bind_port=1, config={"protocol": "http"}) for name in called),
+        upstreams=tuple(
+            Upstream(name, local_bind_port=1, config={ProxySettings.protocol.key: "http"}) for name in called
+        ),
     )
     sidecar = Service("sidecar", "sidecar", port=1, proxy=with_defaults(proxy, own))
     config = render(

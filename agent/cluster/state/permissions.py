@@ -37,6 +37,7 @@ from agent.common.rpc.calls import (
     OidcCallbackCall,
     OidcMethodsCall,
     OidcUrlCall,
+    OlderAgentsCall,
     OperatorCall,
     PlacesCall,
     PrivateKeyCall,
@@ -227,6 +228,7 @@ _RULES: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any], None]]
     LoginCall: _allow_all,  # the auth method authenticates the caller
     LogoutCall: _allow_all,  # the secret is the credential
     **dict.fromkeys((OidcCallbackCall, OidcMethodsCall, OidcUrlCall), _allow_all),  # the steps of a login
+    OlderAgentsCall: _require_agent,
     OperatorCall: _authorize_operator,
     **dict.fromkeys((DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall), _authorize_peering),
     PlacesCall: _allow_all,

@@ -41,6 +41,7 @@ class KeepZero(NamedTuple):
 KIND_CLASSES: Mapping[str, type[Settings]] = {
     "service-defaults": defaults.ServiceDefaults,
     "proxy-defaults": defaults.ProxyDefaults,
+    "cluster-defaults": defaults.ClusterDefaults,
     "service-router": routing.ServiceRouter,
     "service-splitter": routing.ServiceSplitter,
     "service-resolver": routing.ServiceResolver,

@@ -11,7 +11,6 @@ from agent.common.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import (
     INBOUND_REDIRECT_PORT,
-    INDIRECT_PORTS,
     NETWORK_NAMESPACE,
     PEER_PREFIX,
     Expose,
@@ -26,8 +25,8 @@ from mesh.model.peering import is_peer_name
 from mesh.model.ports import PORTS_MAX
 from mesh.model.workload_ports import WORKLOAD_PORTS, parse_workload_ports
 from mesh.names import is_datacenter_name, network_namespace_problem
+from mesh.proxy_settings import ProxySettings, invalid_settings
 from mesh.source_ip import source_ip_problem
-from mesh.traffic.fields import LenientTable
 from mesh.traffic.not_followed import protocol_problem
 from mesh.traffic.proxy_keys import ignored_keys, keys_for_envoy
 
@@ -91,9 +90,13 @@ def _reject_unimplemented(fields: Fields) -> None:
         reject_or_warn(
             InvalidRequest("Proxy.LocalServiceSocketPath is not supported yet: sidecars reach applications by port")
         )
-    if problem := protocol_problem(LenientTable(fields.mapping("Config")).text("protocol"), "Proxy.Config.protocol"):
+    config = fields.mapping("Config")
+    if problem := protocol_problem(ProxySettings(config).protocol, "Proxy.Config.protocol"):
         reject_or_warn(InvalidRequest(problem))
-    if is_misspelled_owner(owner := fields.mapping("Config").get(OWNER)):
+    for setting, problem in invalid_settings(config):
+        if setting.restricts:
+            reject_or_warn(InvalidRequest(f"Proxy.Config.{problem}"))
+    if is_misspelled_owner(owner := config.get(OWNER)):
         reject_or_warn(InvalidRequest(f"Invalid Proxy.Config.{OWNER} {owner!r}: use {' or '.join(OWNERS)}"))
 
 
@@ -103,7 +106,7 @@ def _reject_unimplemented_upstream(upstream: Upstream) -> None:
         reject_or_warn(InvalidRequest(f"{where} Datacenter {upstream.datacenter!r} is not the name of a datacenter"))
     if upstream.local_bind_socket_path:
         reject_or_warn(InvalidRequest(f"{where} LocalBindSocketPath is not supported yet; use LocalBindPort instead"))
-    if problem := protocol_problem(LenientTable(upstream.config).text("protocol"), "Config.protocol"):
+    if problem := protocol_problem(ProxySettings(upstream.config).protocol, "Config.protocol"):
         reject_or_warn(InvalidRequest(f"{where} {problem}"))
 
 
@@ -184,16 +187,13 @@ def proxy_problems(proxy: Proxy) -> Iterable[str]:
         yield "Proxy.DestinationServiceName must be non-empty for Connect proxy services"
     if proxy.destination_service_name == "*":
         yield "Proxy.DestinationServiceName must not be a wildcard for Connect proxy services"
-    if not isinstance(proxy.config.get(NETWORK_NAMESPACE, ""), str):
-        yield f"Proxy.Config.{NETWORK_NAMESPACE} must be a string"
-    elif proxy.network_namespace and (problem := network_namespace_problem(proxy.network_namespace)):
+    yield from (f"Proxy.Config.{problem}" for setting, problem in invalid_settings(proxy.config) if setting.is_strict)
+    if (namespace := ProxySettings(proxy.config).network_namespace) and (
+        problem := network_namespace_problem(namespace)
+    ):
         yield f"Proxy.Config.{NETWORK_NAMESPACE}: {problem}"
-    if INBOUND_REDIRECT_PORT in proxy.config and not proxy.inbound_redirect_port:
-        yield f"Proxy.Config.{INBOUND_REDIRECT_PORT} must be a port number"
     if problem := source_ip_problem(proxy.config, proxy.local_service_address):
         yield f"Proxy.Config.{problem}"
-    if proxy.config.get(INDIRECT_PORTS, []) != list(proxy.indirect_ports):
-        yield f"Proxy.Config.{INDIRECT_PORTS} must be a list of port numbers"
     try:
         parse_workload_ports(proxy.config.get(WORKLOAD_PORTS, {}))
     except msgspec.ValidationError as error:

@@ -58,7 +58,7 @@ from mesh.resources.secret_manifests import has_tls_material, only_tls_material,
 from mesh.resources.stored_credentials import CONFIG_MAP, SECRET
 from mesh.resources.translate import translate
 from mesh.resources.validity import LEFT_OUT
-from mesh.state.validation import CONFIG_KINDS, SINGLETON_NAMES
+from mesh.state.validation import ENTRY_KINDS, SINGLETON_NAMES
 from mesh.traffic.expansion import require_few_added
 
 if TYPE_CHECKING:
@@ -282,7 +282,7 @@ class _Reader:
             self._document(_Piece(piece.file, source, piece.line + line, item))
 
     def _object(self, piece: _Piece, value: dict[str, object]) -> None:
-        if "Kind" in value or _member(value, "kind") in CONFIG_KINDS or "-" in _member(value, "kind"):
+        if "Kind" in value or _member(value, "kind") in ENTRY_KINDS or "-" in _member(value, "kind"):
             self._config_entry(piece, value)
         elif str(value.get("apiVersion")).startswith(f"{consul_crds.GROUP}/"):
             self._consul_resource(piece, value)

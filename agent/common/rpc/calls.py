@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.acl.usage import UsageRecord
+from mesh.agent_levels import OlderAgents
 from mesh.authz.observed import ObservedListener
 from mesh.coordinate import Coordinate
 from mesh.errors import ProtocolError
@@ -882,6 +883,10 @@ class ServerCoordinate(msgspec.Struct, frozen=True):
 
 class PlacesCall(Call[tuple[ServerCoordinate, ...]], frozen=True, tag="places"):
     """A request for the network coordinates of each datacenter's servers."""
+
+
+class OlderAgentsCall(Call[tuple[OlderAgents, ...]], frozen=True, kw_only=True, tag="older_agents"):
+    """A request for the older agents that would receive a config entry, so that a dry run predicts a rejection."""
 
 
 class WantImportsCall(LeaderCall[None], frozen=True, tag="want_imports"):

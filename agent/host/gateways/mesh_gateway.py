@@ -18,7 +18,7 @@ from mesh.model.scopes import service_scope
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.inputs import SidecarInputs
-from mesh.proxyconfig.mesh_gateway import LOCAL_NETWORKS, MeshGatewayInputs, MeshGatewayRenderer
+from mesh.proxyconfig.mesh_gateway import MeshGatewayInputs, MeshGatewayRenderer
 
 _SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
 _NODES = ListNodes()
@@ -43,7 +43,7 @@ class MeshGatewaySource(GatewaySource):
         host, cluster = self._host, self._cluster
         service = self._as_proxy(registration, cluster.chains.config)
         assert service.proxy is not None
-        nodes = () if LOCAL_NETWORKS in service.proxy.config else (_NODES,)
+        nodes = (_NODES,) if service.proxy_settings.local_networks is None else ()
         has_arrived = self._follow_own(service, (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS, *nodes))
         if not has_arrived or not registration.is_served(service):
             return Waiting()

@@ -10,6 +10,7 @@ from mesh.model.catalog import MESH_GATEWAY_KIND, Proxy
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
 from mesh.model.ports import with_parent_ports
 from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 
 _LOG = logging.getLogger("mesh.local_state")
 
@@ -35,7 +36,7 @@ def _leave_mesh_gateways_unmanaged(services: list[StoredService]) -> None:
     for index, stored in enumerate(services):
         service, proxy = stored.service, stored.service.proxy or Proxy()
         if service.kind == MESH_GATEWAY_KIND and not stored.runs_mesh_gateways:
-            proxy = replace(proxy, config={"managed_gateway": False, **proxy.config})
+            proxy = replace(proxy, config={ProxySettings.managed_gateway.key: False, **proxy.config})
             services[index] = replace(stored, service=replace(service, proxy=proxy))
 
 

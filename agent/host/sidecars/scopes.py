@@ -12,7 +12,7 @@ from agent.host.sidecars.chains import Chains
 from mesh.effective.recording import Lookups
 from mesh.errors import MeshError
 from mesh.model.catalog import Proxy, Service
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.query import ListConfigEntries, ListScopedEntries, ReadOptions
 from mesh.model.scopes import (
     ANY_LABEL,
@@ -69,7 +69,7 @@ def lookup_scopes(lookups: Lookups) -> Iterator[str]:
         if is_external(name):
             yield from (SERVICE_ENTRIES, WORKLOAD_ENTRIES)
         else:
-            yield from (MESH_WIDE,) if kind == "proxy-defaults" or name == ANY_HOST else service_scopes(name)
+            yield from (MESH_WIDE,) if kind in GENERAL_KINDS or name == ANY_HOST else service_scopes(name)
 
 
 def merge_entries(results: Iterable[Iterable[ConfigEntry]]) -> list[ConfigEntry]:

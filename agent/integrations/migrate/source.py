@@ -19,8 +19,8 @@ from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Body, Item, 
 from mesh.migrate.consul.json_array import array_objects
 from mesh.migrate.consul.snapshot import MALFORMED
 from mesh.model.acl import BUILTIN_POLICIES, GLOBAL_MANAGEMENT
-from mesh.model.config_entry import SERVICE_INTENTIONS
-from mesh.state.validation import CONFIG_KINDS
+from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS
+from mesh.state.validation import ENTRY_KINDS
 
 IsWanted = Callable[[str, int], bool]
 Permissions = tuple[int, ...]
@@ -281,7 +281,7 @@ def _entries(cluster: Cluster) -> Iterator[Item]:
     # An upgrade adds kinds. While the servers differ, any of them may become the leader.
     builds = {str(tags.get("build")) for tags in _server_tags(cluster)} if cluster.name == "Consul" else set()
     missing = cluster.missing_kinds.setdefault(builds.pop(), set()) if len(builds) == 1 else None
-    for kind in sorted((CONFIG_KINDS | _ENTERPRISE_KINDS) - {objects.DERIVED_ENTRY}):
+    for kind in sorted((ENTRY_KINDS | _ENTERPRISE_KINDS) - {objects.DERIVED_ENTRY, CLUSTER_DEFAULTS[0]}):
         yield from read_entries(cluster, kind, missing)
 
 

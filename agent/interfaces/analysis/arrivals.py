@@ -22,6 +22,7 @@ from mesh.model.remotes import Origin
 from mesh.model.workload_ports import workload_ports
 from mesh.names import ServiceRef, fold
 from mesh.proxy.sidecar_config import VIA
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.endpoints import endpoint_id
 from mesh.resources.names import labels_of
 from mesh.state import validation
@@ -190,5 +191,5 @@ def strictest_decision(arrivals: Sequence[tuple[str, Arrival]]) -> Arrival:
 def deciding_settings(service: str, row: ServiceHealth) -> object:
     """Return the parts of a sidecar's registration that its decisions depend on."""
     own, proxy = row.service, row.service.proxy
-    ports = (proxy.local_service_port, proxy.local_service_ports, str(proxy.config.get("protocol"))) if proxy else ()
+    ports = (proxy.local_service_port, proxy.local_service_ports, ProxySettings(proxy.config).protocol) if proxy else ()
     return labels_of(service, own.meta, own.tags).pairs, ports, str(workload_ports(proxy))

@@ -24,6 +24,7 @@ from mesh.proxy.description import describe_action, describe_extras, describe_ma
 from mesh.resources.istio.authorization import AccessPolicy, Callers
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.traffic.chain import Chain, compile_chain
+from mesh.traffic.effective import general_settings
 from mesh.traffic.external_hosts import display_name
 from mesh.traffic.route import Forward, SideTarget, WeightedTarget
 from mesh.traffic.service_resources import parse_service, service_label
@@ -144,7 +145,9 @@ def _describe_exports(config: EffectiveConfig) -> Iterator[str]:
 def _describe_mesh_wide(config: EffectiveConfig) -> Iterator[str]:
     for key in MESH_WIDE_KEYS:
         if entry := config.entries.get(key):
-            yield from (f"{name} {value}" for name, value in _settings(entry.body))
+            yield from (f"{name} {value}" for name, value in _settings({**entry.body, "Config": None}))
+    general = {key: one.value for key, one in general_settings(config.entries).items()}
+    yield from (f"{name} {value}" for name, value in _settings(general, "Config"))
     found = config.policies
     if found.access_log:
         settings = msgspec.to_builtins(found.access_log.value)

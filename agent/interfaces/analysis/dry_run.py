@@ -16,7 +16,7 @@ from mesh.authz.observed import Edge, ObservedListener
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import Service
-from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention, is_audit, split_source
 from mesh.model.workload_identity import declared_identity
 from mesh.model.workload_ports import workload_ports
@@ -25,7 +25,7 @@ from mesh.state.validation import intentions_of
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries
 from mesh.traffic.entries.security import ServiceIntentions
 
-_DEFAULTS_KINDS = ("service-defaults", "proxy-defaults")
+_DEFAULTS_KINDS = ("service-defaults", *GENERAL_KINDS)
 _EVALUATED_KINDS = (
     *_DEFAULTS_KINDS,
     SERVICE_INTENTIONS,

@@ -22,6 +22,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.names import ServiceRef, fold
 from mesh.proxy.sidecar_config import OutboundListener
+from mesh.proxy_settings import ProxySettings
 from mesh.resources.key_sources import key_sources
 from mesh.traffic.effective import Entries
 
@@ -65,7 +66,7 @@ async def admission(
     port: int,
 ) -> Admission:
     """Return the decision of a service's sidecar that has these labels, and whose application listens on `port`."""
-    proxy = Proxy(service, local_service_port=port, config={"protocol": "http" if is_http else "tcp"})
+    proxy = Proxy(service, local_service_port=port, config={ProxySettings.protocol.key: "http" if is_http else "tcp"})
     registered = Service(service, service, port=1, meta=dict(labels), proxy=proxy)
     config = ConfigCompiler().compile(entries)
     sidecar = InboundSidecar(service, registered, config=config, intentions=intentions, default_allow=default_allow)

@@ -5,8 +5,8 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from agent.cluster.gossip.security_tags import INTENTIONS_TAG
-from agent.cluster.gossip.servers import VERSION_TAG
+from agent.cluster.gossip.servers import is_below
+from mesh.agent_levels import LEVEL_0_2, LEVEL_0_3
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, TERMINATING_KIND, Proxy, Service, ServicePort
@@ -24,6 +24,7 @@ from mesh.model.ports import (
 from mesh.model.query import IndexedResult
 from mesh.model.tuples import unpacks_as
 from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.inbound import detects_protocol
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.resources.document import Document
@@ -37,7 +38,6 @@ from mesh.resources.names import (
     service_namespace,
 )
 from mesh.traffic.effective import Entries
-from mesh.traffic.fields import LenientTable
 
 MemberTags = Mapping[str, Mapping[str, str]]  # gossip tags by node name
 # `first` knows no resources. `earlier` knows them, but enforces less of them than `current`.
@@ -116,7 +116,7 @@ class Workloads:
                 port.name if len(proxy.local_service_ports) > 1 else "",
                 is_never_http(port),
                 is_tcp_by_name=is_tcp_only_by_name(port)
-                and with_defaults(proxy, self.config).config.get("protocol") != "tcp",
+                and ProxySettings(with_defaults(proxy, self.config).config).protocol != "tcp",
                 is_envoy=registered_owner(service) == "external",
             )
             for node, service, proxy in sidecars
@@ -153,7 +153,7 @@ def _declared_protocol(proxy: Proxy, port: ServicePort, config: EffectiveConfig,
     merged = with_defaults(proxy, config)
     if detects_protocol(merged, port):
         return AUTO
-    declared = LenientTable(merged.config).text("protocol")
+    declared = ProxySettings(merged.config).protocol
     declared = "" if declared.lower() == AUTO else declared
     if not declared and may_be_http(port):
         return "" if config.workload(proxy.destination_service_name, labels).must_verify_tokens else "tcp"
@@ -175,9 +175,8 @@ def _gateways(nodes: Sequence[NodeHealth], members: MemberTags, config: Effectiv
         for one in row.services:
             if one.kind in EDGE_KINDS:
                 labels = labels_of(one.service, one.meta, one.tags)
-                settings = with_defaults(
-                    replace(one.proxy or Proxy(), destination_service_name=one.service), config
-                ).config
+                proxy = replace(one.proxy or Proxy(), destination_service_name=one.service)
+                settings = ProxySettings(with_defaults(proxy, config).config)
                 yield Workload(
                     one.service,
                     node,
@@ -187,13 +186,11 @@ def _gateways(nodes: Sequence[NodeHealth], members: MemberTags, config: Effectiv
                     release_of(members.get(node)),
                     is_gateway=True,
                     is_envoy=registered_owner(one) == "external",
-                    is_proxied=bool(settings.get("trusted_proxies")),
-                    has_default_slashes="escaped_slashes" not in settings,
+                    is_proxied=bool(settings.trusted_proxies),
+                    has_default_slashes=ProxySettings.escaped_slashes not in settings,
                 )
 
 
 def release_of(tags: Mapping[str, str] | None) -> Release:
-    """Infer an agent's release from its gossip tags. A node that is not a member has no agent to report."""
-    if tags is None or INTENTIONS_TAG in tags:
-        return "current"
-    return "earlier" if VERSION_TAG in tags else "first"
+    """Return `first` for 0.1.0, `earlier` for 0.2.0, and `current` for later agents and for a node without one."""
+    return "first" if is_below(LEVEL_0_2, tags) else "earlier" if is_below(LEVEL_0_3, tags) else "current"

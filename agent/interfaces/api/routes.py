@@ -1,6 +1,6 @@
 """Assembly of an agent's HTTP API: creates each endpoint family with its dependencies."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from agent.common.rpc.calls import (
     ConfigureCaCall,
     EdgesGatherCall,
     EdgesGathered,
+    OlderAgentsCall,
     OperatorCall,
     PlacesCall,
     RemoveDatacenterCall,
@@ -25,6 +26,7 @@ from agent.common.rpc.calls import (
     StatusCall,
     UsageGatherCall,
 )
+from agent.common.rpc.failures import is_unknown_to_server
 from agent.common.telemetry.metrics import MergedMetrics, Metrics
 from agent.host.host import Host
 from agent.interfaces.analysis.gateway_state import GatewayReader
@@ -100,6 +102,8 @@ from agent.interfaces.api.service_mesh.resources import ResourcesApi
 from agent.server.server import ServerCluster
 from agent.system.runtime import Runtime
 from mesh.acl.usage import UsageRecord
+from mesh.agent_levels import LEVEL_0_4, OlderAgents
+from mesh.errors import MeshError
 from mesh.model.acl import Mode
 from mesh.traffic_metrics.report import MetricsRequest
 
@@ -228,6 +232,15 @@ class Api:
             return ()
         return (ServerDiagnostics(self._config.node_name, overload=self._cluster.overload.status()),)
 
+    async def _older_agents(self, datacenter: str) -> Sequence[OlderAgents]:
+        """Return the older agents that would receive an entry. With older servers, only gossip knows some."""
+        try:
+            return await self._cluster.backend.in_datacenter(datacenter).ask(OlderAgentsCall())
+        except MeshError as error:
+            if not is_unknown_to_server(error):
+                raise
+            return self._cluster.servers.older_agents() if datacenter == self._config.datacenter else ()
+
     def _state_routes(self, datacenter: str) -> tuple[Route, ...]:
         """Build the routes that are served from a datacenter's replicated state."""
         config, runtime, cache = self._config, self._runtime, self._cache
@@ -245,7 +258,7 @@ class Api:
             return backend.ask(EdgesGatherCall(0.0, service))
 
         gateways = GatewayReader(
-            datacenter, runtime.unix_time_s, lambda: is_own and bool(self._cluster.servers.older_agents)
+            datacenter, runtime.unix_time_s, lambda: is_own and self._cluster.servers.oldest_level < LEVEL_0_4
         )
         return (
             *self._acl_routes(backend, datacenter, mode),
@@ -286,6 +299,7 @@ class Api:
                 default_allow=default_allow,
                 members=members,
                 gateways=gateways,
+                older_agents=partial(self._older_agents, datacenter),
             ).routes(),
             *CanariesApi(backend, datacenter, runtime).routes(),
             *OwnersApi(backend, datacenter, runtime).routes(),

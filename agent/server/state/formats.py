@@ -1,10 +1,12 @@
 """A server's check of the Raft log format that a write needs, during an upgrade."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from agent.cluster.gossip.servers import ServerList
 from agent.cluster.state.backends.formats import live_server_levels, require_enforced_by_agents, require_known
+from agent.common.rpc.calls import OlderAgentsCall
 from agent.server.raft.driver import RaftDriver
+from mesh.agent_levels import OlderAgents
 from mesh.errors import NoLeader
 from mesh.model.command import Command
 from mesh.model.formats import LEVEL, level_of
@@ -13,10 +15,24 @@ from mesh.model.formats import LEVEL, level_of
 class ClusterFormats:
     """A server's check that all live servers and Raft peers support the log format version that a command needs."""
 
-    def __init__(self, servers: ServerList, raft: RaftDriver, in_force: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        servers: ServerList,
+        raft: RaftDriver,
+        in_force: Callable[[], int],
+        secondaries: Callable[[], Iterable[OlderAgents]] = tuple,
+    ) -> None:
+        self._secondaries = secondaries
         self._servers = servers
         self._raft = raft
         self.in_force = in_force
+
+    def older_agents(self) -> tuple[OlderAgents, ...]:
+        """Return the older agents that would receive an entry, here and in secondary datacenters."""
+        return (*self._servers.older_agents(), *self._secondaries())
+
+    async def answer(self, _: OlderAgentsCall) -> tuple[OlderAgents, ...]:
+        return self.older_agents()
 
     def levels(self) -> dict[str, int]:
         """Return, by server name, the newest Raft log format version that each live server or Raft peer supports.
@@ -36,7 +52,7 @@ class ClusterFormats:
         Otherwise return True if the cluster already uses the Raft log format that the command needs, and False if the
         leader has yet to switch to that format.
         """
-        require_enforced_by_agents(command, self._servers)
+        require_enforced_by_agents(command, self.older_agents)
         if self.in_force() == LEVEL:
             return True
         level = level_of(command)

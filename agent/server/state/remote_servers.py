@@ -1,7 +1,7 @@
 """The servers of remote datacenters, as known from the WAN pool, and RPC calls to them."""
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import trio
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, AclNewsCall, ApplyCall, ElsewhereCall, ReadCall
 from agent.common.telemetry import Metrics
 from agent.system.net.addresses import Address
+from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, OlderAgents
 from mesh.errors import DatacenterAway, OutcomeUnknown, UnknownDatacenter, Unreachable
 from mesh.gossip.events import GossipEvent, MemberEvent, MemberFailed
 from mesh.model.acl import AclSource
@@ -53,6 +54,20 @@ class RemoteServers:
     def datacenters(self) -> list[str]:
         """Return the remote datacenters that have a server which has not left."""
         return [name for name, servers in self._lists.items() if not all(one.left for one in servers.all())]
+
+    def older_agents(self) -> Iterator[OlderAgents]:
+        """Yield the oldest agents of each datacenter that may replicate this one's entries, if they are older.
+
+        Servers before 0.5.0 report nothing, and may have clients of the release before theirs.
+        """
+        for name in sorted(self.datacenters()):
+            servers = self._lists[name]
+            current = [one for one in servers.all() if one.alive] or [one for one in servers.all() if not one.left]
+            reported = min((one.oldest_level for one in current if one.oldest_level), default=0)
+            if not reported:
+                yield OlderAgents(level=min(servers.oldest_level, LEVEL_0_3), datacenter=name, is_assumed=True)
+            elif reported < AGENT_LEVEL:
+                yield OlderAgents(level=reported, datacenter=name)
 
     def of(self, datacenter: str) -> tuple[ServerMember, ...]:
         """Return the servers of one remote datacenter."""

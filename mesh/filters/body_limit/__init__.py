@@ -8,8 +8,9 @@ forwards them. The target of a request that exceeds it therefore never receives 
 from typing import Final
 
 from mesh.filters.checks import Location
+from mesh.proxy_settings import BODY_BYTES_MAX
 
-LIMIT_BYTES_MAX: Final = 2**60
+LIMIT_BYTES_MAX: Final = BODY_BYTES_MAX
 
 
 def check_body_limit(body_bytes_max: int, place: Location) -> None:

@@ -1,8 +1,8 @@
 """Compression of a gateway's responses."""
 
-from typing import Final, Literal
+from typing import Final
 
-Encoding = Literal["zstd", "gzip"]
+from mesh.proxy_settings import Encoding as Encoding
 
 ENCODINGS: Final[tuple[Encoding, ...]] = ("zstd", "gzip")  # the cheaper one first
 BODY_BYTES_MIN: Final = 256  # a smaller body would hardly shrink

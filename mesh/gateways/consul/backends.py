@@ -9,6 +9,7 @@ from mesh.effective.config import EffectiveConfig, changes
 from mesh.effective.recording import Lookups
 from mesh.errors import ConfigError
 from mesh.gateways.hostnames import ANY_HOST
+from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.destinations import is_local, remote_label, split_label
 from mesh.names import fold
 from mesh.traffic.chain import Chain, ChainTarget, compile_chain
@@ -37,7 +38,7 @@ class Backend:
     @property
     def depends_on(self) -> Iterator[str]:
         """The case-folded names of the services whose configuration the chain has read."""
-        yield from (name for kind, name in self.lookups.entries if kind != "proxy-defaults")
+        yield from (name for kind, name in self.lookups.entries if kind not in GENERAL_KINDS)
         yield from (name for name in self.lookups.services if name != ANY_HOST)  # mesh-wide, as proxy-defaults are
 
     def require(self, *, http: bool) -> None:

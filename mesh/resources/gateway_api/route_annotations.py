@@ -14,8 +14,7 @@ from mesh.traffic.route import Forward, RegexRewrite, RouteTable, Rule, VirtualH
 from mesh.traffic.validation import InvalidRoute, check_routes
 
 _BODY, _RATE, _REWRITE = "mesh/max-request-body", "mesh/client-rate-limit", "mesh/rewrite-path"
-LIMITS: Final = (_BODY, _RATE)
-OWN: Final = (*LIMITS, _REWRITE)
+OWN: Final = (_BODY, _RATE, _REWRITE)
 SUPPORTED: Final[Mapping[str, tuple[str, ...]]] = {kind: (*names, *OWN) for kind, names in linkerd.SUPPORTED.items()}
 
 _UNITS: Final = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}  # Kubernetes'

@@ -1,4 +1,4 @@
-"""The config entries with settings for proxies: service-defaults, proxy-defaults and mesh."""
+"""The config entries with settings for proxies: service-defaults, proxy-defaults, cluster-defaults and mesh."""
 
 from collections.abc import Mapping
 from typing import Annotated
@@ -159,6 +159,10 @@ class ProxyDefaults(Settings, frozen=True):
     access_logs: Always[Annotated[AccessLogs, "The access log settings"]]
     failover_policy: Annotated[FailoverPolicy, "Stored, but has no effect"]
     prioritize_by_locality: Annotated[LocalityPriority, "Consul Enterprise's locality-aware routing setting"]
+
+
+class ClusterDefaults(Settings, frozen=True):  # positional: `Settings.missing` builds every kind
+    config: Always[Annotated[Mapping[str, object], "The proxy settings that apply unless proxy-defaults has others"]]
 
 
 class MeshTransparentMode(Settings, frozen=True):

@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import PIN_TAG, VERSION_TAG
+from agent.cluster.gossip.servers import LEVEL_TAG, PIN_TAG
 from agent.common.rpc.calls import AgentTlsCall, DiagnosticsCall, EdgesGatherCall, ProxyStatusCall, RevokeAgent
 from agent.host.workers.edges import EdgeReporter
 from agent.server.diagnostics import Diagnostics
@@ -139,8 +139,8 @@ async def test_an_earlier_release_makes_no_agent_stale(older):
         await until(lambda: not server.cluster.subscriptions.stream_ages_s())
         if older == "client":  # it has no subscriptions
             gossip = client.cluster.gossip
-            gossip.set_tags({**gossip.local_member().tags, VERSION_TAG: "0.2.0"})
-            await until(lambda: any(one.tags[VERSION_TAG] == "0.2.0" for one in server.cluster.gossip.members()))
+            gossip.set_tags({**gossip.local_member().tags, LEVEL_TAG: "6"})
+            await until(lambda: any(one.tags[LEVEL_TAG] == "6" for one in server.cluster.gossip.members()))
         else:  # it ignores the field that asks for its streams
             diagnostics: Diagnostics = server.backend._handlers[DiagnosticsCall].by.__self__
             server.backend.answer(DiagnosticsCall, lambda call: diagnostics.answer(replace(call, with_streams=False)))

@@ -35,14 +35,14 @@ from mesh.model.transaction import CheckOperation, KvOperation, NodeOperation, S
 from mesh.names import parse_spiffe_id
 from mesh.state import queries
 from mesh.state.store import Store
-from mesh.state.validation import CONFIG_KINDS
+from mesh.state.validation import ENTRY_KINDS
 from tests.support.state.acl_states import DB, PROXY, WEB, may, read, rights, store_with
 
 
 def test_every_command_query_and_kind_has_its_rule():
     assert set(get_args(Command)) == commands.RULED
     assert set(get_args(Query)) == results.RULED
-    assert {*CONFIG_KINDS, RESOURCE} == set(entries._READ)
+    assert {*ENTRY_KINDS, RESOURCE} == set(entries._READ)
 
 
 def test_taking_another_services_id_needs_permission_on_both():
@@ -190,13 +190,13 @@ KINDS = {
         {"intention:read:*", "intention:write:*", "service:read:*", "service:write:*"},
         {"intention:write:*"},
     ),
-    **dict.fromkeys(("proxy-defaults", "mesh"), FOR_ALL),
+    **dict.fromkeys(("proxy-defaults", "cluster-defaults", "mesh"), FOR_ALL),
     **dict.fromkeys(("ingress-gateway", "terminating-gateway", "api-gateway", "bound-api-gateway"), GATEWAYS),
     "jwt-provider": ({"service:write:*", *MESHS_OWN[0]}, MESHS_OWN[1]),
 }
 
 
-@pytest.mark.parametrize("kind", sorted({*CONFIG_KINDS, RESOURCE}))
+@pytest.mark.parametrize("kind", sorted({*ENTRY_KINDS, RESOURCE}))
 def test_each_kind_of_entry_needs_exactly_the_documented_permissions(kind):
     readers, writers = KINDS.get(kind, MESHS_OWN)
     for word in ONE_RIGHT:

@@ -3,55 +3,28 @@
 Each server advertises a format level: the newest version of the Raft log format that it supports.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from agent.cluster.gossip.servers import ServerList
-from mesh.errors import Refused, TooNew
-from mesh.filters.ext_authz import CONSUL_EXTENSION
-from mesh.filters.ext_authz.consul import has_extension
+from mesh.agent_levels import OlderAgents
+from mesh.errors import TooNew
 from mesh.model.command import Command, ConfigEntrySet, EntriesApply
-from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.formats import LEVEL, level_of
 from mesh.model.packed_entries import written_by
-from mesh.resources.gateway_api.route_annotations import LIMITS
-from mesh.traffic.effective import PROXY_DEFAULTS
-from mesh.traffic.fields import LenientTable
-
-_BODY_LIMIT = "max_request_body_bytes"
+from mesh.proxyconfig.restrictions import require_enforced
 
 
 def require_supported_by_live_servers(command: Command, servers: ServerList) -> None:
     """Raise TooNew if a live server runs a version that is too old to apply every part of the command."""
-    require_enforced_by_agents(command, servers)
+    require_enforced_by_agents(command, servers.older_agents)
     if any(server.formats < LEVEL for server in servers.all()):
         require_known(level_of(command), live_server_levels(servers))
 
 
-def require_enforced_by_agents(command: Command, servers: ServerList) -> None:
-    """Raise Refused if the command stores a restriction that an agent of the datacenter would ignore.
-
-    TooNew would hold back all other resources of a Kubernetes cluster until its last agent is upgraded.
-    """
-    if not servers.older_agents or not isinstance(command, ConfigEntrySet | EntriesApply):
-        return
-    for entry in written_by(command) if isinstance(command, EntriesApply) else (command.entry,):
-        if names := " and ".join(_new_restrictions(entry)):
-            first, count = min(servers.older_agents), len(servers.older_agents)
-            raise Refused(
-                f"{entry.kind} {entry.name}: agents before 0.4.0 would not enforce {names}; upgrade {first}"
-                f"{f' and {count - 1} more' * (count > 1)} (or `mesh force-leave` an agent that is permanently down), "
-                "then try again"
-            )
-
-
-def _new_restrictions(entry: ConfigEntry) -> Iterator[str]:
-    body = LenientTable(entry.body)
-    if entry.kind == RESOURCE:
-        yield from (name for name in LIMITS if name in body.table("annotations"))
-    elif entry.key == PROXY_DEFAULTS and body.table("Config").plain().get(_BODY_LIMIT):
-        yield _BODY_LIMIT
-    if has_extension(entry):
-        yield CONSUL_EXTENSION
+def require_enforced_by_agents(command: Command, older: Callable[[], Sequence[OlderAgents]]) -> None:
+    """Raise Refused if the command stores a restriction that one of the older agents would ignore."""
+    if isinstance(command, ConfigEntrySet | EntriesApply) and (agents := older()):
+        require_enforced(written_by(command) if isinstance(command, EntriesApply) else (command.entry,), agents)
 
 
 def require_known(level: int, levels: Mapping[str, int]) -> None:

@@ -5,19 +5,21 @@ from typing import Any
 
 import msgspec
 
+from agent.cluster.gossip.servers import is_below
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
-from agent.interfaces.analysis.checks.upgrades import is_before_0_4
 from agent.interfaces.analysis.traffic_metrics import Traffic
 from agent.interfaces.analysis.workloads import MemberTags, Workloads
-from mesh.model.config_entry import ConfigEntry
+from mesh.agent_levels import LEVEL_0_4
+from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.ports import AUTO
 from mesh.names import fold
-from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
-from mesh.traffic.fields import LenientTable
+from mesh.proxy_settings import ProxySettings
+from mesh.traffic.effective import general_config
+from mesh.traffic.entries.defaults import ServiceDefaults
 
 
 class Defaults(msgspec.Struct, rename="pascal", frozen=True):
-    """A service-defaults or proxy-defaults entry, as the API returns it."""
+    """An entry with defaults for proxies, as the API returns it."""
 
     name: str
     protocol: str = ""
@@ -26,7 +28,7 @@ class Defaults(msgspec.Struct, rename="pascal", frozen=True):
 
 def suggest_detection(traffic: Traffic, defaults: Sequence[Defaults]) -> Iterator[Finding]:
     """Suggest `auto` if the cluster has no default protocol, and relays calls to services that declare none."""
-    if any((one.config or {}).get("protocol") for one in defaults):
+    if any(ProxySettings(one.config).protocol for one in defaults):
         return
     declared = {fold(one.name) for one in defaults if one.protocol}
     relayed = {one.destination for one in traffic.edges if one.protocol == "tcp"}
@@ -37,15 +39,16 @@ def suggest_detection(traffic: Traffic, defaults: Sequence[Defaults]) -> Iterato
 
 
 def declared_protocol(entry: ConfigEntry) -> str:
-    """Return the protocol that a proxy-defaults or service-defaults entry sets, or ""."""
-    if entry.kind == "proxy-defaults":
-        return LenientTable(ProxyDefaults.of(entry).config).text("protocol").lower()
+    """Return the protocol that an entry with defaults for proxies sets, or ""."""
+    if entry.kind in GENERAL_KINDS:
+        return ProxySettings(general_config(entry)).protocol.lower()
     return ServiceDefaults.of(entry).protocol.lower() if entry.kind == "service-defaults" else ""
 
 
-def ended_detection(stored: ConfigEntry | None, proposed: ConfigEntry) -> Iterator[Finding]:
-    """Report a proxy-defaults entry that replaces the protocol `auto` by omitting it."""
-    if stored is not None and declared_protocol(stored) == AUTO and not declared_protocol(proposed):
+def ended_detection(stored: Sequence[ConfigEntry], proposed: ConfigEntry) -> Iterator[Finding]:
+    """Report a proxy-defaults entry that ends `auto` by omitting it. `stored` are the entries of GENERAL_KINDS."""
+    before = {one.kind: declared_protocol(one) for one in stored}
+    if before.pop(proposed.kind, "") == AUTO and not any(before.values()) and not declared_protocol(proposed):
         text = "it sets no protocol, so the default changes from auto to tcp"
         yield config_finding("no-detection", "proxy-defaults global", text, 'to keep it, set Config.protocol = "auto"')
 
@@ -54,7 +57,7 @@ def undetected_protocols(workloads: Workloads, members: MemberTags) -> Iterator[
     """Report the older agents that have sidecars or gateways, if any service has the protocol `auto`."""
     if not (services := {one.service for one in workloads.all if one.protocol == AUTO}):
         return
-    if older := {one.node for one in workloads.all if is_before_0_4(one.node, members)}:
+    if older := {one.node for one in workloads.all if is_below(LEVEL_0_4, members.get(one.node))}:
         text = (
             f"the older agent on {list_names(older)} treats the protocol of {list_names(services)} as tcp: it applies "
             "no HTTP routes, and denies the calls that need HTTP conditions"

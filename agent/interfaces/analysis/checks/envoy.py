@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from agent.cluster.gossip.servers import ENVOY_TAG
+from agent.cluster.gossip.servers import ENVOY_TAG, is_below
 from agent.common.definitions.resources import name_of
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
-from agent.interfaces.analysis.checks.upgrades import is_before_0_4
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
+from mesh.agent_levels import LEVEL_0_4
 from mesh.authz.rules import SourceRule, source_rules
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, Refused
@@ -29,7 +29,7 @@ def has_conditions(entry: ConfigEntry) -> bool:
 
 def may_have_envoy(workloads: Workloads, members: MemberTags) -> bool:
     """Return False if the datacenter is known to have no Envoy. The members of a remote one are unknown."""
-    is_tagged = any(ENVOY_TAG in tags or is_before_0_4(node, members) for node, tags in members.items())
+    is_tagged = any(ENVOY_TAG in tags or is_below(LEVEL_0_4, tags) for tags in members.values())
     return is_tagged or not members or any(one.is_envoy for one in workloads.all)
 
 

@@ -5,10 +5,11 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from agent.cluster.gossip.servers import is_below
 from agent.common.definitions.resources import name_of
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
-from agent.interfaces.analysis.checks.upgrades import is_before_0_4
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
+from mesh.agent_levels import LEVEL_0_4
 from mesh.authz.connections import callable_services
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
@@ -45,10 +46,9 @@ def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads, memb
     for entry in filter(asks_provider, entries):
         subject = name_of(entry.kind, entry.name)
         if entry.kind == RESOURCE:
-            selected, effect = _of_resource(document_of(entry), workloads)
+            yield from _older_agents(subject, *_of_resource(document_of(entry), workloads), members)
         else:
             selected = _extended(entry, workloads)
-            effect = f"ignores {CONSUL_EXTENSION}, and allows requests unchecked"
             if closed := {one.name for one in selected if one.protocol and not may_carry_http(one.protocol)}:
                 text = (
                     f"the protocol of {list_names(closed)} is not http, so {CONSUL_EXTENSION} denies every connection"
@@ -58,11 +58,14 @@ def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads, memb
                 text = f"{CONSUL_EXTENSION} has no effect on {entry.name}, because its ProxyType selects other proxies"
                 kind = "api-gateway" if named[0].is_gateway else "connect-proxy"
                 yield config_finding("no-workload", subject, text, f"set ProxyType to {kind}")
-        older = [one for one in selected if is_before_0_4(one.node, members)]
-        for is_first, text in ((True, "ignores it, and allows requests unchecked"), (False, effect)):
-            if hosts := {f"{one.node} ({one.service})" for one in older if (one.release == "first") == is_first}:
-                text = f"the older agent on {list_names(hosts)} {text}"
-                yield config_finding("older-agent", subject, text, "upgrade the agent")
+
+
+def _older_agents(subject: str, selected: Sequence[Workload], effect: str, members: MemberTags) -> Iterator[Finding]:
+    older = [one for one in selected if is_below(LEVEL_0_4, members.get(one.node))]
+    for is_first, text in ((True, "ignores it, and allows requests unchecked"), (False, effect)):
+        if hosts := {f"{one.node} ({one.service})" for one in older if (one.release == "first") == is_first}:
+            text = f"the older agent on {list_names(hosts)} {text}"
+            yield config_finding("older-agent", subject, text, "upgrade the agent")
 
 
 def _of_resource(document: Document, workloads: Workloads) -> tuple[Sequence[Workload], str]:

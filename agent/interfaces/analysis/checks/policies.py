@@ -7,6 +7,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from agent.cluster.gossip.servers import is_below
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
@@ -25,22 +26,20 @@ from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
 from agent.interfaces.analysis.checks.ingress import denied_backends, is_ingress
 from agent.interfaces.analysis.checks.login import has_login_claims, may_need_login, unusable_logins
 from agent.interfaces.analysis.checks.upgrades import (
-    ignored_addresses,
-    is_before_0_4,
-    limits_addresses,
-    pending_limits,
+    unenforced_restrictions,
     upgrade_problems,
 )
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
+from mesh.agent_levels import LEVEL_0_4
 from mesh.authz.dry_run import replace_intentions
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, Refused
-from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.ports import AUTO
-from mesh.model.query import GetConfigEntry, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
+from mesh.model.query import ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
 from mesh.names import fold
 from mesh.resources.document import UNREADABLE, Document, document_of
 from mesh.resources.istio.admission import has_mesh_wide_selector
@@ -59,7 +58,7 @@ from mesh.state.validation import intentions_of
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, may_carry_http
 from mesh.traffic.graph import by_name
 
-DEFAULTS_KINDS = ("service-defaults", "proxy-defaults")  # the config entries that declare protocols
+DEFAULTS_KINDS = ("service-defaults", *GENERAL_KINDS)  # the config entries that declare protocols
 _OTHER_KINDS = ("rate-limit", "api-gateway")  # they have notices, and `stored_entries` does not read them
 _Sources = Mapping[str, set[str]]  # by destination; all names are folded
 _SCHEMAS = {kind.name: kind.spec for kind in KINDS}
@@ -80,7 +79,7 @@ class PolicyChecks:
         resources = tuple(resources)
         conditional = list(filter(has_conditions, resources))
         checked = [one for one in resources if one.kind == RESOURCE and one.name.split("/")[0] in SELECTING_KINDS]
-        has_others = any(limits_addresses(one) or _calls_services(one) or may_need_login(one) for one in resources)
+        has_others = any(_calls_services(one) or may_need_login(one) for one in resources)
         if not (checked or conditional or has_others):
             return ()
         proposed = tuple(proposed)
@@ -91,7 +90,6 @@ class PolicyChecks:
         notes = (note for one in conditional if has_envoy for note in envoy_notes(one, workloads))
         inputs = await self._provider_inputs(backend, resources, proposed, options)
         ignored = chain(
-            ignored_addresses(resources, workloads, members),
             unasked_providers(resources, workloads, members),
             unusable_providers(resources, workloads, inputs),
             unusable_logins(resources, workloads, reads_definitions=inputs.reads_definitions, assumes_envoy=has_envoy),
@@ -117,9 +115,8 @@ class PolicyChecks:
             lambda: (
                 *_check_resources(resources, workloads, sources),
                 *_check_intentions(intentions, workloads),
-                *pending_limits(stored, workloads, members),
+                *unenforced_restrictions(stored.values(), workloads, members),
                 *undetected_protocols(workloads, members),
-                *ignored_addresses(stored.values(), workloads, members),
                 *unasked_providers(stored.values(), workloads, members),
                 *unusable_providers(stored.values(), workloads, inputs),
                 *denied_backends(stored.values(), workloads, inputs),
@@ -147,10 +144,11 @@ class PolicyChecks:
         """Return the findings about entries that end protocol detection, or begin it while older agents run."""
         found: list[Finding] = []
         for entry in (one for one in proposed if one.key == PROXY_DEFAULTS):
-            found += ended_detection((await backend.read(GetConfigEntry(*entry.key), ReadOptions())).value, entry)
+            results = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in GENERAL_KINDS]
+            found += ended_detection([one for result in results for one in result.value], entry)
         members = self._members()
         if any(declared_protocol(one) == AUTO for one in proposed) and any(
-            is_before_0_4(one, members) for one in members
+            is_below(LEVEL_0_4, members.get(one)) for one in members
         ):
             found += undetected_protocols((await self._read(backend, tuple(proposed), ReadOptions()))[1], members)
         return found

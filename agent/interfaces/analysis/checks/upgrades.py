@@ -1,80 +1,48 @@
 """Findings about what an earlier release stored, and this release reads or validates differently."""
 
 from collections.abc import Iterable, Iterator
+from itertools import product
 
-from agent.cluster.gossip.servers import predates_0_4
+from agent.cluster.gossip.servers import agent_level
 from agent.common.config.documents import read_yaml
-from agent.common.definitions.resources import read_resources
+from agent.common.definitions.resources import name_of, read_resources
 from agent.common.parsing.yaml_limits import MisplacedYaml
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
 from agent.interfaces.analysis.workloads import MemberTags, Workloads
+from mesh.agent_levels import AGENT_LEVEL
 from mesh.causes import Cause, as_caused
-from mesh.effective.workload import MESH_ENTRY
 from mesh.errors import ConfigError
-from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
+from mesh.proxyconfig.restrictions import ignored_restrictions
 from mesh.resources.document import Document, document_of
 from mesh.resources.gateway_api.parents import gateway_parents
 from mesh.resources.istio.service_entry_caveats import mtls_note
 from mesh.resources.review import review
 from mesh.resources.validity import dropped_fields
-from mesh.traffic.edge import TlsOptions
-from mesh.traffic.effective import Entries
-from mesh.traffic.entries.defaults import MeshEntry, ServiceDefaults
-from mesh.traffic.entries.gateways import TerminatingEntry
 from mesh.traffic.fields import Table
-from mesh.traffic.mesh_tls import mesh_tls_of
 
 _OUTDATED = "outdated-resource"
 _CORRECT = "correct it and apply it again"
 
 
-def pending_limits(stored: Entries, workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
-    """Yield the TLS and header limits that agents still ignore, and that can cut clients once those are upgraded."""
-    nodes: dict[str, set[str]] = {}
-    for one in workloads.all:
-        if is_before_0_4(one.node, members):
-            nodes.setdefault(fold(one.service), set()).add(one.node)
-    tls = mesh_tls_of(MeshEntry.of(stored.get(MESH_ENTRY)))
-    if nodes and (tls.incoming, tls.outgoing) != (TlsOptions(), TlsOptions()):
-        native = f", such as the Connect-native {list_names(workloads.native)}," if workloads.native else ""
-        text = (
-            f"TLS takes effect when you upgrade {list_names(set[str]().union(*nodes.values()))}. Clients and servers "
-            f"that are not proxies of this cluster{native} then need one of its versions and cipher suites"
-        )
-        yield config_finding("changed-meaning", "mesh mesh", text, "check those clients, or remove the setting")
-    for service, older in sorted(nodes.items()):
-        limit_kb = ServiceDefaults.of(stored.get(("service-defaults", service))).max_request_headers_kb
-        if 0 < limit_kb * 1024 < HEAD_BYTES_MAX:
-            text = (
-                f"MaxRequestHeadersKB takes effect when you upgrade {list_names(older)}. Requests with more than "
-                f"{limit_kb} KiB of headers then get 431"
-            )
-            yield config_finding(
-                "changed-meaning", f"service-defaults {service}", text, "check its callers, or raise the limit"
-            )
-
-
-def is_before_0_4(node: str, members: MemberTags) -> bool:
-    """Return whether a node's agent is of a release that ignores these limits, and has no external authorization."""
-    return node in members and predates_0_4(members[node])
-
-
-def limits_addresses(entry: ConfigEntry) -> bool:
-    """Return whether a config entry is a terminating gateway's, and has `AllowedAddresses`."""
-    return entry.kind == TERMINATING_KIND and any(one.allowed_addresses for one in TerminatingEntry.of(entry).services)
-
-
-def ignored_addresses(entries: Iterable[ConfigEntry], workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
-    """Yield the terminating gateways with `AllowedAddresses` that run on agents which ignore them."""
-    for entry in filter(limits_addresses, entries):
-        nodes = (node for node, name in workloads.terminating if name == fold(entry.name))
-        if older := {node for node in nodes if is_before_0_4(node, members)}:
-            text = f"the older agent on {list_names(older)} ignores AllowedAddresses, and connects to any address"
-            advice = "upgrade the agent, or stop the gateway there"
-            yield config_finding("older-agent", f"{entry.kind} {entry.name}", text, advice)
+def unenforced_restrictions(
+    entries: Iterable[ConfigEntry], workloads: Workloads, members: MemberTags
+) -> Iterator[Finding]:
+    """Yield the stored restrictions that older agents ignore. They can cut clients once those are upgraded."""
+    older: dict[int, dict[str, set[str]]] = {}  # by level and service, the nodes with its proxies
+    for node, service in (*((one.node, fold(one.service)) for one in workloads.all), *workloads.terminating):
+        if (level := agent_level(members.get(node, {})) or AGENT_LEVEL) < AGENT_LEVEL:
+            older.setdefault(level, {}).setdefault(service, set()).add(node)
+    for entry, level in product(entries, sorted(older)):
+        if ignored := ignored_restrictions(entry, level):
+            is_for_one = entry.kind in ("service-defaults", TERMINATING_KIND)
+            nodes = older[level].get(fold(entry.name)) if is_for_one else set[str]().union(*older[level].values())
+            if nodes:
+                text = f"the older agent on {list_names(nodes)} ignores {' and '.join(ignored)}"
+                advice = "check that the callers comply, then upgrade the agent"
+                yield config_finding("older-agent", name_of(entry.kind, entry.name), text, advice)
 
 
 def upgrade_problems(document: Document) -> Iterator[tuple[str, str, str]]:

@@ -23,6 +23,7 @@ from agent.system.slices import run_sliced
 from mesh.authz import authorize
 from mesh.errors import InvalidRequest
 from mesh.model.check import CheckStatus, NodeHealth, ServiceHealth, worst_status
+from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.query import IndexedResult, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions, of_peer
 from mesh.model.slices import Sliced, visit_in_steps
@@ -207,7 +208,7 @@ class InternalUiApi(StateFamily):
             raise InvalidRequest("Missing service kind")
         if request.params.get("kind") not in _TOPOLOGY_KINDS:
             raise InvalidRequest(f'Unsupported service kind "{request.params.get("kind")}"')
-        kinds = ListConfigEntries("service-defaults"), ListConfigEntries("proxy-defaults"), *GATEWAY_ENTRIES
+        kinds = *map(ListConfigEntries, ("service-defaults", *GENERAL_KINDS)), *GATEWAY_ENTRIES
         options = await self._when_any_changed(request, (ListNodeHealth(), ListIntentions(), *kinds))
         nodes = await self._backend(request).read(ListNodeHealth(), options)
         rules = await self._backend(request).read(ListIntentions(), options)

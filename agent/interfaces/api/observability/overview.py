@@ -26,7 +26,7 @@ from mesh.errors import MeshError
 from mesh.model.acl import Mode
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.change import Journal
-from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, ConfigEntry
 from mesh.model.query import GetAclMode, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
 from mesh.model.summary import ServiceSummary
 from mesh.names import fold
@@ -36,7 +36,7 @@ from mesh.traffic.graph import by_name, protocol_of
 from mesh.traffic.service_resources import service_label
 
 ROWS_KEPT = 4096
-_PROTOCOLS = tuple(map(ListConfigEntries, ("service-defaults", "proxy-defaults", RESOURCE)))
+_PROTOCOLS = tuple(map(ListConfigEntries, ("service-defaults", *GENERAL_KINDS, RESOURCE)))
 
 
 class ServiceVersion(TypedDict):

@@ -44,7 +44,7 @@ from mesh.model.kubernetes_services import is_declaration
 from mesh.model.ownership import require_local
 from mesh.model.private_keys import same_contents
 from mesh.model.query import GetConfigEntry, ListConfigEntries, ReadOptions
-from mesh.state.validation import CONFIG_KINDS, intentions_of
+from mesh.state.validation import ENTRY_KINDS, intentions_of
 from mesh.traffic.effective import Entries
 from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
 from mesh.traffic.graph import by_name
@@ -130,7 +130,7 @@ class ConfigApi(StateFamily):
         answer=list[EntryName],
     )
     async def _names(self, request: ApiRequest) -> ApiResponse:
-        queries = [ListConfigEntries(kind) for kind in (*sorted(CONFIG_KINDS), RESOURCE)]
+        queries = [ListConfigEntries(kind) for kind in (*sorted(ENTRY_KINDS), RESOURCE)]
         options = await self._when_any_changed(request, queries)
         results = [await self._backend(request).read(query, options) for query in queries]
         found: list[EntryName] = [
@@ -228,7 +228,7 @@ def _is_current(entry: ConfigEntry | None, cas_index: int | None) -> bool:
 
 def _kind(request: ApiRequest) -> str:
     kind = request.capture("kind", "Must provide a kind")
-    if kind not in CONFIG_KINDS:
+    if kind not in ENTRY_KINDS:
         raise Refused(f"invalid config entry kind: {kind}", code=Code.UNKNOWN_KIND)
     return kind
 

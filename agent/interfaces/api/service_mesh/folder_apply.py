@@ -14,7 +14,7 @@ from mesh.errors import InvalidRequest
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.folders import NOT_CREATED, folder_of, has_other_sources, marked
 from mesh.model.ownership import owner_of
-from mesh.state.validation import CONFIG_KINDS
+from mesh.state.validation import ENTRY_KINDS
 
 _ID: Final = re.compile(r"[A-Za-z0-9._-]{0,320}")  # may end with a namespace
 _OTHER_SOURCES: Final = "its intentions were changed outside this folder; delete it with `mesh delete` if it is unused"
@@ -49,7 +49,7 @@ class FolderApply(NamedTuple):
 
     async def removed(self, backend: Backend, wanted: Iterable[Accepted]) -> list[Accepted]:
         """Return the folder's entries that are not in `wanted`. One that must be kept has a note with the reason."""
-        stored = await stored_by_name(backend, (*sorted(CONFIG_KINDS), RESOURCE) if self.prunes else ())
+        stored = await stored_by_name(backend, (*sorted(ENTRY_KINDS), RESOURCE) if self.prunes else ())
         keys = {one.entry.key for one in wanted}
         return [
             Accepted(entry, (_OTHER_SOURCES,) if has_other_sources(entry) else ())

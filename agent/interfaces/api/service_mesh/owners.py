@@ -24,14 +24,14 @@ from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.ownership import OWNER_KEY, owner_of, require_owner
 from mesh.model.query import ListConfigEntries
 from mesh.resources.document import document_of
-from mesh.state.validation import CONFIG_KINDS
+from mesh.state.validation import ENTRY_KINDS
 
 Result = Literal["applied", "invalid", "conflict", "owned", "postponed"]
 
 CHANGES_MAX: Final = 2000
 SEARCH_S: Final = 10.0  # finding the conflicts in a batch stops after this time, and the rest is postponed
 _OWNER: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9/._-]{0,127}")
-_QUERIES: Final = tuple(ListConfigEntries(kind) for kind in (*sorted(CONFIG_KINDS), RESOURCE))
+_QUERIES: Final = tuple(ListConfigEntries(kind) for kind in (*sorted(ENTRY_KINDS), RESOURCE))
 
 
 class OwnedEntry(TypedDict):
@@ -176,7 +176,7 @@ def _parse_changes(body: bytes, owner: str) -> list[_Change | str]:
 
 def _change(position: int, given: OwnedChange, owner: str) -> _Change | str:
     named = ConfigEntry(given.kind, given.name)
-    if given.kind != RESOURCE and given.kind not in CONFIG_KINDS:
+    if given.kind != RESOURCE and given.kind not in ENTRY_KINDS:
         raise InvalidRequest(f"invalid config entry kind: {given.kind[:64]}", code=Code.UNKNOWN_KIND)
     if given.manifest is None:
         return _Change(position, named, is_deletion=True)

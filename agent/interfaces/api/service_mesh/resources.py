@@ -1,6 +1,6 @@
 """/v1/resources: batches of Istio resources, Gateway API resources and config entries."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Final, Literal, NotRequired, TypeAlias, TypedDict
 
@@ -53,6 +53,7 @@ from agent.interfaces.api.service_mesh.resource_writes import (
 )
 from agent.system.runtime import Runtime
 from mesh.acl.entries import require_write
+from mesh.agent_levels import OlderAgents
 from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import Code, InvalidRequest, NotFound, PermissionDenied, Position, Refused
 from mesh.gateways.acme.orders import is_internal
@@ -66,6 +67,7 @@ from mesh.model.ownership import owner_of, require_local, require_owner
 from mesh.model.private_keys import same_contents
 from mesh.model.query import GetConfigEntry, ListConfigEntries, ReadOptions
 from mesh.names import fold, qualified_name
+from mesh.proxyconfig.restrictions import require_enforced
 from mesh.resources.document import Document, document_of
 from mesh.resources.ingress.schemas import INGRESS
 
@@ -180,6 +182,7 @@ class ResourcesApi(StateFamily):
         default_allow: DefaultAllow,
         members: Callable[[], MemberTags] = dict,
         gateways: GatewayReader | None = None,
+        older_agents: Callable[[], Awaitable[Sequence[OlderAgents]]] | None = None,
     ) -> None:
         """Create the endpoints.
 
@@ -189,6 +192,7 @@ class ResourcesApi(StateFamily):
         super().__init__(backend, datacenter)
         self._gather = gather
         self._members = members
+        self._older_agents = older_agents
         self._gateways = gateways or GatewayReader(datacenter, runtime.unix_time_s)
         self._checks = PolicyChecks(members, default_allow=default_allow)
         self._runtime = runtime
@@ -231,6 +235,8 @@ class ResourcesApi(StateFamily):
         except Refused as error:
             raise _conflict_error(error, changes) from error
         written, deleted = _written_entries(changes), _deleted_keys(changes)
+        if written and request.params.flag("dry-run") and self._older_agents is not None:
+            require_enforced(written, await self._older_agents())
         subsets = await undefined_subsets(self._backend(request), written)
         route_notes = await self._route_notes(request, written)
         kept = [accepted.entry for accepted, change in changes if change not in ("skipped", "deleted")]

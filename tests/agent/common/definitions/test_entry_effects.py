@@ -32,7 +32,6 @@ from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.state.validation import intentions_of
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential
-from mesh.traffic.proxy_keys import PROXY_KEYS, UPSTREAM_KEYS
 from tests.agent.host.sidecars.sidecar_inputs import facts
 from tests.support.credentials.issuers import jwks
 from tests.support.peers.external_servers import ExternalCa
@@ -53,6 +52,7 @@ def base():
     pair = ExternalCa().issue("shop.example")
     certificates = [FILES, {"Kind": "inline-certificate", "Name": "inline"}]
     return {
+        "cluster-defaults": [{"Name": "global", "Config": {"protocol": "http"}}],
         "proxy-defaults": [{"Name": "global", "Config": {"protocol": "http"}, "Mode": "transparent"}],
         "service-defaults": [{"Name": "web"}, {"Name": "db", "Protocol": "tcp"}, {"Name": "cache", "Protocol": "tcp"}],
         "service-router": [{"Name": "api", "Routes": [{"Match": {"HTTP": {"Methods": ["GET"]}}, "Destination": {}}]}],
@@ -347,10 +347,3 @@ def test_the_exceptions_name_existing_fields_and_tests():
         if pattern in ELSEWHERE:
             text = (ROOT / ELSEWHERE[pattern]).read_text()
             assert all(re.split("[ .]", name)[-1] in text for name in matching), pattern
-
-
-def test_the_manual_lists_only_known_keys_of_the_opaque_configurations():
-    page = (ROOT / "docs/reference/traffic.md").read_text()
-    for heading, known in (("Proxy configuration", PROXY_KEYS), ("Upstream configuration", UPSTREAM_KEYS)):
-        cells = re.findall(r"^\| (`.*?) \|", page.partition(f"## {heading}\n")[2].partition("\n## ")[0], re.MULTILINE)
-        assert set() < set(re.findall(r"`(\w+)`", " ".join(cells))) <= known

@@ -96,7 +96,7 @@ async def test_an_invalid_limit_is_reported(autojump_clock, mesh):
     async with running(Agent(mesh, WEB, web, usage=ServiceUsage())) as agent:
         await settle()
         assert [one.reason for one in agent.manager.problems()] == [
-            "preload_services must be a number from 0 to 1024; using 20"
+            "preload_services must be a number from 0 to 1024; using the default"
         ]
 
 

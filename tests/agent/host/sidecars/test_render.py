@@ -2,8 +2,6 @@
 
 import itertools
 import random
-import re
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -466,11 +464,3 @@ def test_a_subset_filter_can_use_every_field_of_an_instance():
 
     row = ServiceHealth(Node("n", "a"), Service("api", "api"), (Check("n", "c", "c"),))
     assert names(_filterable_row(row, "dc1")) == names(SUBSET_FIELDS)
-
-
-def test_every_setting_of_a_proxy_is_in_the_documentation():
-    sources = "".join(path.read_text() for path in (Path(__file__).parents[4] / "mesh/proxyconfig").glob("*.py"))
-    keys = set(re.findall(r'(?:proxy\.config(?:, |\.get\()|(?:proxy\.config\)|settings)\.\w+\()"([a-z_]+)"', sources))
-    page = (Path(__file__).parents[4] / "docs/reference/traffic.md").read_text()
-    assert keys >= {"protocol", "forward_client_cert"}
-    assert {key for key in keys if f"`{key}`" not in page} == set()

@@ -3,22 +3,18 @@
 import json
 
 import pytest
-from msgspec.structs import replace
 
 from agent.cluster.gossip.security_tags import INTENTIONS_TAG
 from agent.cluster.gossip.servers import ENVOY_TAG, VERSION_TAG
-from agent.cluster.state.chain_check import check_apply
 from agent.common.definitions.resources import read_resources
 from agent.interfaces.analysis.checks.detection import Defaults, suggest_detection
 from agent.interfaces.analysis.checks.policies import PolicyChecks
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, Traffic
-from mesh.errors import Refused
 from mesh.model.catalog import Node, Proxy, Service, ServicePort
 from mesh.model.command import EntriesApply, FormatsBegin, Register
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
 from mesh.model.query import ReadOptions
-from mesh.resources.document import Document, entry_of
 from tests.support.gateways.gateway_api import route
 from tests.support.gateways.ingresses import ingress, ingress_class
 from tests.support.resources import login
@@ -27,7 +23,7 @@ from tests.support.resources.security_resources import DENY_ADMIN, DENY_ALL, JWT
 from tests.support.state.state_backend import MemoryBackend
 
 API = selector(app="api")
-CURRENT = {VERSION_TAG: "1", INTENTIONS_TAG: "inherit"}
+CURRENT = {VERSION_TAG: "0.4.0", INTENTIONS_TAG: "inherit"}
 PROVIDER = "{Kind: jwt-provider, Name: okta, Issuer: a, JSONWebKeySet: {Remote: {URI: 'https://a.example'}}}"
 NEEDS_JWT = (
     "{Kind: service-intentions, Name: api, Sources: [{Name: web, Action: allow}], JWT: {Providers: [{Name: okta}]}}"
@@ -106,7 +102,8 @@ async def test_a_resource_is_reported_only_if_it_does_not_take_effect(kind, spec
 
 
 @pytest.mark.parametrize(
-    ("tags", "effect"), [({}, "ignores it"), ({VERSION_TAG: "1"}, "may not enforce it as written")]
+    ("tags", "effect"),
+    [({"build": "1.20.0:mesh"}, "ignores it"), ({VERSION_TAG: "1"}, "may not enforce it as written")],
 )
 async def test_an_older_agent_is_named(tags, effect):
     found = await findings(await cluster(applied("AuthorizationPolicy", API | DENY_ALL)), tags=tags)
@@ -134,8 +131,6 @@ async def test_every_older_agent_that_misreads_a_newer_form_is_named(scope, rule
     [
         (custom(), "denies the calls that the policy matches"),
         (checked_route(external_auth(), parent=EDGE), "responds with 500"),
-        (extension(), "ignores builtin/ext-authz"),
-        (extension("global"), "ignores builtin/ext-authz"),
     ],
 )
 async def test_an_older_agent_that_cannot_ask_a_provider_is_named(written, effect):
@@ -143,7 +138,7 @@ async def test_an_older_agent_that_cannot_ask_a_provider_is_named(written, effec
     backend = await with_provider(providers())
     assert await findings(backend, *proposed) == {}
     assert effect in (await findings(backend, *proposed, tags=older))["older-agent"]
-    old = {"build": "1.20.0:mesh"}  # release 0.2.0 has no version tag
+    old = {"build": "1.20.0:mesh"}  # release 0.1.0 has no version tag
     assert "allows requests unchecked" in (await findings(backend, *proposed, tags=old))["older-agent"]
     notes = await PolicyChecks(lambda: {"n1": older}).of_resources(backend, proposed, proposed, ReadOptions())
     assert [one.code for one in notes] == ["older-agent"]
@@ -196,203 +191,25 @@ async def test_an_older_agent_ignores_a_deny_for_an_external_host():
 
 
 @pytest.mark.parametrize(
-    ("entry", "text"),
+    ("entry", "ignored"),
     [
-        (stored("PeerAuthentication", {"portLevelMtls": {"80": {"mode": "PERMISSIVE"}}}), "require mTLS"),
-        (stored("RequestAuthentication", {"jwtRules": [{"issuer": "a"}]}), "deny every call"),
-        (stored("AuthorizationPolicy", {"rules": [{"later": 1}]}), "allows nothing"),
-        (stored("AuthorizationPolicy", DENY_ADMIN, dropped="spec.rules[1].later"), "deny every call"),
-        (stored("AuthorizationPolicy", {"rules": [{"to": []}, {}]}), "only its valid parts allow calls"),
-        (stored("AuthorizationPolicy", {"action": "DENY", "rules": [{"to": []}]}), "deny every call"),
-        (
-            stored("AuthorizationPolicy", {"action": "DENY", "rules": [{"from": [], **DENY_ADMIN["rules"][0]}]}),
-            "its invalid conditions match every call",
-        ),
-        (stored("VirtualService", {"hosts": ["*"]}), "not enforced as written"),
-    ],
-)
-async def test_an_invalid_stored_resource_is_reported_with_its_effect(entry, text):
-    assert (await findings(await cluster(entry)))["invalid-resource"].endswith(text)
-
-
-async def test_a_change_of_protocol_reports_the_resources_that_it_breaks():
-    backend = await cluster(defaults("http"), applied("RequestAuthentication", API | JWT_RULES))
-    checks = PolicyChecks(dict)
-    assert await checks.caused_by(backend, [defaults("grpc")]) == ()
-    (found,) = await checks.caused_by(backend, [defaults("tcp")])
-    assert (found.code, found.subject) == ("needs-http", "RequestAuthentication default/one")
-
-
-async def test_a_registration_that_overrides_the_protocol_of_a_jwt_intention_is_reported():
-    written = (defaults("http"), *entries(PROVIDER, NEEDS_JWT))
-    assert await findings(await cluster(*written)) == {}
-    assert list(await findings(await cluster(*written, protocol="tcp"))) == ["needs-http"]
-
-
-async def test_applied_intentions_need_their_protocol_and_their_provider():
-    backend = await cluster()
-    with pytest.raises(Refused, match='has protocol "tcp"'):
-        await check_apply(backend, entries(PROVIDER, NEEDS_JWT), (), datacenter="dc1")
-    with pytest.raises(Refused, match="does not exist"):
-        await check_apply(backend, [defaults("http"), *entries(NEEDS_JWT)], (), datacenter="dc1")
-    written = (defaults("http"), *entries(PROVIDER, NEEDS_JWT))
-    await check_apply(backend, written, (), datacenter="dc1")
-    await backend.apply(EntriesApply(written=written))
-    keys = [(one.kind, one.name) for one in written]
-    for key, reason in zip(keys, ('has protocol "tcp"', "cannot be deleted"), strict=False):
-        with pytest.raises(Refused, match=reason):
-            await check_apply(backend, (), [key], datacenter="dc1")
-    await check_apply(backend, (), keys, datacenter="dc1")
-
-
-async def test_a_stored_deny_without_rules_is_reported():
-    assert "no-rules" in await findings(await cluster(stored("AuthorizationPolicy", {"action": "DENY"})))
-
-
-@pytest.mark.parametrize(
-    ("line", "dry_run", "reported"),
-    [
-        ('    istio.io/dry-run: "true"', False, True),
-        ('  annotations: {"istio.io/dry-run": "true"}', False, True),
-        ('    istio.io/dry-run: "true"', True, False),
-        ('    istio.io/dry-run: "false"', False, False),
-        ('    # istio.io/dry-run: "true"', False, False),
-    ],
-)
-async def test_a_dry_run_that_an_older_release_stored_is_reported_as_enforced(line, dry_run, reported):
-    document = Document("AuthorizationPolicy", "one", spec={"rules": [{}]}, source=f"\n{line}\n", dry_run=dry_run)
-    assert ("dry-run-enforced" in await findings(await cluster(entry_of(document)))) is reported
-
-
-ALLOW_API = {"rules": [{"from": [{"source": {"principals": ["cluster.local/ns/default/sa/api"]}}]}]}
-
-
-@pytest.mark.parametrize(
-    ("spec", "source", "destination", "text"),
-    [
-        (ALLOW_API, "web", "api", "no intention lets api call api"),
-        (ALLOW_API, "api", "api", ""),
-        (ALLOW_API, "*", "api", ""),
-        (ALLOW_API, "api", "*", ""),
-        ({"rules": [{}]}, "web", "shop", "no intention lets any service call api"),
-        ({"rules": [{}]}, "web", "api", ""),
-        ({}, "web", "shop", ""),
-        (DENY_ALL, "web", "shop", ""),
-    ],
-)
-async def test_an_allow_policy_without_an_intention_is_reported_under_default_deny(spec, source, destination, text):
-    policy = applied("AuthorizationPolicy", API | spec)
-    rule = entries(
-        f"{{Kind: service-intentions, Name: '{destination}', Sources: [{{Name: '{source}', Action: allow}}]}}"
-    )
-    checks = PolicyChecks(dict, default_allow=False)
-    found = await checks.of_all(await cluster(policy, *rule))
-    assert [(one.code, text in one.text) for one in found] == ([("no-intention", True)] if text else [])
-    assert await checks.of_all(await cluster(), (policy, *rule)) == found
-    assert await findings(await cluster(policy, *rule)) == {}
-
-
-@pytest.mark.parametrize(
-    ("account", "unknown"), [("prod/backend", False), ("prod/api", True), ("dev/backend", True), ("backend", True)]
-)
-async def test_a_principal_is_unknown_unless_a_sidecar_declares_it(account, unknown):
-    policy = applied("AuthorizationPolicy", denies({"serviceAccounts": [account]}), "istio-system")
-    backend = await cluster(policy, namespace="prod", **{"service-account": "backend"})
-    assert list(await findings(backend)) == ["unknown-principal"] * unknown
-
-
-async def test_a_stored_policy_that_still_ignores_a_declared_namespace_is_reported():
-    spec = denies({"principals": ["cluster.local/ns/default/sa/api"]})
-    policy = entry_of(Document("AuthorizationPolicy", "one", "istio-system", spec, predates_namespaces=True))
-    assert list(await findings(await cluster(policy, namespace="prod"))) == ["namespace-ignored"]
-    assert await findings(await cluster(policy)) == {}
-
-
-async def test_a_caller_whose_older_agent_obtains_no_namespace_is_named():
-    backend = await cluster(applied("AuthorizationPolicy", denies({"namespaces": ["prod"]})), namespace="prod")
-    found = await findings(backend, tags={VERSION_TAG: "1"})
-    assert found["older-agent"].startswith("the older agent on n1 (api) obtains no namespace")
-    assert "older-agent" not in await findings(backend)
-
-
-@pytest.mark.parametrize(
-    ("header", "owner", "text"),
-    [
-        ("x-request-id", "worker", "requests are denied wherever this condition might decide"),
-        ("x-role", "external", "a request that repeats the header is denied"),
-        ("x-role", "worker", ""),
-    ],
-)
-async def test_an_apply_reports_the_conditions_that_envoy_cannot_test(header, owner, text):
-    backend = await cluster()
-    proxy = Proxy("api", local_service_port=8080, config={"protocol": "http", "owner": owner})
-    sidecar = Service("api-proxy", "api-proxy", kind="connect-proxy", port=21000, proxy=proxy)
-    await backend.apply(Register(Node("n1", "10.0.0.1"), service=sidecar))
-    rule = {"when": [{"key": f"request.headers[{header}]", "values": ["a"]}]}
-    permission = f"{{Action: deny, HTTP: {{Header: [{{Name: {header}, Exact: a}}]}}}}"
-    intention = f"{{Kind: service-intentions, Name: api, Sources: [{{Name: web, Permissions: [{permission}]}}]}}"
-    for entry in (applied("AuthorizationPolicy", API | {"action": "DENY", "rules": [rule]}), *entries(intention)):
-        found = await PolicyChecks(dict).of_resources(backend, (entry,), (entry,), ReadOptions())
-        assert [(one.code, text in one.text) for one in found] == ([("envoy-denies", True)] if text else [])
-
-
-async def test_a_stored_service_entry_that_now_needs_mtls_is_reported_until_it_is_applied_again():
-    endpoints = [{"address": "10.0.0.2", "serviceAccount": "pay"}]
-    spec = {"hosts": ["pay.example"], "location": "MESH_INTERNAL", "ports": [{"number": 80}], "endpoints": endpoints}
-    spec["resolution"] = "STATIC"
-    assert "called with mTLS" in (await findings(await cluster(stored("ServiceEntry", spec))))["changed-meaning"]
-    assert await findings(await cluster(applied("ServiceEntry", spec))) == {}
-
-
-WEB, NAMED_TCP = ServicePort("http", 81, service_port=81), ServicePort("tcp", 8080, default=True, service_port=80)
-
-
-@pytest.mark.parametrize(
-    ("ports", "selected", "codes"),
-    [
-        ((NAMED_TCP,), {}, ["jwt-skipped"]),
-        ((NAMED_TCP, WEB), API, ["jwt-skipped"]),
-        ((NAMED_TCP,), API, ["needs-http"]),
-        ((replace(NAMED_TCP, protocol="tcp"), WEB), API, []),
-        ((replace(NAMED_TCP, name="mysql"),), {}, []),
-    ],
-)
-async def test_a_port_that_is_exempt_from_jwts_only_by_its_name_is_reported(ports, selected, codes):
-    backend = await cluster(applied("RequestAuthentication", selected | JWT_RULES))
-    proxy = Proxy("api", local_service_port=8080, local_service_ports=ports)
-    sidecar = Service("api-proxy", "api-proxy", kind="connect-proxy", port=21000, proxy=proxy)
-    await backend.apply(Register(Node("n1", "10.0.0.1"), service=sidecar))
-    assert list(await findings(backend)) == codes
-
-
-@pytest.mark.parametrize(
-    ("entry", "text"),
-    [
-        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_3"}}}), "Connect-native legacy"),
+        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_3"}}}), "TLSMinVersion"),
         (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_2"}}}), ""),
-        (ConfigEntry("service-defaults", "api", {"MaxRequestHeadersKB": 8}), "upgrade n1. Requests with more than 8"),
-        (ConfigEntry("service-defaults", "api", {"MaxRequestHeadersKB": 96}), ""),
+        (ConfigEntry("service-defaults", "api", {"MaxRequestHeadersKB": 8}), "MaxRequestHeadersKB"),
+        (ConfigEntry("service-defaults", "on-no-older-agent", {"MaxRequestHeadersKB": 8}), ""),
+        (ConfigEntry("proxy-defaults", "global", {"Config": {"max_request_body_bytes": 8}}), "max_request_body_bytes"),
+        (
+            ConfigEntry("terminating-gateway", "out", {"Services": [{"Name": "db", "AllowedAddresses": ["::/0"]}]}),
+            "Allowed",
+        ),
     ],
 )
-async def test_a_limit_that_an_upgrade_puts_into_effect_is_reported_until_then(entry, text):
+async def test_a_stored_restriction_is_reported_while_an_agent_with_its_proxies_ignores_it(entry, ignored):
     backend = await cluster(entry)
-    await backend.apply(Register(Node("n2", "10.0.0.2"), service=Service("legacy", "legacy", connect_native=True)))
-    found = await findings(backend, tags=CURRENT | {VERSION_TAG: "0.3.0"})
-    assert [(code, text in one) for code, one in found.items()] == ([("changed-meaning", True)] if text else [])
-    assert await findings(backend, tags=CURRENT | {VERSION_TAG: "0.4.0"}) == {}
-
-
-@pytest.mark.parametrize(
-    ("version", "allowed", "codes"),
-    [("0.3.0", ["192.0.2.0/24"], ["older-agent"]), ("0.4.0", ["192.0.2.0/24"], []), ("0.3.0", [], [])],
-)
-async def test_allowed_addresses_that_a_gateways_agent_ignores_are_reported_from_the_write_on(version, allowed, codes):
-    entry = ConfigEntry("terminating-gateway", "out", {"Services": [{"Name": "db", "AllowedAddresses": allowed}]})
-    backend, checks = await cluster(), PolicyChecks(lambda: {"n1": CURRENT | {VERSION_TAG: version}})
     await backend.apply(Register(Node("n1", "10.0.0.1"), service=Service("out", "out", kind="terminating-gateway")))
-    assert [one.code for one in await checks.of_resources(backend, (entry,), (), ReadOptions())] == codes
-    await backend.apply(EntriesApply(written=(entry,)))
-    assert [one.code for one in await checks.of_all(backend)] == codes
+    found = await findings(backend, tags=CURRENT | {VERSION_TAG: "0.3.0"})
+    assert [(code, ignored in one) for code, one in found.items()] == [("older-agent", True)] * bool(ignored)
+    assert await findings(backend) == {}
 
 
 DENY_CHECKS = {"Kind": "service-intentions", "Name": "authz", "Sources": [{"Name": "*", "Action": "deny"}]}

@@ -5,12 +5,14 @@ from msgspec.structs import replace
 
 from agent.common.config import load
 from agent.common.definitions import check_definitions, configured_entries
-from agent.server.leader.first_entries import initial_entries, write_first_entries
+from agent.server.leader.first_entries import initial_entries, write_first_entries, write_initial_entries
+from mesh.agent_levels import LEVEL_0_4, OlderAgents
 from mesh.errors import ConfigError, Refused
 from mesh.model.command import ConfigEntrySet
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.ownership import require_owner
 from mesh.model.query import GetConfigEntry, ReadOptions
+from mesh.proxyconfig.restrictions import require_enforced
 from tests.support.state.state_backend import MemoryBackend, WallClock
 
 FIRST = """
@@ -65,15 +67,28 @@ def test_the_initial_protocol_gives_way_to_bootstrap_entries_primaries_and_owner
     path = tmp_path / "a.hcl"
     path.write_text(FIRST + 'connect { initial_protocol = "auto" }')
     config = load({}, [path])
-    assert initial_entries(config) == ()
+    assert [one.kind for one in initial_entries(config)] == ["cluster-defaults"]
     config = replace(config, bootstrap_entries=())
     assert initial_entries(replace(config, primary_datacenter="other")) == ()
-    (entry,) = initial_entries(config)
-    assert [one.body for one in initial_entries(load({"dev": True}, []))] == [{"Config": {"protocol": "auto"}}]
-    assert entry.body == {"Config": {"protocol": "auto", "hide_error_details": True}}
+    defaults, entry = initial_entries(config)
+    assert [one.body for one in initial_entries(load({"dev": True}, []))] == [{"Config": {"protocol": "auto"}}] * 2
+    assert defaults.body == entry.body == {"Config": {"protocol": "auto", "hide_error_details": True}}
     require_owner("kubernetes/a", entry)
     with pytest.raises(Refused, match="written directly"):
         require_owner("kubernetes/a", replace(entry, modify_index=9))
+
+
+async def test_an_entry_that_waits_for_an_upgrade_holds_back_no_other():
+    backend, entries = MemoryBackend(), initial_entries(load({"dev": True}, []))
+
+    async def commit(command):
+        require_enforced((command.entry,), [OlderAgents(level=LEVEL_0_4, name="old")])
+        await backend.apply(command)
+
+    with pytest.raises(Refused, match="upgrade old"):
+        await write_first_entries(entries, backend, commit, WallClock(1.0), "dc1")
+    await write_initial_entries(entries, backend, commit, WallClock(1.0), "dc1")
+    assert [command.entry.kind for command in backend.commands] == ["proxy-defaults"]
 
 
 def test_an_invalid_bootstrap_entry_is_rejected_at_startup(tmp_path: Path) -> None:

@@ -1,0 +1,68 @@
+"""`mesh defaults`: the defaults of this cluster, and the move to those of a new cluster."""
+
+import json
+from typing import Any, cast
+
+import click
+
+from agent.cli.common.client import Api, Json, connect
+from agent.cli.common.flags import FreeCommand, api_flags, format_flag
+from agent.cli.common.local_writes import note_local_write
+from agent.cli.common.output import print_json, print_table
+from agent.cli.service_mesh.resources import VALIDATION_S_MAX, print_changes
+from agent.common.definitions.resources import read_resources
+from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS
+from mesh.proxy_settings import CURRENT_DEFAULTS, SETTINGS
+
+_KIND, _NAME = CLUSTER_DEFAULTS
+
+
+@click.command(cls=FreeCommand)
+@click.option("-update", is_flag=True, help="Move the cluster to the defaults of a new cluster.")
+@api_flags
+@format_flag
+def defaults(*, update: bool, output_format: str, **_: object) -> None:
+    """Show the cluster's defaults, and preview the move to those of a new cluster.
+
+    A cluster keeps the defaults that it started with, also across upgrades. Your own settings, such as those in
+    proxy-defaults, take precedence and are never changed.
+    """
+    api = connect(answer_timeout_s=VALIDATION_S_MAX)
+    entries = {kind: _entry(api, kind) for kind in GENERAL_KINDS}
+    stored = entries[_KIND]
+    config, own = (entry.get("Config") or {} for entry in entries.values())
+    wanted = {"Kind": _KIND, "Name": _NAME, "Meta": stored.get("Meta") or {}, "Config": {**config, **CURRENT_DEFAULTS}}
+    is_current = wanted["Config"] == config
+    if update and not is_current:
+        if not api.put("/v1/config", {"cas": str(stored.get("ModifyIndex", 0))}, body=wanted):
+            api.fail(f"{_KIND} has changed meanwhile; run `mesh defaults` again")
+        note_local_write(api)
+        config = wanted["Config"]
+    if output_format == "json":
+        print_json({"Cluster": config, "NewClusters": cast(Json, CURRENT_DEFAULTS), "ProxyDefaults": own})
+        return
+    rows = [
+        (
+            key,
+            _shown(key, config.get(key)),
+            _shown(key, CURRENT_DEFAULTS.get(key)),
+            _shown(key, own[key]) if key in own else "-",
+        )
+        for key in wanted["Config"]
+    ]
+    print_table(("Setting", "This cluster", "New clusters", "proxy-defaults"), rows)
+    if update or is_current:
+        click.echo("\nThe cluster has the current defaults.")
+        return
+    click.echo("\n`mesh defaults -update` would make these changes:\n")
+    print_changes(api, read_resources({_KIND: json.dumps(wanted, indent=2).encode()}), (), "pretty")
+
+
+def _entry(api: Api, kind: str) -> dict[str, Any]:
+    return cast(dict[str, Any], api.get_or_none(f"/v1/config/{kind}/{_NAME}") or {})
+
+
+def _shown(key: str, value: object) -> str:
+    if value is None and key in SETTINGS:
+        return SETTINGS[key].shown_default.strip("`") or json.dumps(SETTINGS[key].default)
+    return value if isinstance(value, str) else json.dumps(value)

@@ -1,0 +1,420 @@
+"""The settings in a proxy's `Config`, each declared once.
+
+Reading, validation, the reference in the manual and the guard for older agents all derive from `ProxySettings`.
+"""
+
+import ipaddress
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, Generic, Literal, Self, TypeVar, get_args, overload
+
+import msgspec
+
+from mesh.agent_levels import LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4
+
+ValueT = TypeVar("ValueT")
+DefaultT = TypeVar("DefaultT")
+
+Proxies = Literal["all", "sidecars", "gateways"]
+ForwardClientCert = Literal["sanitize", "forward", "append_forward", "sanitize_set", "always_forward"]
+ClientCertField = Literal["subject", "uri", "dns", "cert"]
+Encoding = Literal["zstd", "gzip"]
+EscapedSlashes = Literal["keep", "reject", "unescape", "redirect"]
+UnderscoreAction = Literal["reject", "drop", "allow"]  # for request headers with an underscore in their name
+
+PROTOCOLS: Final = ("tcp", "http", "http2", "grpc", "auto")
+NUMBER_MAX: Final = 2**31 - 1
+BODY_BYTES_MAX: Final = 2**60
+HEAD_KIB_MAX: Final = 8192  # Envoy's limit
+PAGE_BYTES_MAX: Final = 32 * 1024
+SERVICES_MAX: Final = 1024  # per sidecar, as for declared upstreams; each service costs memory in every worker
+KEEPALIVE_MAX_S: Final = 32767.0  # the Linux limit
+KEEPALIVE_PROBES_MAX: Final = 127  # the Linux limit
+
+
+class Form(msgspec.Struct, Generic[ValueT], frozen=True, kw_only=True):
+    """The type and the limits of a setting.
+
+    `parse` returns None for a value that stands for the default, and raises ValueError for an invalid one. A list
+    instead reports each invalid item to its second argument, and keeps the others.
+    """
+
+    expected: str
+    parse: Callable[[Any, Callable[[str], None]], ValueT | None]
+    verb: str = "must be"  # between the key and `expected` in an error message
+
+
+def _checked(expected: str, is_valid: Callable[[Any], object], convert: Callable[[Any], ValueT | None]) -> Form[ValueT]:
+    def parse(given: object, _skip: object) -> ValueT | None:
+        if not is_valid(given):
+            raise ValueError(expected)
+        return convert(given)
+
+    return Form(expected=expected, parse=parse)
+
+
+def _is_number(given: object, least: float, most: float) -> bool:
+    return isinstance(given, int | float) and not isinstance(given, bool) and least <= given <= most
+
+
+def number(most: int = NUMBER_MAX, *, least: int = 0) -> Form[int]:
+    """Return the form of a number in a range."""
+    return _checked(f"a number from {least} to {most}", lambda given: _is_number(given, least, most), int)
+
+
+def _choice(choices: tuple[ValueT, ...]) -> Form[ValueT]:
+    return _checked(f"one of {', '.join(map(str, choices))}", ("", *choices).__contains__, lambda given: given or None)
+
+
+def _list(expected: str, item: Form[ValueT]) -> Form[tuple[ValueT, ...]]:
+    def parse(given: object, skip: Callable[[str], None]) -> tuple[ValueT, ...]:
+        kept = []
+        for one in given if isinstance(given, list | tuple) else (given,):
+            try:
+                kept.append(item.parse(one, skip))
+            except ValueError:
+                skip(f"{one!r:.80} is not {item.expected}")
+        return tuple(dict.fromkeys(one for one in kept if one is not None))
+
+    return Form(expected=expected, parse=parse)
+
+
+def _converted(expected: str, kind: type[ValueT], is_valid: Callable[[ValueT], bool] = lambda _: True) -> Form[ValueT]:
+    def parse(given: object, _skip: object) -> ValueT:
+        value = msgspec.convert(given, kind, strict=False, str_keys=True)  # its error is a ValueError
+        if not is_valid(value):
+            raise ValueError(expected)
+        return value
+
+    return Form(expected=expected, parse=parse)
+
+
+def _is_text(given: object) -> bool:
+    return isinstance(given, str)
+
+
+_TEXT: Final = _checked("a string", _is_text, str)
+_OBJECT: Final[Form[Mapping[str, object]]] = _checked("an object", lambda given: isinstance(given, Mapping), dict)
+_FLAG: Final = _checked("true or false", (True, False, "true", "false").__contains__, (True, "true").__contains__)
+# As in Consul, 0 stands for the default.
+_COUNT: Final[Form[int]] = _checked(
+    "a positive number", lambda given: _is_number(given, 0, float("inf")), lambda n: int(min(n, NUMBER_MAX)) or None
+)
+_PORT: Final = _checked("a port number", lambda given: _is_number(given, 1, 65535), int)
+_NETWORKS: Final = _list(
+    "a list of addresses and networks",
+    _checked(
+        "an address or a network such as 10.0.0.0/8",
+        _is_text,
+        lambda given: str(ipaddress.ip_network(given.strip(), strict=False)),
+    ),
+)
+_PORT_MAP: Final = msgspec.structs.replace(
+    _converted(
+        'a map from listener ports to ports of the host, such as {"80": 8080}',
+        dict[int, int],
+        lambda ports: all(0 < port < 65536 for pair in ports.items() for port in pair),
+    ),
+    verb="is ignored: it must be",
+)
+_PAGE: Final[Form[str]] = _checked(
+    f"a string of at most {PAGE_BYTES_MAX} bytes",
+    lambda given: _is_text(given) and len(given.encode()) <= PAGE_BYTES_MAX,
+    lambda given: given or None,
+)
+_KEEPALIVE_MS: Final = number(round(KEEPALIVE_MAX_S * 1000))
+_HEAD_KIB: Final = number(HEAD_KIB_MAX, least=1)
+
+
+class Setting(Generic[ValueT, DefaultT]):
+    """The declaration of one key of `Config`."""
+
+    key: str
+
+    def __init__(
+        self,
+        form: Form[ValueT],
+        default: DefaultT,
+        description: str,
+        *,
+        since: int,
+        restricts: bool,
+        proxies: Proxies = "all",
+        shown_default: str = "",
+        in_new_clusters: ValueT | None = None,
+        if_invalid: ValueT | None = None,
+        is_strict: bool = False,
+        is_registration_only: bool = False,
+    ) -> None:
+        """Declare a setting.
+
+        `since` is the first agent level that reads it. It `restricts` access if a proxy that ignores it would admit
+        more. `shown_default` replaces `default` in the manual. A better default that could cut the traffic of existing
+        clusters goes in `in_new_clusters`. `if_invalid` replaces an invalid value where the default would not be safe.
+        With `is_strict`, no registration has an invalid value, not even one in a file.
+        """
+        self.form = form
+        self.default = default
+        self.description = description
+        self.since = since
+        self.restricts = restricts
+        self.proxies = proxies
+        self.shown_default = shown_default
+        self.in_new_clusters = in_new_clusters
+        self.if_invalid = if_invalid
+        self.is_strict = is_strict
+        self.is_registration_only = is_registration_only
+
+    def __set_name__(self, _owner: type, name: str) -> None:
+        self.key = name
+
+    @overload
+    def __get__(self, settings: None, _owner: type) -> Self: ...
+    @overload
+    def __get__(self, settings: "ProxySettings", _owner: type) -> ValueT | DefaultT: ...
+    def __get__(self, settings: "ProxySettings | None", _owner: type) -> Self | ValueT | DefaultT:
+        return self if settings is None else self.read(settings.config, settings.warnings)
+
+    def read(self, config: Mapping[str, object], warnings: list[str]) -> ValueT | DefaultT:
+        """Return the setting's value. An invalid one adds a warning, because stored data must not stop a proxy."""
+        given = config.get(self.key)
+        if given is None:
+            return self.default
+        try:
+            value = self.form.parse(given, lambda problem: warnings.append(f"{self.key}: {problem}"))
+        except ValueError:
+            value = self.if_invalid
+            warnings.append(f"{self._requirement}; using {'the default' if value is None else repr(value)}")
+        return self.default if value is None else value
+
+    def problem(self, config: Mapping[str, object]) -> str:
+        """Return an error message if the setting has an invalid value, or ""."""
+        warnings: list[str] = []
+        self.read(config, warnings)
+        return self._requirement if warnings else ""
+
+    @property
+    def _requirement(self) -> str:
+        return f"{self.key} {self.form.verb} {self.form.expected}"
+
+
+class ProxySettings:
+    """The typed view of a `Config`. On the class, each attribute is the `Setting` itself, which has its `key`."""
+
+    def __init__(self, config: Mapping[str, object] | None, warnings: list[str] | None = None) -> None:
+        self.config = config or {}
+        self.warnings = [] if warnings is None else warnings
+
+    def __contains__(self, setting: Setting[Any, Any]) -> bool:
+        return self.config.get(setting.key) is not None
+
+    # fmt: off
+    protocol = Setting(
+        _TEXT, "", f"The application's [protocol](#protocol): {', '.join(f'`{one}`' for one in PROTOCOLS)}",
+        since=LEVEL_0_1, restricts=False, proxies="sidecars", shown_default="`tcp`", in_new_clusters="auto",
+    )
+    local_connect_timeout_ms = Setting(
+        _COUNT, 5000, "The timeout for connecting to the application",
+        since=LEVEL_0_1, restricts=False, proxies="sidecars",
+    )
+    local_request_timeout_ms = Setting(
+        _COUNT, 0, "The timeout for the application's response",
+        since=LEVEL_0_1, restricts=False, proxies="sidecars", shown_default="none",
+    )
+    local_idle_timeout_ms = Setting(
+        number(), None, "The idle timeout of an inbound request, or 0 for none",
+        since=LEVEL_0_3, restricts=False, proxies="sidecars", shown_default="5 min; 1 h for gRPC and WebSockets",
+    )
+    tcp_idle_timeout_ms = Setting(
+        number(), None, "The idle timeout of a TCP connection, or 0 for none",
+        since=LEVEL_0_3, restricts=False, shown_default="1 h, at the caller",
+    )
+    tcp_max_connection_duration_ms = Setting(
+        number(), 0, "The age at which a TCP connection is reset",
+        since=LEVEL_0_3, restricts=False, shown_default="none",
+    )
+    tcp_keepalive_time_ms = Setting(
+        _KEEPALIVE_MS, 0, "The silence before the first "
+        "[keepalive probe](../how-to/retries-and-timeouts.md#dead-peers-and-keepalive), in whole seconds",
+        since=LEVEL_0_3, restricts=False, shown_default="5 s",
+    )
+    tcp_keepalive_interval_ms = Setting(
+        _KEEPALIVE_MS, 0, "The time between probes, in whole seconds",
+        since=LEVEL_0_3, restricts=False, shown_default="1 s; 75 s if the time is set",
+    )
+    tcp_keepalive_probes = Setting(
+        number(KEEPALIVE_PROBES_MAX), 0, "The failed probes after which a connection is closed",
+        since=LEVEL_0_3, restricts=False, shown_default="7; 9 if the time is set",
+    )
+    max_inbound_connections = Setting(
+        _COUNT, None, "Concurrent connections to a sidecar, or to one port of a gateway",
+        since=LEVEL_0_1, restricts=True, shown_default="8192; 10000 for gateways",
+    )
+    max_request_headers_kb = Setting(
+        _HEAD_KIB, 60, "The size of a request's headers in KiB, on new connections. Set it on both sidecars. The "
+        "request line stays limited to 60 KiB.",
+        since=LEVEL_0_2, restricts=True,
+    )
+    max_response_headers_kb = Setting(
+        _HEAD_KIB, 60, "The same for a response", since=LEVEL_0_3, restricts=False,
+    )
+    bind_address = Setting(
+        _TEXT, "", "The IP address for inbound connections",
+        since=LEVEL_0_1, restricts=True, shown_default="as registered",
+    )
+    bind_port = Setting(
+        _COUNT, 0, "The port for connections from sidecars",
+        since=LEVEL_0_1, restricts=False, shown_default="as registered",
+    )
+    inbound_redirect_port = Setting(
+        _checked("a port number", lambda given: _is_number(given, 2, 65535), int), 0,
+        "A port to which a firewall redirects inbound connections. Each goes to the sidecar for its original port.",
+        since=LEVEL_0_3, restricts=False, proxies="sidecars", shown_default="none", is_strict=True,
+    )
+    preserve_source_ip = Setting(
+        _checked("true or false", lambda given: isinstance(given, bool), bool), False,
+        "The application [sees the caller's IP](../how-to/transparent-proxy.md#preserve-the-callers-source-ip)",
+        since=LEVEL_0_4, restricts=False, proxies="sidecars", is_strict=True,
+    )
+    preload_services = Setting(
+        number(SERVICES_MAX), 20,
+        "A transparent sidecar with more services [loads each on use](redirection.md#loading-services-on-first-use)",
+        since=LEVEL_0_3, restricts=False, proxies="sidecars",
+    )
+    forward_client_cert = Setting[ForwardClientCert, ForwardClientCert](
+        _choice(get_args(ForwardClientCert)), "sanitize_set", "The handling of `x-forwarded-client-cert`",
+        since=LEVEL_0_1, restricts=False, proxies="sidecars", if_invalid="sanitize",
+    )
+    forward_client_cert_fields = Setting[tuple[ClientCertField, ...], tuple[ClientCertField, ...]](
+        _converted(f"a list of {', '.join(get_args(ClientCertField))}", tuple[ClientCertField, ...]), ("uri",),
+        "The fields of that header besides `By` and `Hash`",
+        since=LEVEL_0_1, restricts=False, proxies="sidecars",
+    )
+    indirect_ports = Setting(
+        _list("a list of port numbers", _PORT), (),
+        "Ports exempt from `DialedDirectly`, because another service at the address has them",
+        since=LEVEL_0_3, restricts=False, proxies="sidecars", is_strict=True,
+    )
+    workload_ports = Setting(  # `mesh.model.workload_ports` parses it
+        _OBJECT, None, "The ports that a pod serves "
+        "[at its own address](../kubernetes/services.md#calls-to-a-pods-address), as the controller sets them",
+        since=LEVEL_0_4, restricts=False, proxies="sidecars", is_registration_only=True,
+    )
+    network_namespace = Setting(
+        _TEXT, "", "The sidecar's [network namespace](../kubernetes/node-mode.md#network-namespaces)",
+        since=LEVEL_0_3, restricts=False, proxies="sidecars", shown_default="the agent's", is_strict=True,
+        is_registration_only=True,
+    )
+    owner = Setting(  # any other value is a label; see `mesh.model.owners`
+        _checked("a string", lambda _: True, str), "", "`worker`, or `external` for [Envoy](../how-to/envoy.md)",
+        since=LEVEL_0_3, restricts=False, shown_default="`worker`; `external` for Nomad", is_registration_only=True,
+    )
+
+    managed_gateway = Setting(
+        _FLAG, True, "The agent runs the gateway. With `false`, another program does.",
+        since=LEVEL_0_3, restricts=False, proxies="gateways",
+    )
+    port_map = Setting[dict[int, int], Mapping[int, int]](
+        _PORT_MAP, {}, "The ports to bind. Redirects still use the listener's.",
+        since=LEVEL_0_3, restricts=False, proxies="gateways",
+    )
+    envoy_gateway_bind_addresses = Setting[Mapping[str, object], Mapping[str, object]](
+        _OBJECT, {}, "More addresses to listen on, as in Consul",
+        since=LEVEL_0_3, restricts=False, proxies="gateways",
+    )
+    envoy_gateway_bind_tagged_addresses = Setting(
+        _FLAG, False, "A mesh or terminating gateway also listens on its tagged addresses",
+        since=LEVEL_0_3, restricts=False, proxies="gateways",
+    )
+    envoy_gateway_no_default_bind = Setting(
+        _FLAG, False, "The gateway listens only on those addresses",
+        since=LEVEL_0_3, restricts=True, proxies="gateways",
+    )
+    connect_timeout_ms = Setting(
+        _COUNT, 0, "The timeout for connecting to a backend",
+        since=LEVEL_0_3, restricts=False, proxies="gateways", shown_default="5000",
+    )
+    trusted_proxies = Setting(
+        _NETWORKS, (), "The load balancers whose `X-Forwarded-*` and PROXY protocol headers are trusted",
+        since=LEVEL_0_3, restricts=False, proxies="gateways",
+    )
+    proxy_protocol = Setting(
+        _FLAG, False, "The trusted proxies must send the [PROXY protocol](#proxy-protocol)",
+        since=LEVEL_0_3, restricts=False, proxies="gateways",
+    )
+    local_networks = Setting(
+        _NETWORKS, None, "The clients that may reach other clusters through a mesh gateway",
+        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="the nodes and sidecars in the catalog",
+    )
+    max_connections_per_client = Setting(
+        number(), 1024, "Open connections of [one client](#connection-limits), or 0 for no limit",
+        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="1024; 0 for mesh and terminating gateways",
+    )
+    max_requests_per_second_per_client = Setting(
+        number(), 0, "The request rate of one client",
+        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="none",
+    )
+    max_request_body_bytes = Setting(
+        number(BODY_BYTES_MAX), 0, "The [largest request body](../how-to/gateway-site-settings.md)",
+        since=LEVEL_0_4, restricts=True, proxies="gateways", shown_default="none",
+    )
+    # The defaults of the next three follow Envoy's advice for an edge proxy.
+    headers_with_underscores = Setting[UnderscoreAction, UnderscoreAction](
+        _choice(get_args(UnderscoreAction)), "reject", "The handling of request headers with `_` in their name",
+        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="[by API](#request-headers)",
+    )
+    escaped_slashes = Setting[EscapedSlashes, EscapedSlashes](
+        _choice(get_args(EscapedSlashes)), "redirect", "The handling of `%2F` and `%5C` in paths",
+        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="[by API](#paths)",
+    )
+    merge_slashes = Setting(
+        _FLAG, True, "Consecutive slashes in a path become one", since=LEVEL_0_3, restricts=True, proxies="gateways",
+    )
+    compression = Setting[tuple[Encoding, ...], tuple[Encoding, ...]](
+        _list(f"a list of {', '.join(get_args(Encoding))}", _choice(get_args(Encoding))), (),
+        "The encodings for responses, in order of preference",
+        since=LEVEL_0_4, restricts=False, proxies="gateways",
+    )
+    hide_error_details = Setting(
+        _FLAG, False, "A gateway's errors show only their status",
+        since=LEVEL_0_4, restricts=False, proxies="gateways", in_new_clusters=True,
+    )
+    error_page = Setting(
+        _PAGE, None, "The HTML of error responses",
+        since=LEVEL_0_4, restricts=False, proxies="gateways", if_invalid="",
+    )
+    http2 = Setting(
+        _FLAG, True, "TLS listeners offer HTTP/2", since=LEVEL_0_4, restricts=False, proxies="gateways",
+    )
+    # fmt: on
+
+
+SETTINGS: Final[Mapping[str, Setting[Any, Any]]] = {
+    key: one for key, one in vars(ProxySettings).items() if isinstance(one, Setting)
+}
+
+# The `Config` of the entry cluster-defaults in a new cluster, and after `mesh defaults -update`.
+CURRENT_DEFAULTS: Final[Mapping[str, object]] = {
+    key: one.in_new_clusters for key, one in SETTINGS.items() if one.in_new_clusters is not None
+}
+
+# The keys of an upstream's `Config`, with their descriptions. `mesh.effective.upstream` reads them as the fields of
+# `UpstreamConfig` in service-defaults.
+UPSTREAM_SETTINGS: Final = {
+    "protocol": "The upstream's protocol",
+    "connect_timeout_ms": "The timeout for connecting to it",
+    "limits": "The [circuit breaker](../how-to/circuit-breaking.md): `max_connections`, `max_pending_requests`, "
+    "`max_concurrent_requests`",
+    "passive_health_check": "Outlier detection, with the fields of `PassiveHealthCheck`",
+    "rate_limit": "`requests_per_second` and `requests_max_burst`, for requests or TCP connections",
+    "disable_auto_host_rewrite": "Keeps the `Host` of requests to an "
+    "[external service](../how-to/external-services.md#host-header)",
+    "service_port": "The [service port](service-ports.md#the-port-that-a-caller-reaches) to call, unless "
+    "`DestinationPort` is set",
+}
+
+
+def invalid_settings(config: Mapping[str, object]) -> Iterator[tuple[Setting[Any, Any], str]]:
+    """Yield each setting that has an invalid value, with an error message."""
+    for setting in filter(None, map(SETTINGS.get, config)):
+        if problem := setting.problem(config):
+            yield setting, problem

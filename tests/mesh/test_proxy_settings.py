@@ -1,0 +1,74 @@
+"""Reading and validating a proxy's settings, and their precedence."""
+
+import math
+import random
+
+import pytest
+
+from agent.common.definitions.proxy import proxy_definition
+from agent.common.parsing.notices import collect_warnings
+from mesh.errors import InvalidRequest
+from mesh.model.catalog import Proxy
+from mesh.model.config_entry import ConfigEntry
+from mesh.proxy_settings import CURRENT_DEFAULTS, SETTINGS, ProxySettings, invalid_settings
+from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.traffic.graph import by_name
+from mesh.traffic.not_followed import not_followed, without_effect
+
+LEAVES = (None, True, False, 0, 1, -1, 80, 1.5, 2**70, math.inf, math.nan, "", "true", "gzip", "10.0.0.0/8", "80", "é")
+
+
+def any_json(rng, depth=2):
+    kind = rng.randrange(4) if depth else 0
+    items = [any_json(rng, depth - 1) for _ in range(rng.randrange(3) if kind > 1 else 0)]
+    return items if kind == 2 else {str(rng.choice(LEAVES)): one for one in items} if kind == 3 else rng.choice(LEAVES)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_any_stored_value_is_read_and_an_invalid_one_is_named(seed):
+    rng = random.Random(seed)
+    for key, setting in list(SETTINGS.items()) * 40:
+        config, warnings = {key: any_json(rng)}, []
+        getattr(ProxySettings(config, warnings), key)
+        assert all(text.startswith(key) for text in warnings)
+        assert [one for one, _ in invalid_settings(config)] == [setting] * bool(warnings)
+
+
+def test_the_defaults_of_new_clusters_are_valid():
+    assert CURRENT_DEFAULTS
+    assert list(invalid_settings(CURRENT_DEFAULTS)) == []
+
+
+def test_an_invalid_value_falls_back_to_a_safe_one():
+    given = ProxySettings({"forward_client_cert": "all", "local_networks": "", "local_connect_timeout_ms": "1s"})
+    assert (given.forward_client_cert, given.local_networks, given.local_connect_timeout_ms) == ("sanitize", (), 5000)
+
+
+def test_an_invalid_restriction_is_rejected_and_another_invalid_value_is_reported():
+    limit, timeout = {"max_request_body_bytes": "1MB"}, {"local_connect_timeout_ms": "1s"}
+    with pytest.raises(InvalidRequest, match="max_request_body_bytes must be a number"):
+        proxy_definition({"Config": limit})
+    with collect_warnings(lenient=True) as notices:  # an agent starts with the files that it accepted before
+        proxy_definition({"Config": limit | timeout})
+    assert len(notices) == 2
+    for kind in ("proxy-defaults", "cluster-defaults"):
+        entry = ConfigEntry(kind, "global", {"Config": limit | timeout})
+        assert [text.split()[0] for text in not_followed(entry)] == ["Config.max_request_body_bytes"]
+        assert [text.split()[0] for text in without_effect(entry)] == ["Config.local_connect_timeout_ms"]
+
+
+@pytest.mark.parametrize(
+    ("general", "own", "expected"),
+    [
+        (None, {}, ("auto", True, 9)),
+        ({"bind_port": 1, "protocol": ""}, {}, ("auto", True, 9)),
+        ({"protocol": "tcp", "hide_error_details": False, "max_request_body_bytes": 0}, {}, ("tcp", False, 0)),
+        ({"protocol": "tcp"}, {"protocol": "http", "hide_error_details": False}, ("http", False, 9)),
+        (None, {"protocol": "", "max_request_body_bytes": 0}, ("auto", True, 9)),  # as in Consul, empty is unset
+    ],
+)
+def test_the_clusters_defaults_apply_to_each_key_that_nothing_else_sets(general, own, expected):
+    entries = [ConfigEntry("cluster-defaults", "global", {"Config": {**CURRENT_DEFAULTS, "max_request_body_bytes": 9}})]
+    entries += [ConfigEntry("proxy-defaults", "global", {"Config": general})] * bool(general)
+    merged = ProxySettings(with_defaults(Proxy("api", config=own), by_name(entries)).config)
+    assert (merged.protocol, merged.hide_error_details, merged.max_request_body_bytes) == expected

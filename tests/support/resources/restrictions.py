@@ -1,0 +1,52 @@
+"""A manifest for each restriction that an agent of release 0.3.0 would ignore, by the name in its rejection."""
+
+from tests.support.gateways import gateway_api
+from tests.support.resources.ext_authz import extension
+
+
+def _route(name, value):
+    manifest = gateway_api.route("shop", gateway_api.to("api"))
+    manifest["metadata"]["annotations"] = {name: value}
+    return f"resource:annotations.{name}", manifest
+
+
+def _rule(name, value):
+    rule = {"action": {"type": "Forward", "targets": [{"target": "api"}]}, name: value}
+    entry = {"Kind": "service-traffic", "Name": "api", "Traffic": {"routes": {"hosts": [{"rules": [rule]}]}}}
+    return f"service-traffic:Traffic.routes.hosts.rules.{name}", entry
+
+
+def _tls(direction):
+    suites = ["TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"]
+    for name, limit in (
+        ("TLSMinVersion=TLSv1_3", {"TLSMinVersion": "TLSv1_3"}),
+        ("CipherSuites", {"CipherSuites": suites}),
+    ):
+        yield f"mesh:TLS.{direction}.{name}", {"Kind": "mesh", "TLS": {direction: limit}}
+
+
+def _general(kind, **fields):
+    return {"Kind": kind, "Name": "global", **fields}
+
+
+_BODY_LIMIT = {"max_request_body_bytes": 100}
+_EXTENSION = "EnvoyExtensions.Name=builtin/ext-authz"
+RESTRICTIONS = dict((
+    _route("mesh/max-request-body", "1Ki"),
+    _route("mesh/client-rate-limit", "1/s"),
+    _route("mesh/rewrite-path", "^/(.*) /public/\\1"),
+    _rule("body_bytes_max", 100),
+    _rule("client_rate_limit", {"tokens_max": 1, "tokens_per_fill": 1}),
+    *_tls("Incoming"),
+    *_tls("Outgoing"),
+    ("proxy-defaults:Config.max_request_body_bytes", _general("proxy-defaults", Config=_BODY_LIMIT)),
+    ("cluster-defaults:Config.max_request_body_bytes", _general("cluster-defaults", Config=_BODY_LIMIT)),
+    ("cluster-defaults:Config", _general("cluster-defaults", Config={"protocol": "auto"})),
+    (f"service-defaults:{_EXTENSION}", extension()),
+    (f"proxy-defaults:{_EXTENSION}", _general("proxy-defaults", EnvoyExtensions=extension()["EnvoyExtensions"])),
+    ("service-defaults:MaxRequestHeadersKB", {"Kind": "service-defaults", "Name": "api", "MaxRequestHeadersKB": 8}),
+    (
+        "terminating-gateway:Services.AllowedAddresses",
+        {"Kind": "terminating-gateway", "Name": "out", "Services": [{"Name": "db", "AllowedAddresses": ["::/0"]}]},
+    ),
+))  # fmt: skip
