@@ -84,9 +84,8 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     server_name: str = ""  # replaces the target's SNI, for a gateway or a remote cluster
     spiffe_id: str = ""  # if set, the only one of the target's expected IDs that this endpoint may have
     imported: str = ""  # the label of its service, such as `api@dc2`, if that is in another cluster
-    denied: Annotated[
-        tuple[str, ...], _ALLOWED_ADDRESSES
-    ] = ()  # the addresses that a host name must not resolve to; "" stands for this host
+    # The addresses that a host name must not resolve to; "" stands for this host.
+    denied: Annotated[tuple[str, ...], _ALLOWED_ADDRESSES] = ()
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -182,9 +181,8 @@ class TargetConfig(msgspec.Struct, frozen=True):
     server_names: tuple[str, ...] = ()  # see `SniRouting`
     local_only: bool = False  # see `SniRouting`
     imported: str = ""  # the label of its own service, if that is in another cluster
-    detects: Annotated[bool, HARMLESS_0_4] = (
-        False  # announce HTTP in the handshake, for sidecars that detect protocols or deny a gateway
-    )
+    # Announce HTTP in the handshake, for sidecars that detect protocols or deny a gateway.
+    detects: Annotated[bool, HARMLESS_0_4] = False
     preserves_source_ip: Annotated[bool, HARMLESS_0_4] = False  # as in `InboundListener`
 
 
@@ -223,18 +221,14 @@ class InboundListener(msgspec.Struct, frozen=True):
     port_name: str = ""  # of the application's port, if the service names its ports
     is_default_port: bool = True
     other_ports: tuple["InboundListener", ...] = ()  # served on this listener's socket, to callers that name them
-    detects: Annotated[bool, _AS_TCP] = (
-        False  # serve each connection as HTTP or TCP; `protocol` is for data planes that cannot
-    )
-    on_demand: Annotated[bool, HARMLESS_0_4] = (
-        False  # only callers that name the port reach it, so workers set it up at its first connection
-    )
-    except_ports: Annotated[
-        tuple[int, ...], HARMLESS_0_4
-    ] = ()  # of the listener for any port; see `mesh.proxy.any_port`
-    preserves_source_ip: Annotated[bool, HARMLESS_0_4] = (
-        False  # the application sees the caller's address; see `mesh.source_ip`
-    )
+    # Serve each connection as HTTP or TCP; `protocol` is for data planes that cannot.
+    detects: Annotated[bool, _AS_TCP] = False
+    # Only callers that name the port reach it, so workers set it up at its first connection.
+    on_demand: Annotated[bool, HARMLESS_0_4] = False
+    # Of the listener for any port; see `mesh.proxy.any_port`.
+    except_ports: Annotated[tuple[int, ...], HARMLESS_0_4] = ()
+    # The application sees the caller's address; see `mesh.source_ip`.
+    preserves_source_ip: Annotated[bool, HARMLESS_0_4] = False
 
     @property
     def ports(self) -> tuple["InboundListener", ...]:
@@ -451,19 +445,16 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     network_namespace: str = ""  # of all its sockets; empty for that of the worker
     inbound_redirect_port: int = 0  # receives redirected connections for all sidecars on the address of `inbound`
     remote_bundles: tuple[TrustBundle, ...] = ()
-    incoming_tls: Annotated[TlsOptions, _tls_limits("Incoming")] = (
-        TlsOptions()
-    )  # the versions and cipher suites of mTLS from other proxies
+    # The versions and cipher suites of mTLS from other proxies.
+    incoming_tls: Annotated[TlsOptions, _tls_limits("Incoming")] = TlsOptions()
     outgoing_tls: Annotated[TlsOptions, _tls_limits("Outgoing")] = TlsOptions()  # and to them
     ext_authz: Annotated[tuple[ExtAuthzProvider, ...], _EXTENSIONS] = ()  # the providers that its policies name
     filter_targets: Annotated[tuple[TargetConfig, ...], HARMLESS_0_4] = ()  # the services that its HTTP filters call
     metric_overrides: Annotated[tuple[MetricOverride, ...], HARMLESS_0_4] = ()
-    logins: Annotated[
-        tuple[LoginProvider, ...], STORED_AS_DENIAL
-    ] = ()  # the providers that a gateway's policies and routes name
-    login_secrets: Annotated[
-        tuple[tuple[CredentialRef, Credential], ...], HARMLESS_0_4
-    ] = ()  # of those, and of its rules
+    # The providers that a gateway's policies and routes name.
+    logins: Annotated[tuple[LoginProvider, ...], STORED_AS_DENIAL] = ()
+    # Of those, and of its rules.
+    login_secrets: Annotated[tuple[tuple[CredentialRef, Credential], ...], HARMLESS_0_4] = ()
     span_tags: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_4] = ()  # attributes of every span
 
     def key_of(self, address: str, port: int) -> ListenerKey:

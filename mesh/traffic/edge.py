@@ -32,9 +32,8 @@ class EdgePolicy(msgspec.Struct, frozen=True):
     connections_per_client_max: int = CONNECTIONS_PER_CLIENT_MAX
     requests_per_client: RateLimit | None = None
     headers_with_underscores: UnderscoreAction = "reject"
-    body_bytes_max: Annotated[int, ProxySettings.max_request_body_bytes] = (
-        0  # of the requests of rules without a limit of their own
-    )
+    # Of the requests of rules without a limit of their own.
+    body_bytes_max: Annotated[int, ProxySettings.max_request_body_bytes] = 0
     compression: Annotated[tuple[Encoding, ...], HARMLESS_0_4] = ()  # in the order of preference
     error_pages: Annotated[ErrorPages | None, HARMLESS_0_4] = None  # None: errors show their cause
 
@@ -61,6 +60,5 @@ class TlsOptions(msgspec.Struct, frozen=True):
     client_auth: ClientAuth = "none"
     client_names: tuple[str, ...] = ()
     client_hashes: tuple[str, ...] = ()
-    client_intermediates_max: Annotated[int, ONLY_FOR_INGRESSES] = (
-        0  # the CAs between a client's certificate and its root; 0: any number
-    )
+    # The CAs between a client's certificate and its root; 0: any number.
+    client_intermediates_max: Annotated[int, ONLY_FOR_INGRESSES] = 0

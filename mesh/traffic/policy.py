@@ -196,9 +196,8 @@ class PoolPolicy(msgspec.Struct, frozen=True):
     tcp_idle_timeout_s: float | None = None  # of relayed TCP connections; None: the default, 0: no timeout
     http2_ping_interval_s: float = 0.0  # time without data before an HTTP/2 ping; no pings if both are 0
     http2_ping_timeout_s: float = 0.0  # time for the peer to respond to a ping
-    no_multiplexing: Annotated[bool, HARMLESS_0_4] = (
-        False  # each HTTP/1.1 request in flight has its own connection to the next sidecar
-    )
+    # Each HTTP/1.1 request in flight has its own connection to the next sidecar.
+    no_multiplexing: Annotated[bool, HARMLESS_0_4] = False
 
 
 class Limits(msgspec.Struct, frozen=True):

@@ -122,13 +122,11 @@ class Rule(msgspec.Struct, frozen=True):
     response_headers: HeaderEdits = HeaderEdits()
     mirror_keeps_host: bool = False
     ext_authz: Annotated[ExtAuthzProvider | None, STORED_AS_DENIAL] = None
-    skips_ext_authz: Annotated[bool, HARMLESS_0_4] = (
-        False  # the listener's providers that are asked after routing do not apply
-    )
+    # The listener's providers that are asked after routing do not apply.
+    skips_ext_authz: Annotated[bool, HARMLESS_0_4] = False
     body_bytes_max: Annotated[int, _BODY_LIMIT] = 0  # of a request, which otherwise gets 413; 0: no limit
-    client_rate_limit: Annotated[RateLimit | None, _CLIENT_LIMIT] = (
-        None  # a bucket for each client address; `tokens_max` is the burst
-    )
+    # A bucket for each client address; `tokens_max` is the burst.
+    client_rate_limit: Annotated[RateLimit | None, _CLIENT_LIMIT] = None
     session_persistence: Annotated[SessionPersistence | None, HARMLESS_0_4] = None
     basic_auth: Annotated[BasicAuth | None, ONLY_FOR_INGRESSES] = None
     login: Annotated[str, STORED_AS_DENIAL] = ""  # the name of a provider; see `mesh.filters.login`
