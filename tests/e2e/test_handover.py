@@ -7,12 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from agent.dataplane.control import Ack
+from agent.system.worker_code import worker_code
 from tests.support.agents.meshed_cluster import TO_API, TO_ECHO, meshed
 from tests.support.agents.processes import wait_until
 from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer
 from tests.support.sidecars.mesh_pair import Pair
-from tests.tools.record_release import RELEASES, ROOT, checkout
+from tests.tools.record_release import RELEASES, ROOT, checkout, run_in_release
 
 pytestmark = needs_history
 
@@ -22,6 +23,12 @@ LARGE = 100 * 1024  # a head that only a setting lets through, which the first r
 def echoes(stream):
     stream.send(b"ping")
     return stream.read(4) == b"ping"
+
+
+def has_other_workers(release):
+    """Right after a release, the workers' code is still the same, and the agent keeps them."""
+    script = "from agent.system.worker_code import worker_code; print(worker_code(), end='')"
+    return release != RELEASES[-1] or run_in_release(release, script).decode() != worker_code()
 
 
 def carried_stream(address):
@@ -53,7 +60,7 @@ def ask_at_length(address, port):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(release, tmp_path):
-    settings = {"leave_on_terminate": False}
+    settings, new_count = {"leave_on_terminate": False}, 2 if has_other_workers(release) else 0
     with meshed(tmp_path, servers=1, settings=settings, checkout=checkout(release)) as world:
         allowed = {"max_request_headers_kb": 2 * LARGE // 1024}
         world.web.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": allowed})
@@ -68,7 +75,8 @@ def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(re
                 agent.start()
                 agent.wait_ready()
                 wait_until(
-                    lambda one=agent, old=before: len(set(one.worker_pids()) - old) == 2, why=agent.log.read_text
+                    lambda one=agent, old=before: len(set(one.worker_pids()) - old) == new_count,
+                    why=agent.log.read_text,
                 )
                 load.wait(200)
                 assert load.failures == []
