@@ -36,7 +36,7 @@ format:  ## Format the code
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-docs:  ## Build the manual in .site
+docs:  ## Build the manual in .site (needs npm)
 	@.ci/install docs
 	NO_MKDOCS_2_WARNING=1 PYTHONPATH=. $(BIN)/mkdocs build --strict $(ARGS)
 

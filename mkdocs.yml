@@ -5,7 +5,7 @@ site_dir: .site
 use_directory_urls: false # the pages open from a folder, without a server
 theme:
   name: material
-  font: false # no third-party fonts; only pages with diagrams load a script (Mermaid) from elsewhere
+  font: false # the site loads nothing from the internet
   features: [navigation.tabs, navigation.indexes, content.tabs.link, navigation.top, content.code.copy, search.suggest]
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -16,7 +16,7 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 plugins: [search, offline]
 extra: { polyfills: [assets/iframe-worker.js] } # with `offline`, search works from a folder
-hooks: [docs/generated_pages.py, docs/example_pages.py]
+hooks: [docs/generated_pages.py, docs/example_pages.py, docs/local_assets.py]
 exclude_docs: "*.py"
 markdown_extensions:
   - admonition
