@@ -1,6 +1,8 @@
 """The pytest plugin with which `released_tests` runs a release's tests. It must not import today's test helpers."""
 
+import os
 import tomllib
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -8,6 +10,18 @@ import pytest
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--corrected", type=Path, help="the list of the release's tests that no longer pass")
+    parser.addoption("--duplicates", type=Path, help="a file with the IDs of the tests that run elsewhere")
+
+
+def corrected(path: Path) -> set[str]:
+    """Return the node IDs in a corrected.toml. Each names a file, a function, or one case of a function."""
+    reasons = tomllib.loads(path.read_text()).get("corrected", [])
+    return {f"tests/mesh/{test}" for reason in reasons for test in reason["tests"]}
+
+
+@cache
+def _left_out(config: pytest.Config) -> set[str]:
+    return corrected(config.getoption("corrected")) | set(config.getoption("duplicates").read_text().split())
 
 
 def pytest_configure() -> None:
@@ -16,10 +30,12 @@ def pytest_configure() -> None:
     pytest.raises = lambda *given, match=None, **named: raises(*given, **named)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return os.path.relpath(collection_path, config.rootpath) in _left_out(config) or None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the listed tests. An entry names a file, a function, or one case of a function."""
-    reasons = tomllib.loads(config.getoption("corrected").read_text()).get("corrected", [])
-    listed = {f"tests/mesh/{test}" for reason in reasons for test in reason["tests"]}
+    listed = _left_out(config)
     items[:] = [
         item
         for item in items

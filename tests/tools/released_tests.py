@@ -1,16 +1,24 @@
 """Runs each release's own `tests/mesh` against the current library: `make released` (ARGS go to pytest).
 
-A test may fail only if `tests/released/COMMIT/corrected.toml` lists it with the reason.
+A test may fail only if `tests/released/COMMIT/corrected.toml` lists it with the reason. Without ARGS, a test is left
+out if a later release has the same one, or today's `tests/mesh`, which the jobs `test` and `slow` run.
 """
 
+import gc
 import os
 import shutil
 import subprocess
 import sys
+import tempfile
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.tools.record_release import FORMAT_LEVELS, RELEASED, cached, extract
+import pytest
+
+from tests.tools.record_release import RELEASED, RELEASES, ROOT, cached, extract
+from tests.tools.released_duplicates import Checkout, duplicates
+from tests.tools.released_plugin import corrected
 
 
 def tests_of(commit: str) -> Path:
@@ -20,25 +28,42 @@ def tests_of(commit: str) -> Path:
         extract(commit, tree)
         for package in ("mesh", "agent"):
             shutil.rmtree(tree / package)
-            (tree / package).symlink_to(f"../../../{package}")
-        (tree / "released_plugin.py").symlink_to("../../../tests/tools/released_plugin.py")
+            (tree / package).symlink_to(ROOT / package)
+        (tree / "released_plugin.py").symlink_to(ROOT / "tests/tools/released_plugin.py")
         (tree / "tests/__init__.py").touch()  # as a namespace package, `tests` would also find today's helpers
 
-    return cached(f"{commit}-tests", create)
+    return cached(f"{commit}-tests-{zlib.crc32(bytes(ROOT)):08x}", create)  # checkouts may share the cache
 
 
-def run(commit: str, arguments: list[str]) -> int:
-    """Run one release's tests, and return pytest's exit status."""
+def run(commit: str, repeated: list[str], arguments: list[str]) -> bool:
+    """Run one release's tests, except the `repeated` ones, and return whether they pass."""
     command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-p", "no:cacheprovider"]
     command += [f"--corrected={RELEASED / commit / 'corrected.toml'}", "--override-ini=testpaths=tests/mesh"]
     environment = {**os.environ, "CI": "true"}  # Hypothesis then generates the same examples on every run
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-    done = subprocess.run([*command, *arguments], cwd=tests_of(commit), env=environment, **output)
-    print(f"== The tests of {commit}\n{done.stdout}", end="", flush=True)
-    return done.returncode
+    with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+        print(*repeated, file=file)
+        command += [f"--duplicates={file.name}", *arguments]
+        done = subprocess.run(command, cwd=tests_of(commit), env=environment, **output)
+    print(f"== The tests of {commit}, without {len(repeated)} files and functions that run elsewhere")
+    print(done.stdout, end="", flush=True)
+    return done.returncode == 0 or (bool(repeated) and done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED)
+
+
+def main(arguments: list[str]) -> int:
+    gc.disable()  # the syntax trees are millions of objects without cycles
+    seen: set[str] = set()
+    if not arguments:
+        duplicates(Checkout(ROOT), seen)
+    # One process for each release. xdist cannot run the first, whose test IDs contain memory addresses.
+    with ThreadPoolExecutor() as pool:
+        runs = []
+        for commit in reversed(RELEASES):
+            failing = corrected(RELEASED / commit / "corrected.toml")
+            repeated = [] if arguments else duplicates(Checkout(tests_of(commit)), seen, failing)
+            runs.append(pool.submit(run, commit, repeated, arguments))
+    return 0 if all(one.result() for one in runs) else 1
 
 
 if __name__ == "__main__":
-    # One process for each release. xdist cannot run the first, whose test IDs contain memory addresses.
-    with ThreadPoolExecutor() as pool:
-        sys.exit(any(list(pool.map(lambda commit: run(commit, sys.argv[1:]), FORMAT_LEVELS))))
+    sys.exit(main(sys.argv[1:]))
