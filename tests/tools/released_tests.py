@@ -29,6 +29,8 @@ def tests_of(commit: str) -> Path:
         for package in ("mesh", "agent"):
             shutil.rmtree(tree / package)
             (tree / package).symlink_to(ROOT / package)
+        for name in (".git", ".tools"):  # some tests run the code of earlier releases
+            (tree / name).symlink_to(ROOT / name)
         (tree / "released_plugin.py").symlink_to(ROOT / "tests/tools/released_plugin.py")
         (tree / "tests/__init__.py").touch()  # as a namespace package, `tests` would also find today's helpers
 
