@@ -4,11 +4,15 @@ import base64
 import json
 import socket
 from contextlib import ExitStack
+from functools import partial
 
+import msgspec
 import pytest
 
+from agent.interfaces.analysis.checks.cluster import AgentSelf
+from agent.interfaces.analysis.checks.connection import check_connection
 from tests.support.agents.processes import AgentProcess, wait_until
-from tests.support.agents.rewording import Recording, check_verdicts
+from tests.support.agents.rewording import REWORDED, Recording, check_verdicts
 from tests.support.credentials.scripted_provider import scripted_provider
 from tests.tools.record_release import checkout
 
@@ -88,6 +92,14 @@ def test_each_problem_of_a_proxy_has_its_result_and_fix(start, commit):
         )
 
 
+def _join_fails_with(agent, fix, *, rewords):
+    """Run only the check of the connection, because `mesh check` would wait for the servers."""
+    own = msgspec.json.decode(agent.get("/v1/agent/self"), type=AgentSelf)
+    if rewords and own.stats["join"]["last_error"]:
+        own.stats["join"]["last_error"] = REWORDED
+    return any(one.name == "join" and fix in one.mend for one in check_connection(own, (), None))
+
+
 @pytest.mark.parametrize(("server_commit", "client_commit"), [("", ""), (WITHOUT_CAUSES, ""), ("", WITHOUT_CAUSES)])
 def test_each_failed_join_has_its_fix(start, server_commit, client_commit):
     server = start("s1", "-dev", commit=server_commit)
@@ -98,8 +110,7 @@ def test_each_failed_join_has_its_fix(start, server_commit, client_commit):
     }
     for number, (fix, flags) in enumerate(list(cases.items())[: 1 if server_commit or client_commit else None]):
         client = start(f"c{number}", *flags, commit=client_commit)
-        wait_until(lambda client=client: json.loads(client.get("/v1/agent/self"))["Stats"]["join"]["last_error"])
-        wait_for(client, ("join", "failure", fix), rewords=not client_commit)
+        wait_until(partial(_join_fails_with, client, fix, rewords=not client_commit), why=client.log.read_text)
 
 
 @pytest.mark.parametrize("has_sidecars", [False, True])
