@@ -39,11 +39,13 @@ class Restricts(msgspec.Struct, frozen=True, kw_only=True):
     """A field that restricts access. An older agent ignores its `inputs`.
 
     An input is the kind of a config entry, a colon, and the path of a field in its stored body, as in
-    `terminating-gateway:Services.AllowedAddresses`. If only one value is a restriction, `=VALUE` follows.
+    `terminating-gateway:Services.AllowedAddresses`. If only one value is a restriction, `=VALUE` follows. With
+    `is_older`, only the inputs are new, and not the field.
     """
 
     since: int
     inputs: tuple[str, ...]
+    is_older: bool = False
 
 
 HARMLESS_0_4: Final = Harmless(since=LEVEL_0_4)

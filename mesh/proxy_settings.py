@@ -56,9 +56,21 @@ def _is_number(given: object, least: float, most: float) -> bool:
     return isinstance(given, int | float) and not isinstance(given, bool) and least <= given <= most
 
 
-def number(most: int = NUMBER_MAX, *, least: int = 0) -> Form[int]:
-    """Return the form of a number in a range."""
-    return _checked(f"a number from {least} to {most}", lambda given: _is_number(given, least, most), int)
+def number(most: int = NUMBER_MAX) -> Form[int]:
+    """Return the form of a number from 0 to `most`."""
+    return _checked(f"a number from 0 to {most}", lambda given: _is_number(given, 0, most), int)
+
+
+def _count(most: int | None) -> Form[int]:
+    """Return the form of one of Consul's numbers, which may be in a string, and for which 0 stands for the default."""
+
+    def parse(given: object, _skip: object) -> int | None:
+        value: Any = int(given or 0) if isinstance(given, str) else given
+        if not _is_number(value, 0, most or float("inf")):
+            raise ValueError(given)
+        return int(min(value, NUMBER_MAX)) or None
+
+    return Form(expected=f"a number from 1 to {most}" if most else "a positive number", parse=parse)
 
 
 def _choice(choices: tuple[ValueT, ...]) -> Form[ValueT]:
@@ -95,10 +107,7 @@ def _is_text(given: object) -> bool:
 _TEXT: Final = _checked("a string", _is_text, str)
 _OBJECT: Final[Form[Mapping[str, object]]] = _checked("an object", lambda given: isinstance(given, Mapping), dict)
 _FLAG: Final = _checked("true or false", (True, False, "true", "false").__contains__, (True, "true").__contains__)
-# As in Consul, 0 stands for the default.
-_COUNT: Final[Form[int]] = _checked(
-    "a positive number", lambda given: _is_number(given, 0, float("inf")), lambda n: int(min(n, NUMBER_MAX)) or None
-)
+_COUNT: Final = _count(None)
 _PORT: Final = _checked("a port number", lambda given: _is_number(given, 1, 65535), int)
 _NETWORKS: Final = _list(
     "a list of addresses and networks",
@@ -122,7 +131,7 @@ _PAGE: Final[Form[str]] = _checked(
     lambda given: given or None,
 )
 _KEEPALIVE_MS: Final = number(round(KEEPALIVE_MAX_S * 1000))
-_HEAD_KIB: Final = number(HEAD_KIB_MAX, least=1)
+_HEAD_KIB: Final = _count(HEAD_KIB_MAX)
 
 
 class Setting(Generic[ValueT, DefaultT]):
@@ -205,7 +214,7 @@ class ProxySettings:
         self.warnings = [] if warnings is None else warnings
 
     def __contains__(self, setting: Setting[Any, Any]) -> bool:
-        return self.config.get(setting.key) is not None
+        return setting.key in self.config
 
     # fmt: off
     protocol = Setting(
@@ -342,7 +351,7 @@ class ProxySettings:
         since=LEVEL_0_3, restricts=False, proxies="gateways",
     )
     local_networks = Setting(
-        _NETWORKS, None, "The clients that may reach other clusters through a mesh gateway",
+        _NETWORKS, (), "The clients that may reach other clusters through a mesh gateway",
         since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="the nodes and sidecars in the catalog",
     )
     max_connections_per_client = Setting(

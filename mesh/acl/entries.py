@@ -6,7 +6,7 @@ from typing import Final, Literal
 from mesh.acl.addresses import require_no_destination
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import PermissionDenied
-from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import MODE_KEY, WILDCARD
 from mesh.state.config import ConfigTable
 from mesh.state.validation import PROXY_KINDS
@@ -22,7 +22,6 @@ _READ: Final[Mapping[str, _By]] = {
     "service-traffic": "service",
     SERVICE_INTENTIONS: "intention",
     "proxy-defaults": "anybody",
-    "cluster-defaults": "anybody",
     "mesh": "anybody",
     "ingress-gateway": "service",
     "terminating-gateway": "service",
@@ -44,7 +43,7 @@ _WRITTEN_BY_SERVICES: Final = ("service-defaults", *ROUTING_KINDS)
 
 def may_read(rights: AclAuthorizer, kind: str, name: str) -> bool:
     """Return whether the caller may read the config entry with this kind and name. The entry need not exist."""
-    match _READ.get(kind, "mesh"):
+    match _READ.get("proxy-defaults" if kind in GENERAL_KINDS else kind, "mesh"):
         case "service":
             return rights.allows("service", "read", name)
         case "intention":

@@ -53,7 +53,7 @@ LOCAL_APPLICATION = "local_app"  # Consul's name for the only target of an inbou
 
 _AS_TCP = FailsClosed(since=LEVEL_0_4, how="it relays TCP, and denies the calls that need HTTP conditions")
 _ALLOWED_ADDRESSES = Restricts(since=LEVEL_0_4, inputs=("terminating-gateway:Services.AllowedAddresses",))
-_HEAD_LIMIT = Restricts(since=LEVEL_0_4, inputs=("service-defaults:MaxRequestHeadersKB",))
+_HEAD_LIMIT = Restricts(since=LEVEL_0_4, inputs=("service-defaults:MaxRequestHeadersKB",), is_older=True)
 _EXTENSIONS = Restricts(  # a CUSTOM policy is stored as a denial
     since=LEVEL_0_4,
     inputs=tuple(f"{kind}-defaults:EnvoyExtensions.Name={CONSUL_EXTENSION}" for kind in ("proxy", "service")),

@@ -156,8 +156,8 @@ class MeshGatewayRenderer:
         """Return the local clients: the configured networks, or else the nodes and mesh instances in the catalog."""
         proxy = inputs.proxy.service.proxy
         assert proxy is not None
-        if (networks := ProxySettings(proxy.config, warnings).local_networks) is not None:
-            return SniRouting(local_networks=networks)
+        if ProxySettings.local_networks in (settings := ProxySettings(proxy.config, warnings)):
+            return SniRouting(local_networks=settings.local_networks)
         if inputs.nodes is not self._nodes:
             addresses = _ip_addresses(node.address for node in inputs.nodes)
             self._count(self._node_addresses, addresses)

@@ -4,20 +4,23 @@ They derive from the declarations of the proxy settings and of the worker's conf
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Annotated, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_5, RELEASES, OlderAgents, Restricts
-from mesh.errors import Refused
+from mesh.agent_levels import LEVEL_0_5, RELEASES, FailsClosed, Harmless, OlderAgents, Restricts
+from mesh.errors import ConfigError, Refused
 from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, ConfigEntry
 from mesh.model.replication import is_replicable
 from mesh.proxy.sidecar_config import WorkerConfig
-from mesh.proxy_settings import SETTINGS
+from mesh.proxy_settings import SETTINGS, Setting
+from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTrafficEntry, service_traffic
 from mesh.traffic.not_followed import is_set
 
 
+@cache
 def worker_fields() -> dict[type, dict[str, tuple[object, ...]]]:
     """Return each Struct within the worker's configuration, with the annotations of each of its fields."""
     found: dict[type, dict[str, tuple[object, ...]]] = {}
@@ -31,6 +34,12 @@ def worker_fields() -> dict[type, dict[str, tuple[object, ...]]]:
             hints += fields.values()
         hints += get_args(hint)
     return found
+
+
+def field_level(notes: Iterable[object]) -> int:
+    """Return the agent level that added a field with these annotations, or 0 if they specify none."""
+    declared = (one for one in notes if isinstance(one, Harmless | FailsClosed | Restricts | Setting))
+    return max((one.since for one in declared if not (isinstance(one, Restricts) and one.is_older)), default=0)
 
 
 @cache
@@ -50,11 +59,26 @@ def restricting_inputs() -> Mapping[str, Mapping[str, int]]:
 
 def ignored_restrictions(entry: ConfigEntry, level: int) -> dict[str, int]:
     """Return the restrictions of an entry that an agent of this level ignores, each with the level that it needs."""
-    return {
-        named: since
-        for named, since in restricting_inputs().get(entry.kind, {}).items()
-        if since > level and is_set(entry.body, *named.split("="))
-    }
+    inputs = restricting_inputs().get(entry.kind, {})
+    found = {named: since for named, since in inputs.items() if is_set(entry.body, *named.split("="))}
+    if entry.kind == SERVICE_TRAFFIC:  # an agent ignores the whole entry, with its denials, if one field is unknown
+        with suppress(ConfigError):
+            found |= _field_levels(ServiceTrafficEntry.of(entry).traffic, service_traffic(entry))
+    return {named: since for named, since in found.items() if since > level}
+
+
+def _field_levels(given: object, value: object) -> Iterator[tuple[str, int]]:
+    """Yield the name and the level of each field in the JSON `given`, from which `value` was parsed."""
+    if isinstance(value, msgspec.Struct) and isinstance(given, dict):
+        for name in given.keys() & value.__struct_fields__:
+            if since := field_level(worker_fields().get(type(value), {}).get(name, ())):
+                yield name, since
+            yield from _field_levels(given[name], getattr(value, name))
+    elif isinstance(value, tuple) and isinstance(given, list | tuple):
+        for item, parsed in zip(given, value, strict=False):
+            yield from _field_levels(item, parsed)
+    elif isinstance(value, dict) and isinstance(given, dict):
+        yield from _field_levels(list(given.values()), tuple(value.values()))
 
 
 def require_enforced(entries: Iterable[ConfigEntry], older: Sequence[OlderAgents]) -> None:

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from mesh.errors import Refused
 from mesh.model.command import ConfigEntrySet, EntriesReplicate, IntentionUpsert
-from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.equality import canonical
-from mesh.model.formats import level_of
+from mesh.model.formats import knows, level_of
 from mesh.model.ownership import OWNER_KEY
 from mesh.model.replication import Batch, Cursor, Replica, is_replicable, packed_replicas
 from mesh.state.config import EntryKey
@@ -133,6 +133,16 @@ def require_nothing_omitted(batch: Batch) -> None:
             f"{kind} {name} is larger than {REPLICA_BYTES_MAX // 1024**2} MiB when compressed, so its changes are not "
             f"replicated: make it smaller in {batch.primary.datacenter}"
         )
+
+
+def takes_defaults(store: Store) -> bool:
+    """Return whether a secondary replicates the primary's cluster-defaults.
+
+    They would change the traffic of one that has had only proxy-defaults of its own, which hid all of the primary's.
+    """
+    own = store.config.get("proxy-defaults", "global")
+    is_overridden = own is not None and not own.is_replicated and store.replicas.state.mode != "initial"
+    return knows(store.formats, "cluster-defaults") and bool(store.config.get(*CLUSTER_DEFAULTS) or not is_overridden)
 
 
 def commands_of(store: Store, batch: Batch, bootstrapped: Iterable[EntryKey] = ()) -> list[EntriesReplicate]:

@@ -138,12 +138,11 @@ def traffic_config(config: Entries | TrafficConfig) -> TrafficConfig:
 
 def general_settings(entries: Entries) -> dict[str, Sourced[object]]:
     """Return the proxy settings of the whole mesh: those of proxy-defaults, and otherwise the cluster's defaults."""
-    return {
-        key: Sourced(value, entry_source(entry))
-        for entry in filter(None, (entries.get(CLUSTER_DEFAULTS), entries.get(PROXY_DEFAULTS)))
-        for key, value in general_config(entry).items()
-        if value not in (None, "")
-    }
+    found: dict[str, Sourced[object]] = {}
+    for entry in filter(None, (entries.get(CLUSTER_DEFAULTS), entries.get(PROXY_DEFAULTS))):
+        given = general_config(entry).items()
+        found |= {key: Sourced(x, entry_source(entry)) for key, x in given if x not in (None, "") or key not in found}
+    return found
 
 
 def general_config(entry: ConfigEntry) -> Mapping[str, object]:
@@ -207,7 +206,12 @@ class ServiceConfig:
         if own and (declared := ServiceDefaults.of(own).protocol):
             return Sourced(declared.lower(), entry_source(own))
         general = general_settings(self._config.entries).get(ProxySettings.protocol.key)
-        if general and (declared := str(general.value).lower()) and (not own or declared == AUTO):
+        if (
+            general
+            and isinstance(general.value, str)
+            and (declared := general.value.lower())
+            and (not own or declared == AUTO)
+        ):
             return Sourced(declared, general.source)
         return Sourced("http", self.resources.needs_http) if self.resources.needs_http else Sourced("tcp")
 

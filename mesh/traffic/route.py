@@ -26,10 +26,10 @@ from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
 
 WHOLE_PATH = "(?s).+"  # the pattern of a RegexRewrite that replaces the whole path
 
-_ANNOTATION, _OWN_RULE = "resource:annotations.mesh/", "service-traffic:Traffic.routes.hosts.rules."
-_BODY_LIMIT = Restricts(since=LEVEL_0_4, inputs=(f"{_ANNOTATION}max-request-body", f"{_OWN_RULE}body_bytes_max"))
-_CLIENT_LIMIT = Restricts(since=LEVEL_0_4, inputs=(f"{_ANNOTATION}client-rate-limit", f"{_OWN_RULE}client_rate_limit"))
-_REWRITE = Restricts(since=LEVEL_0_4, inputs=(f"{_ANNOTATION}rewrite-path",))  # it can confine clients to a subtree
+_BODY_LIMIT = Restricts(since=LEVEL_0_4, inputs=("resource:annotations.mesh/max-request-body",))
+_CLIENT_LIMIT = Restricts(since=LEVEL_0_4, inputs=("resource:annotations.mesh/client-rate-limit",))
+# A rewrite can confine clients to a part of the backend's paths.
+_REWRITE = Restricts(since=LEVEL_0_4, inputs=("resource:annotations.mesh/rewrite-path",), is_older=True)
 
 
 class RegexRewrite(msgspec.Struct, frozen=True):

@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from agent.common.definitions.entry_schemas import KIND_CLASSES
-from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, RELEASES, FailsClosed, Harmless, Restricts
-from mesh.proxy_settings import SETTINGS, Setting
-from mesh.proxyconfig.restrictions import restricting_inputs, worker_fields
+from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, RELEASES
+from mesh.proxy_settings import SETTINGS
+from mesh.proxyconfig.restrictions import field_level, restricting_inputs, worker_fields
 from mesh.traffic.entries.schema import fields_of
 from tests.support.host.needs import needs_history
 from tests.tools.record_release import checkout
@@ -29,11 +29,6 @@ print(json.dumps([PROTOCOL, found]))
 """
 
 
-def declared_level(notes):
-    kinds = Harmless | FailsClosed | Restricts | Setting
-    return max((one.since for one in notes if isinstance(one, kinds)), default=0)
-
-
 @needs_history
 @pytest.mark.parametrize(("release", "level"), [("17cc1e85", LEVEL_0_3), ("2151a103", LEVEL_0_4)])
 def test_each_field_that_a_release_lacks_declares_a_later_level(release, level):
@@ -45,13 +40,13 @@ def test_each_field_that_a_release_lacks_declares_a_later_level(release, level):
         f"{kind.__name__}.{name}"
         for kind, fields in worker_fields().items()
         for name, notes in fields.items()
-        if name not in known.get(kind.__name__, fields) and declared_level(notes) <= level
+        if name not in known.get(kind.__name__, fields) and field_level(notes) <= level
     ]
     assert undeclared == [], "annotate these as mesh/agent_levels.py describes"
 
 
-def test_every_declared_level_is_that_of_a_release():
-    levels = {declared_level(notes) for fields in worker_fields().values() for notes in fields.values()} - {0}
+def test_every_field_level_is_that_of_a_release():
+    levels = {field_level(notes) for fields in worker_fields().values() for notes in fields.values()} - {0}
     assert levels | {one.since for one in SETTINGS.values()} <= RELEASES.keys()
     assert max(RELEASES) == AGENT_LEVEL
 

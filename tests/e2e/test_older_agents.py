@@ -81,6 +81,27 @@ def test_the_primary_rejects_what_an_agent_of_a_secondary_would_ignore(start):
     wait_until(lambda: b"max_request_body_bytes" in secondary.get("/v1/config/proxy-defaults/global"))
 
 
+def test_the_primarys_defaults_neither_stop_an_older_secondary_nor_change_one_with_its_own(start):
+    primary = start("s1", "-server", "-bootstrap", NEW_CLUSTER)
+    joins = f"-retry-join-wan={primary.address}", "-retry-interval-wan=250ms", '-hcl=primary_datacenter = "dc1"'
+    secondary = start("s2", "-server", "-bootstrap", "-datacenter=dc2", *joins, release="2151a103")
+
+    def replicate(name):
+        primary.put("/v1/config", {"Kind": "service-defaults", "Name": name})
+        wait_until(lambda: secondary.get(f"/v1/config/service-defaults/{name}"), why=secondary.log.read_text)
+
+    replicate("before")
+    secondary.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"bind_port": 0}})
+    upgrade(secondary)
+    wait_until(lambda: not rejection(primary, DEFAULTS))
+    replicate("after")
+    assert protocol(secondary) == "tcp"
+    assert secondary.request("DELETE", "/v1/config/proxy-defaults/global")[0] == 200
+    wait_until(lambda: secondary.get("/v1/config/cluster-defaults/global"))
+    secondary.put("/v1/config", LIMIT)
+    assert protocol(secondary) == "auto"
+
+
 def test_a_cluster_of_0_4_0_keeps_its_defaults_once_it_is_upgraded(start):
     server = start("s1", "-server", "-bootstrap", NEW_CLUSTER, release="2151a103")
     client = start("c1", f"-retry-join={server.gossip_address}", release="2151a103")

@@ -44,6 +44,20 @@ def test_an_invalid_value_falls_back_to_a_safe_one():
     assert (given.forward_client_cert, given.local_networks, given.local_connect_timeout_ms) == ("sanitize", (), 5000)
 
 
+def test_consuls_numbers_may_be_strings_and_0_is_their_default():
+    config = {"max_inbound_connections": "100", "max_request_headers_kb": 0, "max_response_headers_kb": "96"}
+    given = ProxySettings(config)
+    assert (given.max_inbound_connections, given.max_request_headers_kb, given.max_response_headers_kb) == (100, 60, 96)
+    assert given.warnings == []
+
+
+@pytest.mark.parametrize("empty", ["", None, []])
+def test_empty_local_networks_in_proxy_defaults_admit_no_client(empty):
+    entries = by_name([ConfigEntry("proxy-defaults", "global", {"Config": {"local_networks": empty}})])
+    merged = ProxySettings(with_defaults(Proxy("gateway"), entries).config)
+    assert (ProxySettings.local_networks in merged, merged.local_networks) == (True, ())
+
+
 def test_an_invalid_restriction_is_rejected_and_another_invalid_value_is_reported():
     limit, timeout = {"max_request_body_bytes": "1MB"}, {"local_connect_timeout_ms": "1s"}
     with pytest.raises(InvalidRequest, match="max_request_body_bytes must be a number"):

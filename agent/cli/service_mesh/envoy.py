@@ -13,7 +13,7 @@ import click
 from msgspec.structs import replace
 
 from agent.cli.common import client
-from agent.cli.common.client import Api
+from agent.cli.common.client import Api, CallFailed, ErrorResponse
 from agent.cli.common.flags import Duration, GoCommand, api_flags
 from agent.cli.service_mesh.envoy_addresses import agent_address, ca_bundle, flag_address, require_free, resolve_host
 from agent.cli.service_mesh.envoy_checks import bootstrap_problem, connection_problem
@@ -30,8 +30,9 @@ from agent.cli.service_mesh.envoy_proxies import (
 from agent.system.net.addresses import Address
 from agent.system.variables import variable_names
 from mesh.envoy.bootstrap import JSON_KEYS, BootstrapArguments, PrometheusOptions, bootstrap
-from mesh.errors import InvalidRequest
+from mesh.errors import Code, InvalidRequest
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND
+from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.summary import EXTERNAL_SOURCE
 
 Flags = dict[str, Any]  # by the name of the parameter
@@ -206,8 +207,14 @@ def _config(api: Api, flags: Flags, proxy: Registered) -> dict[str, object]:
     """Return the proxy's opaque configuration. The agent merges proxy-defaults only once it follows them."""
     if flags["no_central_config"]:
         return {}
-    defaults = cast(dict[str, Any], api.get_or_none("/v1/config/proxy-defaults/global") or {})
-    return {**(defaults.get("Config") or {}), **(proxy.get("Proxy", {}).get("Config") or {})}
+    config: dict[str, object] = {}
+    for kind in GENERAL_KINDS:
+        try:
+            config |= api.attempt("GET", f"/v1/config/{kind}/global").json().get("Config") or {}
+        except CallFailed as error:
+            if not isinstance(error, ErrorResponse) or error.code not in (Code.ENTRY_NOT_FOUND, Code.UNKNOWN_KIND):
+                api.fail(str(error))
+    return config | (proxy.get("Proxy", {}).get("Config") or {})
 
 
 def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_query: bool) -> BootstrapArguments:

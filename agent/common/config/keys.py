@@ -256,7 +256,7 @@ KEYS: dict[str, Key] = {
     ),
     "connect.initial_protocol": Key(
         "text",
-        "Default protocol of a new cluster, such as `auto`. Its first leader writes it to `proxy-defaults`.",
+        "Default protocol of a new cluster, such as `auto`. Its first leader stores it in `cluster-defaults`.",
         "initial_protocol",
     ),
     "connect.virtual_ip_cidr_v4": Key("text", "Network from which services get their virtual IPs.", "virtual_network"),

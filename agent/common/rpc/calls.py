@@ -908,6 +908,7 @@ class EntryBatchCall(LeaderCall[Batch], frozen=True, tag="entry_batch"):
 
     cursor: Cursor | None = None
     digests: tuple[bytes, ...] = ()
+    with_defaults: bool = False  # include cluster-defaults, which would stop the replication of an earlier release
 
 
 class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from mesh.model.remotes import GatewayAddress, instance_key
 from mesh.model.scopes import service_scope
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.mesh_gateway import MeshGatewayInputs, MeshGatewayRenderer
 
@@ -43,7 +44,7 @@ class MeshGatewaySource(GatewaySource):
         host, cluster = self._host, self._cluster
         service = self._as_proxy(registration, cluster.chains.config)
         assert service.proxy is not None
-        nodes = (_NODES,) if service.proxy_settings.local_networks is None else ()
+        nodes = () if ProxySettings.local_networks in service.proxy_settings else (_NODES,)
         has_arrived = self._follow_own(service, (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS, *nodes))
         if not has_arrived or not registration.is_served(service):
             return Waiting()

@@ -4,7 +4,6 @@ from typing import Final
 
 from mesh.proxy_settings import Encoding as Encoding
 
-ENCODINGS: Final[tuple[Encoding, ...]] = ("zstd", "gzip")  # the cheaper one first
 BODY_BYTES_MIN: Final = 256  # a smaller body would hardly shrink
 # Event streams and gRPC are missing on purpose, like the formats that are already compressed.
 CONTENT_TYPES: Final = (

@@ -42,7 +42,7 @@ from tests.support.state.acl_states import DB, PROXY, WEB, may, read, rights, st
 def test_every_command_query_and_kind_has_its_rule():
     assert set(get_args(Command)) == commands.RULED
     assert set(get_args(Query)) == results.RULED
-    assert {*ENTRY_KINDS, RESOURCE} == set(entries._READ)
+    assert {*ENTRY_KINDS, RESOURCE} == {*entries._READ, "cluster-defaults"}  # read as proxy-defaults
 
 
 def test_taking_another_services_id_needs_permission_on_both():

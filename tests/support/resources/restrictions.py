@@ -13,7 +13,7 @@ def _route(name, value):
 def _rule(name, value):
     rule = {"action": {"type": "Forward", "targets": [{"target": "api"}]}, name: value}
     entry = {"Kind": "service-traffic", "Name": "api", "Traffic": {"routes": {"hosts": [{"rules": [rule]}]}}}
-    return f"service-traffic:Traffic.routes.hosts.rules.{name}", entry
+    return f"service-traffic:{name}", entry
 
 
 def _tls(direction):
@@ -36,6 +36,7 @@ RESTRICTIONS = dict((
     _route("mesh/client-rate-limit", "1/s"),
     _route("mesh/rewrite-path", "^/(.*) /public/\\1"),
     _rule("body_bytes_max", 100),
+    _rule("connect_timeout_status", 504),  # harmless, but 0.3.0 would ignore the entry's other rules with it
     _rule("client_rate_limit", {"tokens_max": 1, "tokens_per_fill": 1}),
     *_tls("Incoming"),
     *_tls("Outgoing"),

@@ -13,6 +13,7 @@ import trio
 from agent.common.rpc.calls import EntryBatchCall
 from agent.server.state.watches import Watches
 from mesh.errors import NoLeader, Refused
+from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.model.replication import Batch, Cursor, Primary
 from mesh.state.replica_batches import all_keys, changed_keys, fill_batch, requires_tokens, stored_rows
 from mesh.state.replicas import ENTRY_WATCH_KEYS
@@ -68,7 +69,7 @@ class EntryFeed:
             keys, held = changed, None
         else:
             return empty
-        rows = stored_rows(store, keys)
+        rows = stored_rows(store, [key for key in keys if call.with_defaults or key != CLUSTER_DEFAULTS])
         fill = partial(fill_batch, empty, cursor, rows, held)
         intentions = sum(len(row.intentions) for row in rows.values() if row is not None)
         if len(keys) + intentions + len(call.digests) <= INLINE_ROWS_MAX:

@@ -23,7 +23,13 @@ from mesh.model.replication import Batch, Cursor, PlannedChange
 from mesh.state import overrides
 from mesh.state.config import EntryKey
 from mesh.state.divergence import is_restored, require_no_changes
-from mesh.state.replica_batches import commands_of, require_acceptable, require_nothing_omitted, require_same_cluster
+from mesh.state.replica_batches import (
+    commands_of,
+    require_acceptable,
+    require_nothing_omitted,
+    require_same_cluster,
+    takes_defaults,
+)
 from mesh.state.store import Store
 from mesh.state.watch import REPLICATION
 
@@ -75,6 +81,7 @@ class EntryFollower:
         self._is_primary = configured == datacenter
         self._bootstrapped = bootstrapped
         self._cursor: Cursor | None = None
+        self._with_defaults = False  # as in the call that returned the cursor
         self._began_at: float | None = None  # None while this server is not replicating
         self._attempted = trio.Event()
         self._attempted_index = 0  # the `set_index` under which the last attempt ended
@@ -153,6 +160,8 @@ class EntryFollower:
 
     async def _take_batch(self) -> bool:
         """Fetch and commit one batch. Return True if it was complete."""
+        if self._with_defaults != takes_defaults(self._store):
+            self._with_defaults, self._cursor = not self._with_defaults, None
         batch = await self.fetch(self._store, self._cursor)
         await self.pause.require_none(batch.primary, partial(self._require_continuous, batch))
         self._cursor = None  # if a commit fails, only a comparison can tell what is stored
@@ -184,9 +193,12 @@ class EntryFollower:
 
     async def fetch(self, store: Store, cursor: Cursor | None) -> Batch:
         """Return the primary's changes after `cursor`, or without one its differences from the replicas in `store`."""
-        call, timeout_s = EntryBatchCall(cursor), EntryBatchCall.wait_s + RESPONSE_S
+        call, timeout_s = (
+            EntryBatchCall(cursor, with_defaults=takes_defaults(store)),
+            EntryBatchCall.wait_s + RESPONSE_S,
+        )
         if cursor is None:
-            call = EntryBatchCall(digests=tuple(one.digest for one in store.replicas.rows.values()))
+            call = replace(call, digests=tuple(one.digest for one in store.replicas.rows.values()))
             timeout_s = COMPARISON_S
         try:
             with trio.fail_after(timeout_s):

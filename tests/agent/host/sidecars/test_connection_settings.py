@@ -34,7 +34,7 @@ def test_proxy_keys_reach_the_worker():
 @pytest.mark.parametrize(
     "config",
     [{"local_idle_timeout_ms": "1h"}, {"tcp_idle_timeout_ms": -1}, {"tcp_keepalive_probes": 128},
-     {"max_response_headers_kb": 0}],
+     {"max_response_headers_kb": -1}],
 )  # fmt: skip
 def test_an_invalid_value_is_reported_and_the_default_applies(config):
     found = rendered(**config)

@@ -250,7 +250,7 @@ def test_audit_mode_is_set_in_the_metadata_of_a_service_or_of_all():
 
 @pytest.mark.parametrize(
     ("given", "kib", "warned"),
-    [(None, 60, 0), (1, 1, 0), (8192, 8192, 0), (0, 60, 1), (8193, 60, 1), ("100", 60, 1), (True, 60, 1)],
+    [(None, 60, 0), (1, 1, 0), (8192, 8192, 0), (0, 60, 0), (8193, 60, 1), ("100", 100, 0), (True, 60, 1)],
 )
 def test_the_header_size_limit_equals_envoys(given, kib, warned):
     config = {} if given is None else {"max_request_headers_kb": given}
