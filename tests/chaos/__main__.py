@@ -1,4 +1,4 @@
-"""Runs a secured cluster under traffic through a seeded schedule of faults: `make chaos`. Needs root.
+"""Runs a `mesh init` cluster under traffic through a seeded schedule of faults: `make chaos`. Needs root.
 
 The cluster starts on the previous release and is upgraded first. A failure prints the seed and the schedule, and keeps
 the agents' logs. The seed fixes the schedule, but not the timing of real processes.
@@ -29,7 +29,7 @@ REST_EVERY = 10  # rounds
 SOAK_GROWTH_MIB_MAX = 2.0
 # Mounts and processes end with these namespaces. The shell is their process 1, and reaps the workers.
 _ISOLATED = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c"]
-_ISOLATED += ['mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns && "$@"; exit', "bash"]
+_ISOLATED += ['mount -t tmpfs tmpfs /run && "$@"; exit', "bash"]
 
 
 def _log(text: str) -> None:
@@ -60,6 +60,7 @@ def _settle(scene: Scene, limit_s: float) -> float:
         took_s = _await(scene, lambda: checks.disagreement(cluster, workload, observers), limit_s, since)
         _await(scene, lambda: checks.lost_write(cluster, workload), READY_S, since)
     observers.end_excuses()
+    cluster.wait_for_voters()
     scene.impaired.clear()
     for agent in cluster.agents:
         assert agent.alive, f"{agent} has exited"
@@ -89,15 +90,11 @@ def _run_rounds(scene: Scene, given: argparse.Namespace, history: list[str]) -> 
     cluster, rng = scene.cluster, Random(given.seed)
     if scene.sources != cluster.sources:
         _log("upgrade")
-        for agent in cluster.servers:
+        for agent in cluster.agents:
             with contextmanager(faults.upgrade)(scene, agent):
                 scene.workload.revise(agent)
-        for agent in cluster.clients:
-            with scene.workload.paused():  # release 0.3.0 kills a worker if the agent stops during an update
-                _settle(scene, READY_S)
-                with contextmanager(faults.upgrade)(scene, agent):
-                    scene.workload.revise(agent)
-        _settle(scene, READY_S)
+            if agent in cluster.clients:
+                _settle(scene, READY_S)  # ends the excuse for calls to this host
     with scene.workload.paused():
         rest = checks.Usage.of(cluster)
     wanted = (one for one in rounds(given.seed) if not given.fault or given.fault in str(one))
@@ -169,7 +166,7 @@ def main() -> int:
         print(f"FAILED with --seed {given.seed}. The logs are in {folder}.", *history, sep="\n")
         return 1
     print(f"No violation with --seed {given.seed}, in {observers.calls} calls.")
-    shutil.rmtree(folder, ignore_errors=True)  # the data directories are still mounted
+    shutil.rmtree(folder)
     return 0
 
 

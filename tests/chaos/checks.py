@@ -10,8 +10,8 @@ import dns.exception
 import dns.message
 import dns.query
 
-from tests.chaos.cluster import DNS_PORT, Agent, SecuredCluster
-from tests.chaos.observers import INSTANCES, QUERIES, REVISION, Observers, fetch, summary
+from tests.chaos.cluster import DNS_PORT, LOOPBACK, Agent, SecuredCluster
+from tests.chaos.observers import INSTANCES, QUERIES, REVISION, Observers, db_failure, fetch, summary
 from tests.chaos.workload import API_PORT, GATEWAY_PORT, LEDGER_PORT, Workload, ledger_path
 from tests.support.agents.processes import rss_mib
 
@@ -23,7 +23,8 @@ FILES_SLACK, MEMORY_SLACK_MIB, CALLS_SLACK_PER_S = 12, 25.0, 2.0
 def _ports_in_dns(agent: Agent) -> object:
     try:
         query = dns.message.make_query("api.service.consul", "SRV")
-        response = dns.query.tcp(query, agent.address, timeout=2, port=DNS_PORT)
+        with agent.host.entered():
+            response = dns.query.tcp(query, LOOPBACK, timeout=2, port=DNS_PORT)
     except (OSError, EOFError, dns.exception.DNSException) as error:
         return repr(error)
     return sorted(record.port for records in response.answer for record in records)
@@ -38,13 +39,14 @@ def _comparisons(cluster: SecuredCluster, workload: Workload, observers: Observe
         for path in QUERIES:
             expected = workload.revision if path == REVISION else instances
             yield f"the blocking query {path} at {agent}", observers.results.get((agent, path)), expected
-        yield f"DNS at {agent}", _ports_in_dns(agent), sorted(workload.instances.values())
+        yield f"DNS at {agent}", _ports_in_dns(agent), instances
+    yield "the error of a connection to db", db_failure(caller), ""
     paths = map(ledger_path, (workload.revision - 1, workload.revision))
     yield "the intention of ledger", [fetch(caller, LEDGER_PORT, path)[0] for path in paths], [403, 200]
     for name, port in (("web", API_PORT), ("the gateway", GATEWAY_PORT)):
         yield f"the route of {name}", fetch(caller, port, f"/revision/{workload.revision}")[0], 302
         responses = {fetch(caller, port)[1] for _ in range(6 * len(instances))}
-        yield f"the endpoints of {name}", sorted(responses), instances
+        yield f"the endpoints of {name}", sorted(responses), list(map(str, instances))
 
 
 def disagreement(cluster: SecuredCluster, workload: Workload, observers: Observers) -> str:

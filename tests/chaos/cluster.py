@@ -1,13 +1,17 @@
-"""A secured cluster of real agents. Each has a network namespace, a small disk and a wall clock of its own."""
+"""A cluster of real agents, made by `mesh init` and `mesh join`. Each host has its own network, disk and wall clock.
 
-import base64
+The run takes the place of systemd, so that it can kill, pause and upgrade the agents, and sees their exit status.
+"""
+
 import http.client
 import json
 import os
+import re
 import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -15,43 +19,98 @@ from tests.support.agents.processes import READY_S, AgentProcess, Cluster, is_al
 from tests.support.host.namespaces import Host, hosts
 
 SERVERS, CLIENTS = 5, 3
-DNS_PORT = 8600
+LOOPBACK, DNS_PORT = "127.0.0.1", 8600
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"
+# The only settings that the commands do not write.
 SETTINGS = {
-    "retry_interval": "1s",
-    "leave_on_terminate": False,
+    "proxy_workers": 1,
     "raft_snapshot_threshold": 500,
     "raft_trailing_logs": 100,  # a server that was away for some seconds needs a snapshot
     "telemetry": {"prometheus_retention_time": "1m", "disable_hostname": True},
 }
+_LIBRARY = Path("/run/clock_shift.so")
+# The arguments are the host's name and folder, and then the command.
+_ON_HOST = """hostname "$1"
+mount --bind "$2/etc" /etc/mesh.d
+mount --bind "$2/data" /var/lib/mesh
+mount --bind "$2/systemd" /run/systemd/system
+shift 2
+exec "$@"
+"""
+# `Agent.set_up` executes the request, and then deletes it.
+_SYSTEMCTL = """#!/bin/sh
+case $1 in restart | stop) request=/run/systemd/system/$1 ;; *) exit 0 ;; esac
+touch "$request"
+while [ -e "$request" ]; do sleep 0.1; done
+"""
 
 
 class Agent(AgentProcess):
     """An agent on a host of its own, whose API is called with the management token."""
 
-    def __init__(self, name: str, host: Host, cluster: "SecuredCluster", *flags: str, **settings: object) -> None:
-        self._clock = cluster.folder / f"{name}.clock"
+    def __init__(self, name: str, host: Host, cluster: "SecuredCluster", sources: Path) -> None:
+        self._folder = Path("/run/hosts", name)
+        for part in ("etc", "data", "systemd"):
+            (self._folder / part).mkdir(parents=True)
+        self.config_dir, self._clock = self._folder / "etc", self._folder / "clock"
+        (self.config_dir / "chaos.json").write_text(json.dumps(SETTINGS))
         self._clock.write_bytes(bytes(8))
-        super().__init__(
-            name,
-            cluster.folder,
-            *flags,
-            "-proxy-workers=1",
-            f"-dns-port={DNS_PORT}",
-            environment={"LD_PRELOAD": str(cluster.clock_library), "CLOCK_SHIFT_FILE": str(self._clock)},
-            settings=SETTINGS | {"retry_join": cluster.seeds} | settings,
-            checkout=cluster.sources,
-        )
-        self.host, self.address, self._cluster = host, host.address, cluster
-        self.data_dir.mkdir()
-        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256m,mode=700", "tmpfs", self.data_dir], check=True)
+        environment = {"LD_PRELOAD": str(_LIBRARY), "CLOCK_SHIFT_FILE": str(self._clock)}
+        environment["PATH"] = f"/run/bin:{os.environ['PATH']}"
+        super().__init__(name, cluster.folder, environment=environment, checkout=sources)
+        self.host, self.address, self.data_dir, self._cluster = host, host.address, self._folder / "data", cluster
+        # Scheduled backups leave 256 MiB free.
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=320m,mode=700", "tmpfs", self.data_dir], check=True)
 
     def __repr__(self) -> str:
         return self.name
 
-    def start(self, *more: str) -> None:
-        with self.host.entered():
-            super().start(*more)
+    def _on_host(self, *arguments: str) -> list[str]:
+        """Return the command line of `mesh` on this host."""
+        enter = ["nsenter", f"--net=/run/netns/{self.host.namespace}", "unshare", "--mount", "--uts", "sh", "-ec"]
+        return [*enter, _ON_HOST, "sh", self.name, str(self._folder), sys.executable, "-m", "agent", *arguments]
+
+    def command(self) -> list[str]:
+        return self._on_host("agent", "-config-dir", "/etc/mesh.d")
+
+    def mesh(self, *arguments: str, token: str | None = None) -> subprocess.CompletedProcess[str]:
+        """Run a command of the agent's own version on its host, by default with the management token."""
+        environment = {"CONSUL_HTTP_TOKEN": self._cluster.token if token is None else token}
+        return subprocess.run(
+            self._on_host(*arguments),
+            cwd=self._checkout,
+            env=os.environ | self._environment | environment,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=2 * READY_S,
+        )
+
+    def set_up(self, *arguments: str) -> str:
+        """Run a command with the host's own credential, and serve its calls of systemctl. It must succeed."""
+        with ThreadPoolExecutor(1) as pool:
+            command = pool.submit(self.mesh, *arguments, token="")
+
+            def has_ended() -> bool:
+                for request in (self._folder / "systemd").iterdir():
+                    try:
+                        if self.alive:
+                            assert self.stop() == 0, f"{self} did not stop cleanly"
+                        if request.name == "restart":
+                            self.start()
+                            self.wait_listening()
+                    finally:
+                        request.unlink()
+                return command.done()
+
+            wait_until(has_ended, timeout_s=3 * READY_S)
+        result = command.result()
+        assert result.returncode == 0, f"`mesh {arguments[0]}` has failed on {self}: {result.stderr}"
+        return result.stdout
+
+    def join(self, printed: str, role: str = "client") -> None:
+        """Run the `mesh join` command for this role that another command has printed."""
+        self.set_up(*re.search(rf"join mesh1\.{role}\..*", printed)[0].split())
 
     def wait_listening(self) -> None:
         def listens() -> bytes:
@@ -81,9 +140,11 @@ class Agent(AgentProcess):
 
     def call(self, method: str, path: str, body: object = None, *, timeout_s: float = 10) -> tuple[int, bytes, int]:
         """Return the status, the body and the index of a response. The status is 0 if there was none."""
-        connection = http.client.HTTPConnection(self.address, self.http, timeout=timeout_s)
+        connection = http.client.HTTPConnection(LOOPBACK, self.http, timeout=timeout_s)
         data = body if body is None or isinstance(body, bytes) else json.dumps(body)
         try:
+            with self.host.entered():
+                connection.connect()
             connection.request(method, path, data, {"X-Consul-Token": self._cluster.token})
             response = connection.getresponse()
             return response.status, response.read(), int(response.getheader("X-Consul-Index", "0"))
@@ -110,18 +171,6 @@ class Agent(AgentProcess):
         wait_until(succeeds, why=lambda: f"{self}: {method} {path} fails: {responses}")
         return responses[0][1]
 
-    def mesh(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a command of the agent's own version against it."""
-        environment = {"CONSUL_HTTP_ADDR": self.url, "CONSUL_HTTP_TOKEN": self._cluster.token}
-        return subprocess.run(
-            [sys.executable, "-m", "agent", *arguments],
-            cwd=self._checkout,
-            env=os.environ | self._environment | environment,
-            capture_output=True,
-            text=True,
-            timeout=READY_S,
-        )
-
 
 class SecuredCluster(Cluster):
     """The servers s1 to s5, the clients c1 to c3, and a spare host for agents that join."""
@@ -129,15 +178,9 @@ class SecuredCluster(Cluster):
     def __init__(self, folder: Path, sources: Path, links: list[Host]) -> None:
         self.folder, self.sources, self.token = folder, sources, ""
         self.spare, *links = links
-        self.seeds = [host.address for host in links[:SERVERS]]
-        self.clock_library = folder / "clock_shift.so"
-        source = Path(__file__).with_name("clock_shift.c")
-        subprocess.run(["gcc", "-shared", "-fPIC", "-O1", "-o", self.clock_library, source, "-ldl"], check=True)
-        key = base64.b64encode(os.urandom(32)).decode()
-        server = {"server": True, "bootstrap_expect": SERVERS, "default_intention_policy": "deny"}
         super().__init__(
-            [Agent(f"s{n}", host, self, encrypt=key, **server) for n, host in enumerate(links[:SERVERS], 1)],
-            [Agent(f"c{n}", host, self, encrypt=key) for n, host in enumerate(links[SERVERS:], 1)],
+            [Agent(f"s{n}", host, self, sources) for n, host in enumerate(links[:SERVERS], 1)],
+            [Agent(f"c{n}", host, self, sources) for n, host in enumerate(links[SERVERS:], 1)],
         )
 
     def leader(self, candidates: list[Agent] | None = None) -> Agent:
@@ -154,29 +197,53 @@ class SecuredCluster(Cluster):
         wait_until(has_leader, why=lambda: f"no single leader: {found}")
         return found[0]
 
-    def secure(self) -> None:
-        """Require certificates and ACL tokens. Everyone may read the catalog, for DNS."""
-        server, runs = self.servers[0], []
+    def create(self) -> None:
+        """Start the first server, and join all other hosts concurrently. Everyone may read the catalog, for DNS."""
+        first, *others = self.agents
+        printed = first.set_up("init")
+        self.token = (first.config_dir / "operator/token").read_text().strip()
+        further = first.set_up("join-token", "create", "-command", "-role", "server", "-uses", str(SERVERS - 1))
+        with ThreadPoolExecutor(len(others)) as pool:
+            joins = [pool.submit(server.join, further, "server") for server in self.servers[1:]]
+            joins += [pool.submit(client.join, printed) for client in self.clients]
+        for join in joins:
+            join.result()
+        first.insist("PUT", f"/v1/acl/token/{ANONYMOUS}", {"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]})
 
-        def is_secured() -> bool:
-            runs.append(server.mesh("secure", "-enforce"))
-            self.token = self.token or runs[-1].stdout.strip()
-            return runs[-1].returncode == 0
+    def wait_for_voters(self) -> None:
+        """Wait until the cluster tolerates two failures. Autopilot removes a failed server until it returns."""
 
-        wait_until(is_secured, why=lambda: runs[-1].stderr)
-        server.insist("PUT", f"/v1/acl/token/{ANONYMOUS}", {"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]})
+        def voters() -> int:
+            raft = self.servers[0].read("/v1/operator/raft/configuration")
+            return sum(server["Voter"] for server in raft["Servers"]) if raft else 0
+
+        wait_until(lambda: voters() == SERVERS, why=lambda: f"only {voters()} servers vote")
+
+
+def _prepare_machine() -> None:
+    """Create the files that all hosts share. The run has its own mounts and /run, so the machine does not change."""
+    for folder, mount_point in (("/etc", "mesh.d"), ("/var/lib", "mesh")):
+        upper, work = (Path("/run/layers", mount_point, name) for name in ("upper", "work"))
+        (upper / mount_point).mkdir(parents=True)
+        work.mkdir()
+        options = f"lowerdir={folder},upperdir={upper},workdir={work}"
+        subprocess.run(["mount", "-t", "overlay", "-o", options, "overlay", folder], check=True)
+    for folder in ("/run/bin", "/run/systemd/system"):
+        os.makedirs(folder)
+    Path("/run/bin/systemctl").write_text(_SYSTEMCTL)
+    Path("/run/bin/systemctl").chmod(0o755)
+    source = Path(__file__).with_name("clock_shift.c")
+    subprocess.run(["gcc", "-shared", "-fPIC", "-O1", "-o", _LIBRARY, source, "-ldl"], check=True)
 
 
 @contextmanager
 def secured_cluster(folder: Path, sources: Path) -> Iterator[SecuredCluster]:
     """Start the cluster from these sources. This thread and those that it starts are on a host of their own."""
+    _prepare_machine()
     with ExitStack() as stack:
         observer, *links = stack.enter_context(hosts(2 + SERVERS + CLIENTS))
         stack.enter_context(observer.entered())
         cluster = SecuredCluster(folder, sources, links)
         stack.callback(cluster.close)
-        for agent in cluster.agents:
-            agent.start()
-        cluster.wait_ready()
-        cluster.secure()
+        cluster.create()
         yield cluster

@@ -133,7 +133,7 @@ def pause_workers(scene: Scene, agent: Agent) -> Iterator[None]:
     workers = agent.worker_pids()
     for pid in workers:
         os.kill(pid, signal.SIGSTOP)
-    agent.call("PUT", "/v1/agent/service/register", registration(agent, "new", "new", 7001), timeout_s=1)
+    agent.call("PUT", "/v1/agent/service/register", registration("new", "new", 7001), timeout_s=1)
     time.sleep(WORKER_PAUSE_S)
     for pid in workers:
         with suppress(ProcessLookupError):
@@ -176,20 +176,18 @@ def rotate_agent_ca(_: Scene, server: Agent) -> Iterator[None]:
 
 
 def join(scene: Scene, server: Agent) -> Iterator[None]:
-    """Add a host of the previous release with a single-use token, upgrade it while it serves `api`, and remove it."""
+    """Add a host with a single-use token, and remove it. Every other one has the previous release, and is upgraded."""
     scene.joined += 1
-    name, caller = f"new{scene.joined}", scene.cluster.clients[0]
-    agent = Agent(
-        name, scene.cluster.spare, scene.cluster, join_token=_run(server, "join-token", "create", "-node", name)
-    )
-    _start(agent)
-    instance = scene.workload.deploy(agent)
-    wait_until(lambda: fetch(caller, API_PORT) == (200, instance), why=lambda: f"{name} gets no calls")
+    cluster, name = scene.cluster, f"new{scene.joined}"
+    agent = Agent(name, cluster.spare, cluster, cluster.sources if scene.joined % 2 else scene.sources)
+    agent.join(_run(server, "join-token", "create", "-command", "-node", name))
+    port = scene.workload.deploy(agent)
+    wait_until(lambda: fetch(cluster.clients[0], API_PORT) == (200, str(port)), why=lambda: f"{name} gets no calls")
     agent.run_from(scene.sources)
     assert agent.stop() == 0, f"{agent} did not stop cleanly"
     _start(agent)
     yield
-    scene.workload.retire(agent, instance)
+    scene.workload.remove(agent, port)
     _run(agent, "leave")
     agent.power_off()
 

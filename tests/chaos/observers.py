@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from tests.chaos.cluster import Agent, SecuredCluster
+from tests.chaos.cluster import LOOPBACK, Agent, SecuredCluster
 from tests.chaos.workload import API_PORT, DB_PORT, GATEWAY_PORT, LEDGER_PORT, Workload, ledger_path
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer, get
 
@@ -20,16 +20,38 @@ STALL_S = 60.0  # an open connection may stall for this long, but must never bre
 def fetch(agent: Agent, port: int, path: str = "/") -> tuple[int, str]:
     """Return the status and body of a GET through a proxy. The status is 0 if there was no response."""
     try:
-        status, body = get(agent.address, port, path=path)
+        with agent.host.entered():
+            status, body = get(LOOPBACK, port, path=path)
     except (OSError, AssertionError) as error:
         return 0, repr(error)
     return status, body.decode()
 
 
+def _connect_db(agent: Agent) -> Peer:
+    with agent.host.entered():
+        peer = Peer(socket.create_connection((LOOPBACK, DB_PORT), TIMEOUT_S))
+    try:
+        peer.send(b"ping")
+        peer.read(4)
+    except BaseException:
+        peer.close()
+        raise
+    return peer
+
+
+def db_failure(agent: Agent) -> str:
+    """Return the error of a new connection to `db`, or ""."""
+    try:
+        _connect_db(agent).close()
+    except (OSError, AssertionError) as error:
+        return repr(error)
+    return ""
+
+
 def summary(body: bytes) -> object:
-    """Return the IDs of the instances in the response to one of `QUERIES`, or the revision."""
+    """Return the ports of the instances in the response to one of `QUERIES`, or the revision."""
     found = json.loads(body)
-    return sorted(row["Service"]["ID"] for row in found) if isinstance(found, list) else int(found["Meta"]["number"])
+    return sorted(row["Service"]["Port"] for row in found) if isinstance(found, list) else int(found["Meta"]["number"])
 
 
 class Observers:
@@ -97,25 +119,8 @@ class Observers:
     def _call_gateway(self) -> None:
         self._call_http("the gateway to api", GATEWAY_PORT)
 
-    def _connect_db(self) -> Peer:
-        peer = Peer(socket.create_connection((self._caller.address, DB_PORT), TIMEOUT_S))
-        try:
-            peer.send(b"ping")
-            peer.read(4)
-        except BaseException:
-            peer.close()
-            raise
-        return peer
-
     def _call_db(self) -> None:
-        def attempt() -> str:
-            try:
-                self._connect_db().close()
-            except (OSError, AssertionError) as error:
-                return repr(error)
-            return ""
-
-        self._call("a new connection from web to db", {("c1", "from"), ("c2", "to")}, attempt)
+        self._call("a new connection from web to db", {("c1", "from"), ("c2", "to")}, lambda: db_failure(self._caller))
 
     def _use_open_connection(self) -> None:
         def attempt() -> str:
@@ -132,7 +137,7 @@ class Observers:
             self._call("an open connection from web to db", {("c1", "open"), ("c2", "open")}, attempt)
         else:
             with suppress(OSError, AssertionError):  # `_call_db` reports that
-                self._connection = self._connect_db()
+                self._connection = _connect_db(self._caller)
                 self._connection.sock.settimeout(STALL_S)
 
     # Denies

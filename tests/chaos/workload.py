@@ -1,7 +1,8 @@
 """The services of a chaos run, the random writes, and the record of what the cluster has acknowledged.
 
 c1 has the callers: `web`, and the gateway `edge`. c2 has `api`, `ledger` and the TCP service `db`. c3 has a second
-`api`, which is redeployed again and again.
+`api`, which is redeployed again and again. `mesh service add` adds one instance to a host, so the overlapping instances
+and the jobs on c3 register through the API, as those of a scheduler do.
 """
 
 import itertools
@@ -12,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from random import Random
 
-from tests.chaos.cluster import Agent, SecuredCluster
+from tests.chaos.cluster import LOOPBACK, Agent, SecuredCluster
 from tests.support.peers.socket_peers import Application
 
 API_PORT, DB_PORT, LEDGER_PORT, GATEWAY_PORT = 9191, 9192, 9193, 8443  # on c1
@@ -20,10 +21,7 @@ KEYS, TOKENS, JOBS = 500, 20, 3  # how many exist at a time
 _PASSING = {"TTL": "24h", "Status": "passing"}
 _GATEWAY_API = "gateway.networking.k8s.io/v1"
 _RESOURCES = (
-    {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
-    {"Kind": "service-defaults", "Name": "db", "Protocol": "tcp"},
-    {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "web", "Action": "allow"}]},
-    {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": n, "Action": "allow"} for n in ("web", "edge")]},
+    {"Kind": "service-intentions", "Name": "api", "Sources": [{"Name": "edge", "Action": "allow"}]},
     {
         "apiVersion": _GATEWAY_API,
         "kind": "Gateway",
@@ -66,17 +64,14 @@ def _stream(resources: tuple[dict, ...]) -> bytes:
     return "\n---\n".join(map(json.dumps, resources)).encode()
 
 
-def registration(agent: Agent, name: str, instance: str, port: int, **upstreams: int) -> dict:
+def registration(name: str, instance: str, port: int) -> dict:
     """Return a service with a sidecar. Its check always passes, so only the agent's failure takes it out of service."""
-    proxy = {
-        "LocalServiceAddress": agent.address,
-        "Upstreams": [
-            {"DestinationName": upstream, "LocalBindAddress": agent.address, "LocalBindPort": local_port}
-            for upstream, local_port in upstreams.items()
-        ],
-    }
-    sidecar = {"Proxy": proxy, "Check": _PASSING}
-    return {"Name": name, "ID": instance, "Port": port, "Connect": {"SidecarService": sidecar}}
+    return {"Name": name, "ID": instance, "Port": port, "Connect": {"SidecarService": {"Check": _PASSING}}}
+
+
+def _drain(agent: Agent, instance: str) -> None:
+    drained = agent.mesh("maint", "-enable", "-drain", f"-service={instance}")
+    assert drained.returncode == 0, drained.stderr
 
 
 class Workload:
@@ -86,49 +81,59 @@ class Workload:
         self._cluster, self._rng = cluster, rng
         self._numbers = itertools.count(1)
         self._lock = threading.RLock()  # held during each write
-        self._applications: dict[str, Application] = {}
+        self._applications: dict[int, Application] = {}  # by port
         self._jobs: deque[str] = deque()
-        self.instances: dict[str, int] = {}  # the port of each instance of `api`
+        self.instances: set[int] = set()  # the ports of the instances of `api`
         self.revision = 0  # the last one that was attempted
         self.keys: dict[str, int] = {}  # each has at least this value
         self.tokens: list[str] = []
         caller, callee, other = cluster.clients
         caller.insist("PUT", "/v1/resources", _stream(_RESOURCES))
         self.revise(caller, insists=True)
+        self._redeployed = self._register(other)
         self.deploy(callee)
-        self._redeployed = self.deploy(other)
-        self._run(callee, "db", "db", 5432, kind="tcp")
-        self._run(callee, "ledger", "ledger", 8080)
-        web = registration(caller, "web", "web", 8080, api=API_PORT, db=DB_PORT, ledger=LEDGER_PORT)
-        for service in (web, {"Name": "edge", "Kind": "api-gateway", "Address": caller.address}):
-            caller.insist("PUT", "/v1/agent/service/register", service)
+        for name, kind in (("db", "tcp"), ("ledger", "http")):
+            callee.set_up("service", "add", name, "-port", str(self._start(callee, kind)))
+        caller.set_up("service", "add", "web", "-calls", f"api:{API_PORT},db:{DB_PORT},ledger:{LEDGER_PORT}", "-yes")
+        caller.set_up("gateway", "edge", "-bind", LOOPBACK)
 
-    def _run(self, agent: Agent, name: str, instance: str, port: int, kind: str = "http") -> None:
-        with agent.host.entered():
-            self._applications[instance] = Application(agent.address, port, name=instance, kind=kind)
-        agent.insist("PUT", "/v1/agent/service/register", registration(agent, name, instance, port))
-
-    def deploy(self, agent: Agent) -> str:
-        """Start an instance of `api`, which responds with its ID, and return that ID."""
+    def _start(self, agent: Agent, kind: str = "http") -> int:
+        """Start an application on a new port, and return that port. With HTTP, it is also the response's body."""
         port = 10_000 + len(self._applications)
-        instance = f"api-{port}"
-        self._run(agent, "api", instance, port)
-        self.instances[instance] = port
-        return instance
+        with agent.host.entered():
+            self._applications[port] = Application(LOOPBACK, port, name=str(port), kind=kind)
+        return port
 
-    def retire(self, agent: Agent, instance: str) -> None:
-        """Drain an instance of `api` as a deployment does, and stop it."""
-        drained = agent.mesh("maint", "-enable", "-drain", f"-service={instance}")
-        assert drained.returncode == 0, drained.stderr
-        agent.insist("PUT", f"/v1/agent/service/deregister/{instance}")
-        self._applications[instance].stop()
-        del self.instances[instance]
+    def deploy(self, agent: Agent) -> int:
+        """Add the service `api` to a host, and return its port."""
+        port = self._start(agent)
+        agent.set_up("service", "add", "api", "-port", str(port))
+        self.instances.add(port)
+        return port
+
+    def remove(self, agent: Agent, port: int) -> None:
+        """Drain and remove what `deploy` has added."""
+        _drain(agent, "api")
+        agent.set_up("service", "remove", "api")
+        self._stop(port)
+
+    def _register(self, agent: Agent) -> int:
+        port = self._start(agent)
+        agent.insist("PUT", "/v1/agent/service/register", registration("api", f"api-{port}", port))
+        self.instances.add(port)
+        return port
+
+    def _stop(self, port: int) -> None:
+        self._applications[port].stop()
+        self.instances.remove(port)
 
     def redeploy(self) -> None:
         """Replace the instance of `api` on c3."""
         agent, former = self._cluster.clients[2], self._redeployed
-        self._redeployed = self.deploy(agent)
-        self.retire(agent, former)
+        self._redeployed = self._register(agent)
+        _drain(agent, f"api-{former}")
+        agent.insist("PUT", f"/v1/agent/service/deregister/api-{former}")
+        self._stop(former)
 
     def revise(self, agent: Agent, *, insists: bool = False) -> None:
         """Write the next revision of the rules, which denies one more path."""
@@ -160,7 +165,7 @@ class Workload:
         agent, name = self._cluster.clients[2], f"job-{number}"
         if len(self._jobs) < JOBS:
             self._jobs.append(name)
-            agent.call("PUT", "/v1/agent/service/register", registration(agent, name, name, 7000), timeout_s=2)
+            agent.call("PUT", "/v1/agent/service/register", registration(name, name, 7000), timeout_s=2)
         elif agent.call("PUT", f"/v1/agent/service/deregister/{self._jobs[0]}", timeout_s=2)[0] in (200, 404):
             self._jobs.popleft()
 
