@@ -187,7 +187,7 @@ KEYS: dict[str, Key] = {
     ),
     "autopilot.cleanup_dead_servers": Key(
         "boolean",
-        "Remove a dead server from the Raft peers once it has been replaced.",
+        "Remove a dead server from the Raft peers if enough others are alive.",
         "autopilot.cleanup_dead_servers",
     ),
     "autopilot.last_contact_threshold": Key(

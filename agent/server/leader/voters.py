@@ -41,8 +41,8 @@ RETRY_INTERVAL_S = 1.0
 class VoterReconciler:
     """A task that makes Raft membership match gossip.
 
-    Live servers become voters, except read replicas. Servers that left are removed, and dead voters are removed once
-    they are replaced.
+    Live servers become voters, except read replicas. Servers that left are removed, and dead voters are removed if
+    enough others are alive.
     """
 
     def __init__(
@@ -192,12 +192,12 @@ class VoterReconciler:
             # A rebuilt server replaces its predecessor, regardless of how many others are down.
             is_rebuilt = self._servers.successor(node_id) in voters
             living_min = 0 if is_rebuilt else self._settings().min_quorum or self._servers_min
-            # Remove a dead voter only once it is replaced. Otherwise a cluster of three would shrink to two, which
-            # tolerates no failure, although the dead server may well return.
+            # Without a minimum, a cluster of three would shrink to two, which tolerates no failure, although the dead
+            # server may well return.
             if node_id not in voters:
                 await self._remove(node_id, "failed" if self._is_replica(node_id) else "failed before it could vote")
-            elif may_lose_one(len(voters), sum(map(self._is_alive, voters)), living_min):
-                await self._remove(node_id, "failed and has been replaced")
+            elif may_lose_one(len(voters), living := sum(map(self._is_alive, voters)), living_min):
+                await self._remove(node_id, f"failed, and {living} other voters are alive")
 
     def _is_lost(self, node_id: str) -> bool:
         """Return True if a Raft server that is not alive in gossip can be considered dead.

@@ -121,7 +121,8 @@ async def test_a_stopping_leader_hands_over_and_stays_a_voter():
         assert old.cluster.node_id in leader.cluster.raft.status.voters
 
 
-async def test_a_fourth_server_becomes_a_voter_and_then_replaces_a_dead_one():
+async def test_a_fourth_server_becomes_a_voter_and_then_replaces_a_dead_one(caplog):
+    caplog.set_level("INFO", "mesh.leader")
     async with three_servers() as cluster:
         dead = cluster.followers()[0]
         await dead.kill()
@@ -137,6 +138,7 @@ async def test_a_fourth_server_becomes_a_voter_and_then_replaces_a_dead_one():
                 == sorted({"id-s1", "id-s2", "id-s3", "id-s4"} - {dead.cluster.node_id})
             )
         )
+        assert "failed, and 3 other voters are alive" in caplog.text
 
 
 async def test_the_first_leader_makes_the_ca_and_later_ones_keep_it():
