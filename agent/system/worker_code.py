@@ -1,4 +1,4 @@
-"""A hash of the code that proxy workers run. A restarted agent replaces running workers whose hash differs."""
+"""A hash of the code and the OTEL variables of proxy workers. A restarted agent replaces those whose hash differs."""
 
 import hashlib
 import os
@@ -11,7 +11,7 @@ _WITHOUT_EFFECT = "built.py"  # excluded because its version changes with every 
 
 
 def worker_code() -> str:
-    """Return a hash of the code and library versions that a new proxy worker process would run.
+    """Return a hash of the code, library versions and `OTEL_*` variables that a new worker process would have.
 
     This function reads hundreds of files, so call it in a thread.
     """
@@ -22,6 +22,7 @@ def worker_code() -> str:
             digest.update(f"{path.relative_to(_ROOT)} {len(content)}\n".encode())
             digest.update(content)
     digest.update("\n".join(sorted(_libraries())).encode())
+    digest.update(ascii(sorted(one for one in os.environ.items() if one[0].startswith("OTEL_"))).encode())
     return digest.hexdigest()[:16]
 
 

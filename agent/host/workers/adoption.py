@@ -77,7 +77,8 @@ class Adoption:
             else:
                 place.predecessor = one.worker
                 _LOG.info(
-                    "proxy worker process %d runs a different build than this agent and will be replaced", one.pong.pid
+                    "proxy worker process %d has a different build or other OTEL variables and will be replaced",
+                    one.pong.pid,
                 )
         for one in found[len(self._places) :]:
             _LOG.info(

@@ -32,6 +32,13 @@ def test_changed_code_has_another_digest(tree, changed):
     assert worker_code() != before
 
 
+@pytest.mark.parametrize(("variable", "is_same"), [("OTEL_EXPORTER_OTLP_HEADERS", False), ("INVOCATION_ID", True)])
+def test_of_the_environment_only_the_telemetry_settings_change_the_digest(monkeypatch, variable, is_same):
+    before = worker_code()
+    monkeypatch.setenv(variable, "a=b")
+    assert (worker_code() == before) is is_same
+
+
 def test_the_digest_covers_all_code_that_a_worker_runs():
     show = (
         "import sys, agent.dataplane.worker; print(*(m.__file__ for n, m in sys.modules.items() if n[:6] == 'agent.'))"
