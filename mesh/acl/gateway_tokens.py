@@ -4,7 +4,7 @@ It has the policies, roles and identities of that token, its parent, and follows
 only those that a gateway uses apply, so a gateway's host never stores an operator's permissions.
 
 A token from `mesh service add` has a sidecar's scope, which only ties it to its node. It has a service identity, and no
-parent.
+parent. If the service declares a namespace, the scope's `service_account` is the ACL name of that, and is granted too.
 """
 
 from collections.abc import Iterable, Iterator
@@ -23,6 +23,8 @@ def limited_rules(rules: Iterable[Rule], scope: GatewayScope, default: Default) 
     """Yield rules that allow only those writes of `rules` and the default policy that the gateway can need."""
     if scope.kind == SIDECAR_KIND:
         yield from rules
+        if scope.service_account.startswith(ACL_PREFIX):
+            yield Rule("service", scope.service_account, is_prefix=False, level="write")
         return
     rules = tuple(rules)
     granted = AclAuthorizer(rules, default=default)

@@ -52,3 +52,9 @@ def account_of(workload: ServiceRef) -> str:
 def acl_name(workload: ServiceRef) -> str:
     """Return the name on which a token needs `service:write` to use the workload's namespace and service account."""
     return f"{ACL_PREFIX}{workload.namespace}/sa/{account_of(workload)}"
+
+
+def from_acl_name(service: str, name: str) -> ServiceRef:
+    """Return the identity of a workload of `service` that has this `acl_name`."""
+    namespace, _, account = name.removeprefix(ACL_PREFIX).partition("/sa/")
+    return ServiceRef(fold(service), namespace, service_account=account)

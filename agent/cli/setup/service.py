@@ -17,6 +17,7 @@ from agent.cli.setup.changes import HIDDEN, Changes, dry_run_flag, transaction
 from agent.common.config.documents import read_file
 from mesh.errors import Refused
 from mesh.model.reserved import is_server_service
+from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY, declared_identity
 
 _NAME: Final = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 _REGISTRATION_S: Final = 60.0
@@ -83,17 +84,21 @@ def add(
     if check and not (port and check.startswith("/")):
         raise click.UsageError("-check needs -port, and a path such as /health")
     with transaction(dry_run=dry_run) as changes:
-        api, former = local_agent.connect_here(), _definition(name)
+        api, former = local_agent.connect_here(), added_service(name)
         _require_room(api, name, calls, former)
         missing = [callee for callee, _ in calls if intentions.is_missing(api, name, callee)]
         accepted = [one for one in missing if yes or dry_run or _confirm(f"Allow {name} to call {one}?")]
-        token = _token(changes, api, name, former.get("token", ""))
+        former_token = former.get("token", "")
+        is_same = declared_identity(name, dict(meta)) == declared_identity(name, former.get("meta") or {})
+        token = _token(changes, api, name, dict(meta), former_token if is_same else "")
         for callee in accepted:
             intentions.allow(changes, api, name, callee)
         with local_agent.reloading(changes):
             definition = contents.service_definition(name, port or 0, check, calls, token, dict(meta))
             local_agent.write_settings(changes, _file(name), definition, token)
         changes.make("Wait for the catalog", partial(_wait_until_listed, api, name))
+        if former_token and not is_same:
+            changes.make(f"Delete the former ACL token of {name}", partial(_delete_token, former_token))
     if dry_run:
         return
     click.echo(f"{name} is in the mesh.")
@@ -112,7 +117,7 @@ def remove(*, name: str, dry_run: bool, **_: object) -> None:
     Removing its last instance also deletes the intentions that `mesh service add` has created for its calls.
     """
     with transaction(dry_run=dry_run) as changes:
-        api, former = local_agent.connect_here(), _definition(name)
+        api, former = local_agent.connect_here(), added_service(name)
         if not former:
             raise Refused(f"there is no {_file(name)}; `mesh status` lists this host's services")
         node = _node(api)
@@ -131,7 +136,8 @@ def _file(name: str) -> Path:
     return CONFIG_DIR / f"service-{name}.json"
 
 
-def _definition(name: str) -> dict[str, Any]:
+def added_service(name: str) -> dict[str, Any]:
+    """Return the definition that `mesh service add` has written for a service, or {}."""
     found = read_file(_file(name)).tree.get("service") if _file(name).exists() else None
     return found if isinstance(found, dict) else {}
 
@@ -156,13 +162,14 @@ def _require_room(api: Api, name: str, calls: Sequence[tuple[str, int]], former:
             host_checks.require_free(port, "127.0.0.1", f"choose another, as in -calls {callee}:{port % 10000 + 10000}")
 
 
-def _token(changes: Changes, api: Api, name: str, former: str) -> str:
+def _token(changes: Changes, api: Api, name: str, meta: dict[str, str], former: str) -> str:
     """Return the service's token: the `former` one if it is still valid, or a new one. Return "" if ACLs are off."""
     if api.attempt("GET", "/v1/acl/mode").json()["Mode"] == "off":
         return ""
     if former and _connect_as(former).attempt("GET", "/v1/acl/token/self", accept=(403,)).is_success:
         return former
-    create = partial(api.attempt, "PUT", f"/v1/acl/service-token/{name}")
+    declared = {f"meta-{key}": meta[key] for key in (NAMESPACE_KEY, SERVICE_ACCOUNT_KEY) if key in meta}
+    create = partial(api.attempt, "PUT", f"/v1/acl/service-token/{name}", declared)
     if (response := changes.make(f"Create an ACL token for {name}", create)) is None:
         return HIDDEN
     secret = str(response.json()["SecretID"])

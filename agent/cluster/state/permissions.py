@@ -70,6 +70,7 @@ from mesh.errors import PermissionDenied
 from mesh.model.agent_tls import AgentTls
 from mesh.model.ca import OWN_KEY
 from mesh.model.catalog import SIDECAR_KIND
+from mesh.model.workload_identity import from_acl_name
 from mesh.names import ServiceRef
 from mesh.state.store import Store
 
@@ -116,6 +117,9 @@ def _gateway_token(_: Store, authorizer: AclAuthorizer, call: GatewayTokenCall) 
                 authorizer.require(rule.resource, "write", rule.name)
             elif not authorizer.allows_all(rule.resource, "read"):
                 raise authorizer.denial(rule.resource, "read", "")
+        if name := call.scope.service_account:
+            authorizer.require("service", "write", name)
+            require_namespace(authorizer, from_acl_name(call.scope.service, name))
 
 
 def _authorize_session(store: Store, authorizer: AclAuthorizer, call: RenewSessionCall) -> None:

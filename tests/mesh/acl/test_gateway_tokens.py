@@ -47,6 +47,12 @@ def test_the_gateway_may_write_a_name_that_it_needs_exactly_if_its_parent_may():
             assert limited.allows("service", "write", name) == expected, (rules, name)
 
 
+@pytest.mark.parametrize(("account", "granted"), [("/ns/shop/sa/front", {"/ns/shop/sa/front"}), ("billing", set())])
+def test_a_services_token_is_granted_its_namespace_and_never_another_service(account, granted):
+    limited = AclAuthorizer(limited_rules((), GatewayScope("n1", "web", "connect-proxy", account), "deny"))
+    assert {name for name in SERVICES if limited.allows("service", "write", name)} == granted
+
+
 def test_the_token_follows_its_parent_while_that_exists():
     assert not list(following_parents(store_with(AclSet(PERSON), AclSet(OWN)).acl))
     written = AclSet(replace(PERSON, grants=Grants(), roles=("r1",))), AclSet(OWN)

@@ -11,6 +11,13 @@ from mesh.acl.names import is_identity_name
 from mesh.errors import InvalidRequest
 from mesh.model.acl import GatewayScope
 from mesh.model.catalog import SIDECAR_KIND
+from mesh.model.workload_identity import (
+    NAMESPACE_KEY,
+    SERVICE_ACCOUNT_KEY,
+    acl_name,
+    declared_identity,
+    identity_problem,
+)
 
 
 class ServiceToken(TypedDict):
@@ -38,11 +45,21 @@ class ServiceTokenApi(Endpoints):
                 Need("node", "read", ALL),
             )
         ),
+        query=("meta-namespace", "meta-service-account"),
+        parameters={
+            "meta-namespace": "The namespace that the service declares. It needs `service:write` on its ACL name.",
+            "meta-service-account": "The service account that the service declares",
+        },
         answer=ServiceToken,
     )
     async def _create(self, request: ApiRequest) -> ApiResponse:
-        scope = GatewayScope(self._node, request.capture("service", "Missing service name"), SIDECAR_KIND)
-        if not is_identity_name(scope.service):
+        name = request.capture("service", "Missing service name")
+        if not is_identity_name(name):
             raise InvalidRequest("Invalid service name: use up to 256 letters, digits, dots, - and _")
+        meta = {key: request.params.get(f"meta-{key}") or "" for key in (NAMESPACE_KEY, SERVICE_ACCOUNT_KEY)}
+        workload = declared_identity(name, meta)
+        if workload.namespace and (problem := identity_problem(workload.namespace, workload.service_account)):
+            raise InvalidRequest(problem)
+        scope = GatewayScope(self._node, name, SIDECAR_KIND, acl_name(workload) if workload.namespace else "")
         secret = await self._ask(request.token, GatewayTokenCall(scope))
         return json_response(ServiceToken(SecretID=secret))

@@ -142,3 +142,12 @@ def test_a_service_token_needs_mesh_write_and_every_permission_that_it_grants(mi
     del rules[missing]
     with pytest.raises(PermissionDenied):
         permissions.require_call(Store(), AclAuthorizer(rules), call)
+
+
+@pytest.mark.parametrize("denied", ["/ns/prod/sa/billing", "billing"])
+def test_a_service_token_gets_only_a_namespace_and_account_that_the_caller_may_use(denied):
+    rules = [Rule(resource, "", is_prefix=True, level="write") for resource in ("mesh", "service", "node")]
+    call = GatewayTokenCall(GatewayScope("n1", "web", "connect-proxy", "/ns/prod/sa/billing"))
+    permissions.require_call(Store(), AclAuthorizer(rules), call)
+    with pytest.raises(PermissionDenied):
+        permissions.require_call(Store(), AclAuthorizer([*rules, Rule("service", denied, False, "deny")]), call)
