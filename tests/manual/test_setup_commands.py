@@ -193,6 +193,31 @@ def test_a_service_is_denied_until_it_has_an_intention_and_leaves_nothing_behind
     see(first, "mesh catalog services | grep -c job", "0")
 
 
+def test_a_service_gets_a_new_token_when_its_namespace_changes(cluster):
+    shell = cluster["host2"]
+    with unchanged(cluster["server1"], "mesh acl token list | grep Description | sort"):
+        for namespace in ("dev", "prod"):
+            shell.require(f"mesh service add job -port 7000 -meta namespace={namespace}")
+        token = json.loads(shell.require("cat /etc/mesh.d/service-job.json"))["service"]["token"]
+        asked = [{"Resource": "service", "Segment": f"/ns/{one}/sa/job", "Access": "write"} for one in ("dev", "prod")]
+        ask = f"curl -s --oauth2-bearer {token} 127.0.0.1:8500/v1/internal/acl/authorize -d '{json.dumps(asked)}'"
+        see(shell, f"{ask} | jq -c 'map(.Allow)'", "[false,true]")
+        fails(shell, "mesh service add job -port 7000 -meta namespace=a/b", "namespace 'a/b' is invalid")
+        shell.require("mesh service remove job")
+
+
+def test_envoy_gets_the_token_of_its_service_and_never_the_stored_one(cluster):
+    shell, envoy = cluster["host2"], "mesh connect envoy -grpc-addr 127.0.0.1:8502 -bootstrap"
+    shell.require("mesh service add job -port 7000")
+    token = json.loads(shell.require("cat /etc/mesh.d/service-job.json"))["service"]["token"]
+    bootstrap = shell.require(f"{envoy} -sidecar-for job")
+    assert token in bootstrap
+    assert shell.require("cat /etc/mesh.d/operator/token").strip() not in bootstrap
+    shell.require("mesh service remove job")
+    fails(shell, f"{envoy} -gateway ingress -register -service front", "Envoy needs an ACL token of its own")
+    assert "front" not in shell.require("mesh catalog services")
+
+
 def test_everything_returns_after_a_power_cut_without_the_first_server_or_the_credentials(cluster):
     first = cluster["server1"]
     setup_tokens = "mesh acl token list -format=json | jq -r '.[] | select(.ExpirationTime).AccessorID'"

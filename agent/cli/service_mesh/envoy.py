@@ -27,6 +27,7 @@ from agent.cli.service_mesh.envoy_proxies import (
     register_gateway,
     set_owner,
 )
+from agent.cli.setup.service import added_service
 from agent.system.net.addresses import Address
 from agent.system.variables import variable_names
 from mesh.envoy.bootstrap import JSON_KEYS, BootstrapArguments, PrometheusOptions, bootstrap
@@ -110,7 +111,7 @@ def envoy(*, envoy_arguments: tuple[str, ...], only_prints: bool, release: bool,
 
     If the built-in workers run the proxy, the command takes it over, also with -bootstrap. The workers close its ports
     until -release gives it back. The ACL token needs service:write on the proxy's service, and is part of the
-    bootstrap.
+    bootstrap. For a service from `mesh service add`, root needs to pass none: Envoy gets the service's own.
     """
     flags = cast(Flags, given)
     kind = _KINDS.get(flags["gateway"], MESH_GATEWAY_KIND if flags["mesh_gateway"] else "")
@@ -219,12 +220,13 @@ def _config(api: Api, flags: Flags, proxy: Registered) -> dict[str, object]:
 
 def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_query: bool) -> BootstrapArguments:
     ca_pem = ca_bundle("-grpc-ca-file", flags["grpc_ca_file"], flags["grpc_ca_path"])
+    service = proxy.get("Proxy", {}).get("DestinationServiceName") or proxy["Service"]
     return BootstrapArguments(
         proxy_id=proxy["ID"],
-        service=proxy.get("Proxy", {}).get("DestinationServiceName") or proxy["Service"],
+        service=service,
         agent=agent_address(api, flags["grpc_addr"], ca_pem, may_ask=may_query),
         admin=_admin_address(flags["admin_bind"]),
-        token=client.acl_token(),
+        token=client.acl_token() or (_service_token(api, service) if may_query and api.uses_stored_token else ""),
         datacenter=proxy.get("Datacenter", ""),
         admin_access_log_path=flags["admin_access_log_path"],
         ready=_ready_address(flags, proxy),
@@ -237,6 +239,22 @@ def _arguments(api: Api, flags: Flags, proxy: Registered, *, may_query: bool) ->
         ),
         environment=os.environ,
     )
+
+
+def _service_token(api: Api, name: str) -> str:
+    """Return the token for Envoy in place of root's stored one, which Envoy's admin API would reveal."""
+    if token := added_service(name).get("token"):
+        return str(token)
+    anonymous = client.connect()
+    anonymous.use_token("")
+    question: client.Json = [{"Resource": "service", "Segment": name, "Access": "write"}]
+    response = anonymous.call("POST", "/v1/internal/acl/authorize", body=question, accept=(401,))  # 401: ACLs are off
+    if response.is_success and not response.json()[0]["Allow"]:
+        api.fail(
+            f"Envoy needs an ACL token of its own, because its admin API reveals it; create one with `mesh acl token "
+            f"create -service-identity {name}`, and pass it in -token-file"
+        )
+    return ""
 
 
 def _bind_address(flag: str, text: str, *, default_port: int | None = None) -> Address:
