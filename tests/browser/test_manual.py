@@ -41,8 +41,8 @@ def test_search_leads_to_a_page_that_links_to_an_example(browser, site):
         page.goto((site / "reference/ports.html").as_uri())
         page.get_by_role("textbox", name="Search").press_sequentially("sample application")
         page.locator(".md-search-result a[href$='tutorial/sample-application.html']").click()
-        page.get_by_role("link", name="versions.hcl").click()
-        visit.wait_text('"api-v2"')
+        page.get_by_role("link", name="run.sh").click()
+        visit.wait_text("mesh service add api")
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,11 @@ import sys
 from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from tests.manual.hosts import Shell, shells
-from tests.manual.pages import DEFAULT_HOST, ROOT, Command, File
+from tests.manual.pages import DEFAULT_HOST, ROOT, Command, File, examples_of
 from tests.migrate.consul import CONSUL, CONSUL_TOKEN
 from tests.support.credentials import oidc_provider
 from tests.tools.record_release import checkout
@@ -27,11 +28,9 @@ def empty(folder: Path) -> Iterator[dict[str, Shell]]:
 
 @contextmanager
 def sample(folder: Path) -> Iterator[dict[str, Shell]]:
-    """One host that runs examples/traffic/run.sh."""
-    with empty(folder) as started:
-        shell = started[DEFAULT_HOST]
-        shell.require("examples/traffic/run.sh >$TMPDIR/sample.log 2>&1 &")
-        shell.follow(Command(DEFAULT_HOST, "cat $TMPDIR/sample.log", expected=["Ready. ..."]))
+    """One host that runs examples/traffic/run.sh, which uses `mesh init` and `mesh service add`."""
+    with installed(folder, [DEFAULT_HOST]) as started:
+        start_sample(started[DEFAULT_HOST])
         yield started
 
 
@@ -63,14 +62,6 @@ def installed(folder: Path, names: Sequence[str] = (*AGENTS, "new")) -> Iterator
 
 
 @contextmanager
-def secured(folder: Path) -> Iterator[dict[str, Shell]]:
-    """The same hosts as a cluster after `mesh secure -enforce`. Nothing runs on `new`."""
-    with installed(folder) as started:
-        _start_cluster(started, "mesh secure -enforce >management.token")
-        yield started
-
-
-@contextmanager
 def joined(folder: Path) -> Iterator[dict[str, Shell]]:
     """server1 after `mesh init`, and host1 and host2 after `mesh join`."""
     with installed(folder, ("server1", "host1", "host2")) as started:
@@ -82,38 +73,34 @@ def joined(folder: Path) -> Iterator[dict[str, Shell]]:
 
 @contextmanager
 def cluster(folder: Path) -> Iterator[dict[str, Shell]]:
-    """The cluster of the installation guide, with the management token on every host. Nothing runs on `new`."""
+    """The cluster of the installation guide, once its join credential is gone. Only server1 has a valid ACL token."""
     with installed(folder) as started:
         first = started["server1"]
         as_server, as_client = (line for line in first.require("mesh init").splitlines() if "mesh join " in line)
         for name in AGENTS[1:]:
             started[name].require(as_server if name in SERVERS else as_client)
-        token = first.require("cat /etc/mesh.d/operator/token").strip()
-        for shell in started.values():
-            shell.require(f"export CONSUL_HTTP_TOKEN={token}")
+        credential = json.loads(first.require(f"mesh acl token read -self -format json -token {as_client.split()[-1]}"))
+        first.require(f"mesh acl token delete -accessor-id {credential['AccessorID']}")
         first.follow(Command(first.name, "mesh operator autopilot state", expected=["Failure Tolerance: 1"]))
         yield started
 
 
 @contextmanager
 def federated(folder: Path) -> Iterator[dict[str, Shell]]:
-    """Two secured datacenters with one server each: `east` in the primary dc1, and `west` in dc2."""
+    """`east` in dc1 after `mesh init`, and `west` in dc2, added as in the guide on multiple datacenters."""
     with installed(folder, ("east", "west")) as started:
         east, west = started.values()
-        common = {"server": True, "bootstrap_expect": 1, "data_dir": "/var/lib/mesh", "encrypt": GOSSIP_KEY}
-        common |= {"primary_datacenter": "dc1", "default_intention_policy": "deny"}
-        common |= {"acl": {"enabled": True, "default_policy": "deny"}}
-        for shell, datacenter, other in ((east, "dc1", west), (west, "dc2", east)):
-            own = {"datacenter": datacenter, "retry_join_wan": [other.address], "retry_interval_wan": "1s"}
-            shell.save(File(shell.name, "/etc/mesh.d/server.json", json.dumps(common | own)))
-            shell.require("systemctl start mesh")
-        east.follow(Command(east.name, "mesh acl bootstrap -format=json >bootstrap.json"))
-        token = json.loads((east.home / "bootstrap.json").read_text())["SecretID"]
-        for shell in started.values():
-            shell.require(f"export CONSUL_HTTP_TOKEN={token}")
-            shell.follow(Command(shell.name, "mesh tls status | grep -c ' certified '", expected=["2"]))
-        for shell in started.values():
-            shell.require("mesh secure -enforce -keep-secrets")
+        east.require("mesh init")
+        (guide,) = examples_of(ROOT / "docs/how-to/multiple-datacenters.md")
+        for step in guide.steps:
+            shell = {"server1": east, "new": west}[step.host]
+            if isinstance(step, File):
+                shell.save(replace(step, text=json.dumps(json.loads(step.text) | {"retry_join_wan": [east.address]})))
+                continue
+            shown = [line.replace("new.dc2", "west.dc2").replace("server1", "east") for line in step.expected]
+            shell.follow(replace(step, text=step.text.replace(" new:", " west:"), expected=shown))
+            if step.text.startswith("mesh secure"):
+                break
         yield started
 
 
@@ -174,6 +161,13 @@ def consul(folder: Path) -> Iterator[dict[str, Shell]]:
         yield started
 
 
+def start_sample(shell: Shell) -> None:
+    """Start the sample application as the shell's latest job, and wait until it is ready."""
+    shell.require("log=$(mktemp); examples/traffic/run.sh >$log 2>&1 &")
+    log = shell.require("until grep -q ^Ready $log || ! kill -0 $!; do sleep 0.2; done; cat $log")
+    assert "Ready." in log, log
+
+
 def _script(path: Path, command: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{command}\n")
@@ -211,7 +205,6 @@ SETUPS = {
         installed,
         joined,
         cluster,
-        secured,
         federated,
         released,
         nomad,

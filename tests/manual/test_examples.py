@@ -10,11 +10,12 @@ from tests.support.host.needs import needs, needs_history
 
 pytestmark = [pytest.mark.examples, needs_namespaces, needs("curl", "dig", "jq")]
 
-# What examples need in addition, by the name of their setup or page.
-NEEDS = {"consul": needs_consul, "released": needs_history, "envoy": needs("envoy"), "https": needs("pebble", "knotd")}
-NEEDS |= {"certificate-rotation": needs("vault"), "external-authorization": needs("oauth2-proxy")}
+# The further marks of examples, by the name of their setup or page.
+MARKS = {"consul": needs_consul, "released": needs_history, "envoy": needs("envoy"), "https": needs("pebble", "knotd")}
+MARKS |= {"certificate-rotation": needs("vault"), "external-authorization": needs("oauth2-proxy")}
+MARKS |= {"dns": pytest.mark.smoke}  # one guide on a cluster from `mesh init` runs with every change
 EXAMPLES = [
-    pytest.param(one, id=str(one), marks=[NEEDS[name] for name in (one.setup, one.page.stem) if name in NEEDS])
+    pytest.param(one, id=str(one), marks=[MARKS[name] for name in (one.setup, one.page.stem) if name in MARKS])
     for one in all_examples()
     if one.setup != "nomad"  # `.ci/run envoy` runs the page about Nomad, and then checks more
 ]

@@ -15,6 +15,8 @@ from pathlib import Path
 
 PID_FILE = Path("/var/lib/mesh.pid")
 LOG = Path("/var/log/mesh.journal")
+LOGS_DIRECTORY = Path("/var/log/mesh")
+DROP_INS = Path("/etc/systemd/system/mesh.service.d")
 TIMEOUT_START_S = 90
 TIMEOUT_STOP_S = 20
 
@@ -32,12 +34,15 @@ def _start(*, wait: bool) -> None:
     """Start the agent unless it runs, and wait until it reports readiness, as `Type=notify` does."""
     if _signal(0):
         return
+    LOGS_DIRECTORY.mkdir(exist_ok=True)
+    lines = [line for path in sorted(DROP_INS.glob("*.conf")) for line in path.read_text().splitlines()]
+    variables = dict(line.split("=", 2)[1:] for line in lines if line.startswith("Environment="))
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications, LOG.open("ab") as log:
         notifications.bind(f"\0notify-{os.getpid()}")
         notify = {"NOTIFY_SOCKET": f"@notify-{os.getpid()}"} if wait else {}
         agent = subprocess.Popen(
             ["mesh", "agent", "-config-dir", "/etc/mesh.d"],
-            env={"PATH": os.environ["PATH"], "LANG": "C.UTF-8", **notify},
+            env={"PATH": os.environ["PATH"], "LANG": "C.UTF-8", **variables, **notify},
             cwd="/",
             stdout=log,
             stderr=log,

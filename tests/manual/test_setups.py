@@ -1,0 +1,54 @@
+"""The manual's examples run on the cluster that users get from `mesh init`, unless they are listed here."""
+
+import re
+
+import pytest
+
+from tests.manual.pages import Command, Example, File, all_examples
+from tests.manual.setups import SETUPS
+
+# The other setups start no agent, or start agents from hand-written files.
+INITIALIZED = {"sample", "sample_with_provider", "joined", "cluster", "federated"}
+WITHOUT_AGENT = {"empty", "installed"}
+# The examples that run an open or a hand-written agent, or none, by their page's name and their setup.
+EXCEPTIONS = {
+    ("README", "empty"): "the first example needs neither root nor an installation",
+    ("index", "empty"): "the tutorial needs neither root nor an installation",
+    ("agent-tls", "empty"): "its last section replaces the certificates that `mesh init` would create",
+    ("hardening", "empty"): "it secures an open cluster",
+    ("migrate-from-consul", "consul"): "it starts from a Consul cluster, and keeps that cluster's tokens and CA",
+    ("nomad", "nomad"): "it sets up an agent for Nomad, which registers the services",
+    ("sidecar-mode", "empty"): "it converts a manifest, and needs no agent",
+    ("traffic", "empty"): "it updates a cluster whose defaults are not those of `mesh init`",
+    ("upgrade", "released"): "it starts from an earlier release",
+}
+
+
+def is_standard(example: Example) -> bool:
+    """Return True if the example's cluster comes from `mesh init`, and the page starts no agent beside it."""
+    texts = [step.text for step in example.steps]
+    runs_init = example.setup in WITHOUT_AGENT and any(text.startswith("mesh init") for text in texts)
+    return (example.setup in INITIALIZED or runs_init) and not any(re.search(r"\bmesh agent\b", one) for one in texts)
+
+
+def test_exactly_the_listed_examples_run_without_mesh_init():
+    assert {(one.page.stem, one.setup) for one in all_examples() if not is_standard(one)} == EXCEPTIONS.keys()
+
+
+def test_every_setup_is_used():
+    assert {one.setup for one in all_examples()} == SETUPS.keys()
+
+
+@pytest.mark.parametrize(
+    ("setup", "step", "expected"),
+    [
+        ("installed", Command("local", "mesh init"), True),
+        ("installed", Command("local", "systemctl start mesh"), False),
+        ("empty", Command("local", "mesh agent -dev &"), False),
+        ("sample", Command("local", "mesh agent -dev -datacenter dc2 &"), False),
+        ("sample", File("local", "start.sh", "exec mesh agent -server"), False),
+        ("new_setup", Command("local", "mesh members"), False),
+    ],
+)
+def test_an_open_or_hand_written_agent_is_recognized(tmp_path, setup, step, expected):
+    assert is_standard(Example(tmp_path, setup, "", [step])) is expected
