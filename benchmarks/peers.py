@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -54,14 +54,17 @@ class Peer:
 
     def processor_s(self) -> float:
         """What all of its processes have used so far."""
-        return sum(
-            time.clock_gettime(~pid << 3 | 2) for pid in (*self.carriers, *self.others)
-        )  # clock_getcpuclockid(3)
+        return cpu_s((*self.carriers, *self.others))
 
     def memory_mib(self) -> float:
         """Resident memory of what carries traffic. What its processes share counts once."""
         own, shared = zip(*(_memory_kib(pid) for pid in self.carriers), strict=True)
         return (sum(own) + max(shared)) / 1024
+
+
+def cpu_s(pids: Iterable[int]) -> float:
+    """Return the CPU time that the processes have used so far."""
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # clock_getcpuclockid(3)
 
 
 def _memory_kib(pid: int) -> tuple[int, int]:

@@ -2,8 +2,9 @@
 
     client -> outbound sidecar -> mTLS -> one of 50 inbound sidecars -> application
 
-Both proxies have one worker. They match 20 routes, verify an RS256 JWT, evaluate an authorization policy, write access
-logs and export traces over OTLP. No two requests are alike. Run:
+Mesh runs on a host of a `mesh init` cluster, with its defaults and services from `mesh service add`. Envoy has as many
+workers. Both match 20 routes, verify an RS256 JWT, evaluate an authorization policy, write access logs and export
+traces over OTLP. No two requests are alike. Run as root:
 `make bench ARGS="realistic [--protocol grpc] [--rounds 5] [--sampling 0.01] [--users 64]"`.
 """
 
@@ -13,9 +14,10 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import NamedTuple
 
-from benchmarks.peers import TWO_HOPS, Peer, describe_mesh, require
+from msgspec import Struct
+
+from benchmarks.peers import TWO_HOPS, Peer, cpu_s, describe_mesh, require
 from benchmarks.realistic.clients import Client, GrpcClient, Http1Client, Load, Outcome
 from benchmarks.realistic.deployment import serving
 from benchmarks.realistic.workloads import AUDIENCE, GRPC, HTTP, ISSUER, Workload
@@ -24,21 +26,26 @@ from tests.support.credentials.issuers import token
 
 IN_FLIGHT, SATURATED_REQUESTS = 32, 4000  # in one round
 QUIET_RATE, QUIET_REQUESTS = 100, 400
-WARM_UP_REQUESTS = 8000  # enough for most users to reach most services, each of which has its own JWT cache
+# Sent twice for each worker, so that most users reach most services at each worker, which all have their own JWT cache.
+WARM_UP_REQUESTS = 6000
 WORKLOADS = {"http": HTTP, "grpc": GRPC}
 
 
-class Comparison(NamedTuple):
+class Comparison(Struct, frozen=True, kw_only=True):
     """Mesh's figures and Envoy's. `ratio` is the median over the rounds of Envoy's CPU time divided by Mesh's."""
 
     title: str
     saturated: bool
     ratio: float
     cpu_us: tuple[float, ...]
+    agent_us: float  # the agent's part of Mesh's CPU time
     p99_ms: tuple[float, ...]
+    memory_mib: tuple[float, ...]  # of the workers
 
     def __str__(self) -> str:
-        return "{:.0f} and {:.0f} µs of CPU time a request, p99 {:.1f} and {:.1f} ms".format(*self.cpu_us, *self.p99_ms)
+        text = "{:,.0f} and {:,.0f} µs a request (the agent: {:,.0f}), p99 {:.1f} and {:.1f} ms"
+        memory = ", {:.0f} and {:.0f} MiB".format(*self.memory_mib) if self.saturated else ""
+        return text.format(*self.cpu_us, self.agent_us, *self.p99_ms) + memory
 
 
 def _token(user: int, role: str) -> str:
@@ -69,7 +76,8 @@ def _prepare(peers: tuple[Peer, ...], workload: Workload, client: Client, tokens
         wait_until(lambda peer=peer: serves(peer), why=lambda peer=peer: str(_send(peer, probe, client.OK).statuses))
         for status, one in invalid.items():
             _send(peer, Load(client, workload.requests([one], 40, -3), 1), status)
-        _send(peer, warm_up, client.OK)
+        for _ in range(2 * peer.workers):
+            _send(peer, warm_up, client.OK)
 
 
 def _measure(title: str, peers: tuple[Peer, ...], loads: list[Load], status: str, rate: int = 0) -> Comparison:
@@ -82,22 +90,25 @@ def _measure(title: str, peers: tuple[Peer, ...], loads: list[Load], status: str
         time.sleep(delay_s)
         return _send(peer, load, status, 1 / rate if rate else 0.0)
 
-    cpu_us, latencies_s = [], {peer.name: [] for peer in peers}
+    cpu_us, agent_us, latencies_s = [], [], {peer.name: [] for peer in peers}
     with ThreadPoolExecutor(len(peers) if rate else 1) as pool:
         for number, load in enumerate(loads):
-            before = [peer.processor_s() for peer in peers]
+            before, agent_s = [peer.processor_s() for peer in peers], cpu_s(peers[0].others)
             order = peers[::-1] if number % 2 else peers
             runs = [pool.submit(run, peer, load, at / (2 * rate) if rate else 0.0) for at, peer in enumerate(order)]
             for peer, running in zip(order, runs, strict=True):
                 latencies_s[peer.name] += running.result().latencies_s
             spent_s = [peer.processor_s() - earlier for peer, earlier in zip(peers, before, strict=True)]
             cpu_us.append([one / load.count * 1e6 for one in spent_s])
+            agent_us.append((cpu_s(peers[0].others) - agent_s) / load.count * 1e6)
     return Comparison(
-        title,
-        not rate,
-        statistics.median(theirs / ours for ours, theirs in cpu_us),
-        tuple(map(statistics.median, zip(*cpu_us, strict=True))),
-        tuple(statistics.quantiles(one, n=100)[-1] * 1000 for one in latencies_s.values()),
+        title=title,
+        saturated=not rate,
+        ratio=statistics.median(theirs / ours for ours, theirs in cpu_us),
+        cpu_us=tuple(map(statistics.median, zip(*cpu_us, strict=True))),
+        agent_us=statistics.median(agent_us),
+        p99_ms=tuple(statistics.quantiles(one, n=100)[-1] * 1000 for one in latencies_s.values()),
+        memory_mib=tuple(peer.memory_mib() for peer in peers),
     )
 
 

@@ -9,14 +9,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks import envoy
-from benchmarks.peers import APPLICATION_PORT, INBOUND_PORT, REPOSITORY, TWO_HOPS, InstalledAgent, Peer, certify, end
+from benchmarks.cluster import Machine, joined
+from benchmarks.peers import APPLICATION_PORT, REPOSITORY, TWO_HOPS, Peer, certify, end
 from benchmarks.realistic.workloads import AUDIENCE, ISSUER, METHODS, ROLES, SERVICES, TARGETS, Workload
 from benchmarks.service import start_service
 from mesh.proxy.access_log.formats import CONSUL_FORMAT
 from tests.support.credentials.issuers import jwks
-from tests.support.host.loopback import loopback_address
 
 GRPC_PORT, COLLECTOR_PORT = 8081, 4318
+BACKEND = "127.0.0.1"  # of the applications and the collector
+COLLECTOR = f"http://{BACKEND}:{COLLECTOR_PORT}"
+ENVOY_ADDRESS, ENVOY_INBOUND_PORT = "127.0.0.2", 22000  # beyond the ports of Mesh's sidecars
 RETRY_ON = "connect-failure,refused-stream"
 _JWT_FILTER = "envoy.filters.http.jwt_authn"
 
@@ -39,68 +42,64 @@ http {{
 
 @dataclass(frozen=True)
 class Setting:
-    """The settings of both proxies. `backend` is the address of the applications and the collector."""
+    """The settings of both proxies."""
 
     workload: Workload
     sampling: float
     folder: Path
-    backend: str
 
     @property
     def application_port(self) -> int:
         return GRPC_PORT if self.workload.protocol == "grpc" else APPLICATION_PORT
 
-    @property
-    def collector(self) -> str:
-        return f"http://{self.backend}:{COLLECTOR_PORT}"
-
 
 @contextmanager
 def serving(workload: Workload, sampling: float) -> Iterator[tuple[Peer, Peer]]:
-    """Start Mesh and Envoy with one worker each. Their listeners may not be ready yet."""
+    """Start Mesh, and Envoy with as many workers, on a joined host. Their listeners may not be ready yet.
+
+    Afterwards, check that both have written access logs and exported spans.
+    """
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        setting = Setting(workload, sampling, folder, loopback_address())
+        setting = Setting(workload, sampling, folder)
+        server, host = stack.enter_context(joined(folder))
         ports = {"collector": COLLECTOR_PORT, "application": APPLICATION_PORT}
-        (folder / "nginx.conf").write_text(_NGINX.format(address=setting.backend, kib="x" * 1024, **ports))
+        (folder / "nginx.conf").write_text(_NGINX.format(address=BACKEND, kib="x" * 1024, **ports))
         for command in (
             ["nginx", "-p", str(folder), "-c", "nginx.conf"],
-            [sys.executable, "-m", "benchmarks.grpc_peer", setting.backend, str(GRPC_PORT)],
+            [sys.executable, "-m", "benchmarks.grpc_peer", BACKEND, str(GRPC_PORT)],
         ):
             stack.callback(end, start_service(command, cwd=REPOSITORY))
-        address = loopback_address()
-        process = envoy.start(_envoy_configuration(setting, address), folder)
+        mesh = _start_mesh(setting, server, host)
+        process = envoy.start(_envoy_configuration(setting), folder, workers=mesh.workers)
         stack.callback(end, process)
-        yield stack.enter_context(_mesh(setting)), Peer("Envoy", address, 1, (process.pid,))
+        yield mesh, Peer("Envoy", ENVOY_ADDRESS, mesh.workers, (process.pid,))
+        assert host.mesh() == mesh, "a process of Mesh was replaced, so its CPU time is missing"
+        for name in ("mesh", "envoy"):
+            assert (folder / f"{name}-access.log").stat().st_size, f"{name} wrote no access log"
+            assert not sampling or f"/{name}/" in (folder / "exports.log").read_text(), f"{name} exported no spans"
 
 
-@contextmanager
-def _mesh(setting: Setting) -> Iterator[Peer]:
-    tracing = {
-        "OTEL_EXPORTER_OTLP_ENDPOINT": setting.collector,
-        "OTEL_TRACES_SAMPLER_ARG": str(setting.sampling),
-        "OTEL_METRICS_EXPORTER": "none",
-    }
-    agent = InstalledAgent("bench", setting.folder, "-proxy-workers=1", environment=tracing)
-    with agent.serving():
-        logs = {"Enabled": True, "Type": "file", "Path": str(setting.folder / "mesh-access.log")}
-        config = {"protocol": setting.workload.protocol}
-        agent.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": config, "AccessLogs": logs})
-        manifests = "\n---\n".join(map(json.dumps, _resources(setting.workload)))
-        status, body = agent.request("PUT", "/v1/resources", manifests.encode())
-        assert status == 200, (body, agent.log.read_text())
-
-        def register(name: str, sidecar_port: int, tier: str, **proxy: object) -> None:
-            check = {"TTL": "24h", "Status": "passing"}  # Envoy's endpoints have no health checks either
-            sidecar = {"Port": sidecar_port, "Check": check, "Proxy": {"LocalServiceAddress": setting.backend, **proxy}}
-            service = {"Name": name, "Address": agent.address, "Port": setting.application_port, "Meta": {"tier": tier}}
-            agent.put("/v1/agent/service/register", {**service, "Connect": {"SidecarService": sidecar}})
-
-        for at, name in enumerate(SERVICES):
-            register(name, INBOUND_PORT + at, "back")
-        upstream = {"DestinationName": SERVICES[0], "LocalBindAddress": agent.address, "LocalBindPort": TWO_HOPS}
-        register("web", INBOUND_PORT + len(SERVICES), "front", Upstreams=[upstream])
-        yield agent.peer()
+def _start_mesh(setting: Setting, server: Machine, host: Machine) -> Peer:
+    """Turn on tracing and access logs, add the services, and apply the resources. All else keeps its default."""
+    host.restart_agent(
+        {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"{COLLECTOR}/mesh",
+            "OTEL_TRACES_SAMPLER_ARG": str(setting.sampling),
+            "OTEL_METRICS_EXPORTER": "none",
+        }
+    )
+    logs = {"Enabled": True, "Type": "file", "Path": str(setting.folder / "mesh-access.log")}
+    defaults = {"Kind": "proxy-defaults", "Name": "global", "AccessLogs": logs}
+    (server.home / "defaults.json").write_text(json.dumps(defaults))
+    server.require("mesh config write defaults.json")
+    for name in SERVICES:
+        host.require(f"mesh service add {name} -port {setting.application_port} -meta tier=back")
+    host.require(f"mesh service add web -calls {SERVICES[0]}:{TWO_HOPS}")
+    server.require("mesh intention create web '*'")  # the routes lead to all services
+    (server.home / "shop.yaml").write_text("\n---\n".join(map(json.dumps, _resources(setting.workload))))
+    server.require("mesh apply -f shop.yaml")
+    return host.mesh()
 
 
 def _resources(workload: Workload) -> list[dict[str, object]]:
@@ -133,14 +132,14 @@ def _resources(workload: Workload) -> list[dict[str, object]]:
     ]
 
 
-def _envoy_configuration(setting: Setting, address: str) -> dict[str, object]:
-    folder, http2 = setting.folder, setting.workload.protocol == "grpc"
+def _envoy_configuration(setting: Setting) -> dict[str, object]:
+    address, folder, http2 = ENVOY_ADDRESS, setting.folder, setting.workload.protocol == "grpc"
     authority = certify(folder, key_suffix="key")
     web = authority.spiffe_id("web")
 
     def manager(name: str, routes: list[object], **options: object) -> list[dict]:
         filters = envoy.http(name, routes, access_log=folder / "envoy-access.log", log_format=CONSUL_FORMAT, **options)
-        exporter = {"http_uri": {"uri": f"{setting.collector}/v1/traces", "cluster": "collector", "timeout": "10s"}}
+        exporter = {"http_uri": {"uri": f"{COLLECTOR}/envoy/v1/traces", "cluster": "collector", "timeout": "10s"}}
         tracer = envoy.typed("otel", "config.trace.v3.OpenTelemetryConfig", service_name=name, http_service=exporter)
         filters[0]["typed_config"]["tracing"] = {
             "random_sampling": {"value": setting.sampling * 100},
@@ -149,7 +148,7 @@ def _envoy_configuration(setting: Setting, address: str) -> dict[str, object]:
         return filters
 
     listeners = [envoy.listener("web", TWO_HOPS, manager("web", _envoy_routes(setting.workload)), address=address)]
-    clusters = [envoy.cluster("collector", COLLECTOR_PORT, address=setting.backend)]
+    clusters = [envoy.cluster("collector", COLLECTOR_PORT, address=BACKEND)]
     accepts, dials = (
         envoy.tls_context(folder, "api"),
         envoy.tls_context(folder, "web", peer_id=authority.spiffe_id("api")),
@@ -158,9 +157,11 @@ def _envoy_configuration(setting: Setting, address: str) -> dict[str, object]:
         local = [{"match": {"prefix": "/"}, "route": {"cluster": f"local-{name}", "timeout": "0s"}}]
         filters = manager(name, local, allowed_id=web)
         filters[0]["typed_config"]["http_filters"][:-1] = _envoy_access_filters(setting.workload, web)
-        listeners.append(envoy.listener(name, INBOUND_PORT + at, filters, address=address, tls=accepts))
-        clusters.append(envoy.cluster(name, INBOUND_PORT + at, address=address, tls=dials, outlier=True, http2=http2))
-        clusters.append(envoy.cluster(f"local-{name}", setting.application_port, address=setting.backend, http2=http2))
+        listeners.append(envoy.listener(name, ENVOY_INBOUND_PORT + at, filters, address=address, tls=accepts))
+        clusters.append(
+            envoy.cluster(name, ENVOY_INBOUND_PORT + at, address=address, tls=dials, outlier=True, http2=http2)
+        )
+        clusters.append(envoy.cluster(f"local-{name}", setting.application_port, address=BACKEND, http2=http2))
     # Batches of spans are as large as Mesh's.
     runtime = {"tracing.opentelemetry.min_flush_spans": 512, "re2.max_program_size.error_level": 1000}
     layers = [{"name": "static", "static_layer": runtime}]
