@@ -3,6 +3,9 @@
 import importlib
 import itertools
 import sys
+from contextlib import nullcontext
+
+from benchmarks import page
 
 BENCHMARKS = (
     "targets", "realistic",
@@ -18,21 +21,23 @@ BENCHMARKS = (
 def main() -> int:
     """Run the benchmarks named on the command line (all by default). Return 2 for an unknown name.
 
-    Options that follow the names are passed to each of them.
+    Options that follow the names are passed to each of them, except `--write`, which puts their tables into the manual.
     """
     named = list(itertools.takewhile(lambda word: not word.startswith("-"), sys.argv[1:]))
-    options = sys.argv[1 + len(named) :]
-    names = named or list(BENCHMARKS)
-    unknown = [name for name in names if name not in BENCHMARKS]
-    if unknown:
-        print(f"no benchmark {unknown[0]!r}; there are: {', '.join(BENCHMARKS)}", file=sys.stderr)
+    options, write = [word for word in sys.argv[1 + len(named) :] if word != "--write"], "--write" in sys.argv
+    known = list(page.tables(page.PAGE.read_text())) if write else BENCHMARKS
+    names = named or known
+    if unknown := [name for name in names if name not in known]:
+        what = f"{page.PAGE.name} has no table of" if write else "there is no benchmark"
+        print(f"{what} {unknown[0]!r}; choose from: {', '.join(known)}", file=sys.stderr)
         return 2
     for name in names:
         run = importlib.import_module(f"benchmarks.{name}").main
-        if options:
-            run(options)
-        else:
-            run()
+        with page.writing(name, options) if write else nullcontext():
+            if options:
+                run(options)
+            else:
+                run()
     return 0
 
 

@@ -1,7 +1,7 @@
 """What agents and workers cost when nothing happens, and how fast they come and go.
 
-Three servers and two clients with a service each and a sidecar, idle for `--seconds`; then starts and stops.
-Run: `python -m benchmarks.footprint [--seconds 20]`.
+A `mesh init` server and a joined host with three services are idle for `--seconds`; then agents start and stop.
+Run as root: `make bench ARGS="footprint [--seconds 20]"`.
 """
 
 import argparse
@@ -13,29 +13,38 @@ import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.cluster import joined
+from benchmarks.peers import APPLICATION_PORT, cpu_s, end, nginx_command, require
+from benchmarks.service import start_service
 from tests.support.agents.meshed_cluster import meshed
-from tests.support.agents.processes import AgentProcess, cpu_seconds, rss_mib, wait_until
+from tests.support.agents.processes import AgentProcess, rss_mib, wait_until
 
-SETTLE_S = 5.0
+SETTLE_S = 10.0
 
 
 def idle(seconds: float) -> list[tuple[str, float, float, float]]:
     """Rows of name, share of one core in percent, MiB, and the bar for the latter."""
-    with tempfile.TemporaryDirectory() as name, meshed(Path(name)) as mesh:
-        time.sleep(SETTLE_S)
-        leader = mesh.cluster.leader()
-        processes = {
-            "server, leader": (leader.running.pid, 70.0),
-            "server, follower": (next(one for one in mesh.cluster.servers if one is not leader).running.pid, 70.0),
-            "client": (mesh.web.running.pid, 70.0),
-            "worker": (mesh.web.worker_pid(), 45.0),
-        }
-        before = {label: cpu_seconds(pid) for label, (pid, _) in processes.items()}
-        time.sleep(seconds)
-        return [
-            (label, (cpu_seconds(pid) - before[label]) / seconds * 100, rss_mib(pid), bar)
-            for label, (pid, bar) in processes.items()
-        ]
+    require("nginx")
+    with tempfile.TemporaryDirectory() as name, joined(Path(name)) as (server, host):
+        application = start_service(nginx_command(Path(name), "127.0.0.1"))
+        try:
+            for service in ("api", "db", "web -calls api:9001,db:9002 -yes"):
+                host.require(f"mesh service add {service} -port {APPLICATION_PORT}")
+            time.sleep(SETTLE_S)
+            leader, client = server.mesh().others, host.mesh()
+            parts = (
+                ("The server", leader, rss_mib(*leader), 70.0),
+                ("The host's agent", client.others, rss_mib(*client.others), 70.0),
+                (f"The host's {client.workers} workers", client.carriers, client.memory_mib(), 45.0 * client.workers),
+            )
+            before = [cpu_s(pids) for _, pids, _, _ in parts]
+            time.sleep(seconds)
+            return [
+                (label, (cpu_s(pids) - earlier) / seconds * 100, mib, bar)
+                for (label, pids, mib, bar), earlier in zip(parts, before, strict=True)
+            ]
+        finally:
+            end(application)
 
 
 def version_ms() -> float:
@@ -74,9 +83,9 @@ def main(arguments=()):
     parser.add_argument("--seconds", type=float, default=20.0)
     seconds = parser.parse_args(list(arguments)).seconds
     met = True
-    print(f"{'idle':20}{'% of a core':>14}{'MiB':>8}{'bar':>8}")
+    print("| Idle | CPU | Memory | Memory target |\n|---|---|---|---|")
     for label, share, mib, bar in idle(seconds):
-        print(f"{label:20}{share:>14.2f}{mib:>8.1f}{bar:>8.0f}")
+        print(f"| {label} | {share:.1f} % of a core | {mib:.0f} MiB | {bar:.0f} MiB |")
         met = met and mib < bar and share < 1.0
     version, dev = statistics.median(version_ms() for _ in range(9)), statistics.median(dev_s() for _ in range(3))
     print(f"mesh version: {version:.0f} ms (bar 150); -dev until a write succeeds: {dev:.2f} s (bar 1)")

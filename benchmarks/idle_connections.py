@@ -57,7 +57,7 @@ def main(arguments=()):
         print(f"the limit of open files is {hard}: too low for {CONNECTIONS} connections", file=sys.stderr)
         raise SystemExit(2)
     worst = 0.0
-    print(f"{CONNECTIONS} idle connections{'before MiB':>18}{'open MiB':>10}{'KiB each':>10}")
+    print(f"| {CONNECTIONS:,} idle connections | Before | With them | Each |\n|---|---|---|---|")
     for side in ("plain", "mTLS"):
         with serving(two_hops, envoy_two_hops) as proxies:
             inbound = proxies.config.sidecars[1].inbound.bind_port
@@ -69,7 +69,7 @@ def main(arguments=()):
             for label, port, pid in zip(("Mesh", "Envoy"), ports, (proxies.worker.pid, proxies.envoy.pid), strict=True):
                 before, after = measure(port, context, pid)
                 each = (after - before) * 1024 / CONNECTIONS
-                print(f"{label:6}{side:17}{before:>18.1f}{after:>10.1f}{each:>10.1f}")
+                print(f"| {label}, {side} | {before:.0f} MiB | {after:.0f} MiB | {each:.1f} KiB |")
                 if label == "Mesh":
                     worst = max(worst, after)
     return verdict(f"under {MIB_MAX:g} MiB", met=worst < MIB_MAX)

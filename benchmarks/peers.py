@@ -1,8 +1,8 @@
-"""Mesh and Envoy on one machine, each as its users start it, serving the same: for every benchmark of traffic.
+"""Mesh and Envoy on one machine, each as its users start it, serving the same: for the benchmarks of traffic.
 
     client -> outbound sidecar -> mTLS -> inbound sidecar -> application
 
-Mesh is the packaged program (`make bench` builds it), an agent with defaults, and registrations through its HTTP API.
+Mesh is the packaged program (`make bench` builds it), an open agent, and registrations through its HTTP API.
 One Envoy holds the same sidecars, with as many workers. Both check who calls, write the same lines into an access log,
 count, and add request IDs. Each has a loopback address of its own, so that both use the same ports.
 `haproxy_beside` adds HAProxy as a third peer.
@@ -125,12 +125,13 @@ def installed_python() -> tuple[str, ...]:
 
 
 def describe_mesh() -> str:
-    """Return the installed program's path and form, and its versions of Python and OpenSSL."""
+    """Return the installed program's version and form, and its versions of Python and OpenSSL."""
     program = (
         "import platform, ssl; print('Python', platform.python_version(), 'and', *ssl.OPENSSL_VERSION.split()[:2])"
     )
     versions = subprocess.check_output([*installed_python(), "-c", program], text=True).strip()
-    return f"{find_mesh()} ({'compiled' if is_compiled() else 'NOT compiled'}, with {versions})"
+    version = str(_version()["Version"]).partition("+")[0]
+    return f"Mesh {version}, {'compiled' if is_compiled() else 'NOT compiled'}, with {versions}"
 
 
 def require(*tools: str) -> None:
@@ -143,8 +144,11 @@ def require(*tools: str) -> None:
 
 def is_compiled() -> bool:
     """Whether the installed data plane is in compiled form."""
-    told = subprocess.run([find_mesh(), "version", "-format=json"], env=_as_users(), capture_output=True, check=True)
-    return bool(json.loads(told.stdout)["CompiledDataPlane"])
+    return bool(_version()["CompiledDataPlane"])
+
+
+def _version() -> dict[str, object]:
+    return json.loads(subprocess.check_output([find_mesh(), "version", "-format=json"], env=_as_users()))
 
 
 def _as_users() -> dict[str, str]:

@@ -1,6 +1,6 @@
 """The data plane's performance targets, measured in one run, as the table at the top of docs/benchmarks.md.
 
-A ratio is Mesh's throughput per CPU second divided by the peer's, so that Mesh is ahead above 1. Run:
+A ratio is Mesh's throughput per CPU second divided by the peer's, so that Mesh is ahead above 1. Run as root:
 `make bench ARGS="targets [--rounds 5] [--only GROUP ...]"`.
 """
 

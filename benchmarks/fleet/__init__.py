@@ -16,7 +16,7 @@ from benchmarks.fleet import rows
 from benchmarks.fleet.cluster import SERVERS, Fleet
 from benchmarks.fleet.comparison import compare
 from benchmarks.fleet.workload import Workload
-from benchmarks.peers import find_mesh, is_compiled
+from benchmarks.peers import describe_mesh
 
 SCENARIOS = {
     row.__name__: row for row in (rows.rest, rows.flip, rows.unrelated, rows.departed, rows.leader, rows.restart)
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] = ()) -> int:
     options = _options(arguments)
     if options.mesh:
         os.environ["MESH_BIN"] = os.path.abspath(options.mesh)
-    print(f"{find_mesh()} ({'compiled' if is_compiled() else 'NOT compiled'}), mTLS required, ACLs enforced")
+    print(f"{describe_mesh()}; mTLS required, ACLs enforced")
     met = True
     with ExitStack() as stack:
         former = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped too
@@ -79,6 +79,7 @@ def _run_fleet(folder: Path, options: argparse.Namespace) -> bool:
         print(f"Set-up: {fleet.leader().term() - term} elections", flush=True)
         time.sleep(options.settle)
         idle = rows.measure(fleet, lambda: time.sleep(options.rest))
+        print(rows.HEADING)
         results = [scenario(fleet, idle) for name, scenario in SCENARIOS.items() if name in options.rows]
     return all(results)
 

@@ -21,11 +21,12 @@ RELEASE_S = 2 * UNUSED_S + LINGER_S  # until agents have unsubscribed from unuse
 SNAPSHOTS_SENT = 'mesh_subscriptions_sent{kind="snapshots"}'
 
 UPDATES_SENT = 'mesh_subscriptions_sent{kind="updates"}'
+HEADING = "| Scenario | Result | Target | Met |\n|---|---|---|---|"
 
 
 def report(title: str, figures: str, bar: str, *, met: bool) -> bool:
     """Print one row of the results, and return `met`."""
-    print(f"{title}\n    {figures}\n    bar ({bar}): {'met' if met else 'NOT met'}", flush=True)
+    print(f"| {title} | {figures} | {bar} | {'yes' if met else '**no**'} |", flush=True)
     return met
 
 
@@ -151,8 +152,8 @@ def leader(fleet: Fleet, _: Cost) -> bool:
     killed.wait_ready()
     return report(
         "The leader is killed",
-        f"writes again after {writes_s:.1f} s; {elections} new terms; {resent:.0f} snapshots resent; "
-        f"{_caught_up(current_s, behind)}\n    {aftermath}",
+        f"writes again after {writes_s:.1f} s; new terms: {elections}; {resent:.0f} snapshots resent; "
+        f"{_caught_up(current_s, behind)}; {aftermath}",
         "writes again within 3 s, in one election; no snapshot resent",
         met=writes_s <= 3 and elections == 1 and not resent and not behind,
     )
@@ -177,8 +178,8 @@ def restart(fleet: Fleet, _: Cost) -> bool:
     resent = _total(fleet.servers, SNAPSHOTS_SENT)
     return report(
         "All servers restart",
-        f"writes again after {writes_s:.1f} s and {first_term - term} new terms; {further} further terms; "
-        f"{resent:.0f} snapshots resent; {_caught_up(current_s, behind)}\n    {_aftermath(fleet, cost)}",
+        f"writes again after {writes_s:.1f} s; new terms: {first_term - term}, later {further}; "
+        f"{resent:.0f} snapshots resent; {_caught_up(current_s, behind)}; {_aftermath(fleet, cost)}",
         "all agents current within 60 s, with no further election",
         met=current_s <= 60 and not further and not behind,
     )

@@ -43,9 +43,11 @@ class Comparison(Struct, frozen=True, kw_only=True):
     memory_mib: tuple[float, ...]  # of the workers
 
     def __str__(self) -> str:
-        text = "{:,.0f} and {:,.0f} µs a request (the agent: {:,.0f}), p99 {:.1f} and {:.1f} ms"
-        memory = ", {:.0f} and {:.0f} MiB".format(*self.memory_mib) if self.saturated else ""
-        return text.format(*self.cpu_us, self.agent_us, *self.p99_ms) + memory
+        rates = "{:,.0f} and {:,.0f} per CPU second".format(*(1e6 / one for one in self.cpu_us))
+        text = rates + "; p99 {:.1f} and {:.1f} ms".format(*self.p99_ms)
+        if self.saturated:
+            return text + "; {:.0f} and {:.0f} MiB".format(*self.memory_mib)
+        return f"{text}; the agent has {100 * self.agent_us / self.cpu_us[0]:.0f} % of Mesh's CPU time"
 
 
 def _token(user: int, role: str) -> str:
@@ -137,7 +139,7 @@ def main(arguments=()) -> int:
     parser.add_argument("--sampling", type=float, default=0.01, help="the share of requests that are traced")
     parser.add_argument("--users", type=int, default=64, help="the number of distinct JWTs")
     options = parser.parse_args(list(arguments))
-    print(f"{describe_mesh()}, and Envoy")
+    print(f"{describe_mesh()}; the second figures are Envoy's")
     for workload in [WORKLOADS[options.protocol]] if options.protocol else WORKLOADS.values():
         for found in compare(workload, options.rounds, sampling=options.sampling, users=options.users):
             print(f"{found.title}: ratio {found.ratio:.2f}; {found}", flush=True)
