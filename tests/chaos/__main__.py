@@ -92,7 +92,7 @@ def _run_rounds(scene: Scene, given: argparse.Namespace, history: list[str]) -> 
         _log("upgrade")
         for agent in cluster.agents:
             with contextmanager(faults.upgrade)(scene, agent):
-                scene.workload.revise(agent)
+                scene.workload.revise(agent, insists=True)  # an abandoned write could be applied after the next one
             if agent in cluster.clients:
                 _settle(scene, READY_S)  # ends the excuse for calls to this host
     with scene.workload.paused():

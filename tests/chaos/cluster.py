@@ -10,9 +10,10 @@ import re
 import struct
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 from tests.support.agents.processes import READY_S, AgentProcess, Cluster, is_alive, wait_until
@@ -43,6 +44,12 @@ case $1 in restart | stop) request=/run/systemd/system/$1 ;; *) exit 0 ;; esac
 touch "$request"
 while [ -e "$request" ]; do sleep 0.1; done
 """
+
+
+def concurrently(actions: Iterable[Callable[[], object]]) -> None:
+    with ThreadPoolExecutor(SERVERS) as pool:
+        for future in [pool.submit(action) for action in actions]:
+            future.result()
 
 
 class Agent(AgentProcess):
@@ -198,16 +205,14 @@ class SecuredCluster(Cluster):
         return found[0]
 
     def create(self) -> None:
-        """Start the first server, and join all other hosts concurrently. Everyone may read the catalog, for DNS."""
-        first, *others = self.agents
+        """Start the first server, and join the other hosts. Everyone may read the catalog, for DNS."""
+        first, *others = self.servers
         printed = first.set_up("init")
         self.token = (first.config_dir / "operator/token").read_text().strip()
-        further = first.set_up("join-token", "create", "-command", "-role", "server", "-uses", str(SERVERS - 1))
-        with ThreadPoolExecutor(len(others)) as pool:
-            joins = [pool.submit(server.join, further, "server") for server in self.servers[1:]]
-            joins += [pool.submit(client.join, printed) for client in self.clients]
-        for join in joins:
-            join.result()
+        further = first.set_up("join-token", "create", "-command", "-role", "server", "-uses", str(len(others)))
+        # The servers come first, so that the rest of the setup fills the ten seconds until they vote.
+        concurrently(partial(server.join, further, "server") for server in others)
+        concurrently(partial(client.join, printed) for client in self.clients)
         first.insist("PUT", f"/v1/acl/token/{ANONYMOUS}", {"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]})
 
     def wait_for_voters(self) -> None:

@@ -11,9 +11,10 @@ import threading
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from random import Random
 
-from tests.chaos.cluster import LOOPBACK, Agent, SecuredCluster
+from tests.chaos.cluster import LOOPBACK, Agent, SecuredCluster, concurrently
 from tests.support.peers.socket_peers import Application
 
 API_PORT, DB_PORT, LEDGER_PORT, GATEWAY_PORT = 9191, 9192, 9193, 8443  # on c1
@@ -91,11 +92,17 @@ class Workload:
         caller.insist("PUT", "/v1/resources", _stream(_RESOURCES))
         self.revise(caller, insists=True)
         self._redeployed = self._register(other)
-        self.deploy(callee)
-        for name, kind in (("db", "tcp"), ("ledger", "http")):
-            callee.set_up("service", "add", name, "-port", str(self._start(callee, kind)))
-        caller.set_up("service", "add", "web", "-calls", f"api:{API_PORT},db:{DB_PORT},ledger:{LEDGER_PORT}", "-yes")
-        caller.set_up("gateway", "edge", "-bind", LOOPBACK)
+        db, ledger = self._start(callee, "tcp"), self._start(callee)
+        calls = f"api:{API_PORT},db:{DB_PORT},ledger:{LEDGER_PORT}"
+        concurrently(
+            [
+                partial(caller.set_up, "gateway", "edge", "-bind", LOOPBACK),
+                partial(caller.set_up, "service", "add", "web", "-calls", calls, "-yes"),
+                partial(callee.set_up, "service", "add", "db", "-port", str(db)),
+                partial(callee.set_up, "service", "add", "ledger", "-port", str(ledger)),
+                partial(self.deploy, callee),
+            ]
+        )
 
     def _start(self, agent: Agent, kind: str = "http") -> int:
         """Start an application on a new port, and return that port. With HTTP, it is also the response's body."""
