@@ -422,6 +422,16 @@ UPSTREAM_SETTINGS: Final = {
 }
 
 
+def keeps_default(key: str, value: object) -> bool:
+    """Return whether a value leaves the cluster's default for its key in effect, because it is empty or invalid."""
+    return value in (None, "") or (key in CURRENT_DEFAULTS and bool(SETTINGS[key].problem({key: value})))
+
+
+def over_defaults(defaults: Mapping[str, object], config: Mapping[str, object]) -> dict[str, object]:
+    """Return the `Config` of proxy-defaults, completed by that of cluster-defaults."""
+    return {**defaults, **{key: x for key, x in config.items() if key not in defaults or not keeps_default(key, x)}}
+
+
 def invalid_settings(config: Mapping[str, object]) -> Iterator[tuple[Setting[Any, Any], str]]:
     """Yield each setting that has an invalid value, with an error message."""
     for setting in filter(None, map(SETTINGS.get, config)):

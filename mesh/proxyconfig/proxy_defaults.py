@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from mesh.model.catalog import Expose, ExposedPath, Proxy, ProxyMode, TransparentProxy
 from mesh.model.owners import is_registration_only
 from mesh.names import fold
-from mesh.proxy_settings import SETTINGS, ProxySettings
+from mesh.proxy_settings import SETTINGS, ProxySettings, keeps_default
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, general_settings, traffic_config
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 
@@ -60,6 +60,8 @@ def _opaque_config(proxy: Proxy, traffic: TrafficConfig) -> dict[str, object]:
 
 def _overrides(key: str, value: object) -> bool:
     """Return whether a registration's value replaces a default. As in Consul, an empty one lifts no restriction."""
+    if keeps_default(key, value):
+        return False
     return bool(value) or (value is False and key in SETTINGS and not SETTINGS[key].restricts)
 
 

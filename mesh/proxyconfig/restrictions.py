@@ -10,9 +10,9 @@ from typing import Annotated, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_5, RELEASES, FailsClosed, Harmless, OlderAgents, Restricts
+from mesh.agent_levels import RELEASES, FailsClosed, Harmless, OlderAgents, Restricts
 from mesh.errors import ConfigError, Refused
-from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.replication import is_replicable
 from mesh.proxy.sidecar_config import WorkerConfig
 from mesh.proxy_settings import SETTINGS, Setting
@@ -49,7 +49,6 @@ def restricting_inputs() -> Mapping[str, Mapping[str, int]]:
     levels = {path: one.since for one in notes if isinstance(one, Restricts) for path in one.inputs}
     for setting in (one for one in SETTINGS.values() if one.restricts):
         levels |= {f"{kind}:Config.{setting.key}": setting.since for kind in GENERAL_KINDS}
-    levels[f"{CLUSTER_DEFAULTS[0]}:Config"] = LEVEL_0_5
     by_kind: dict[str, dict[str, int]] = {}
     for named, level in levels.items():
         kind, _, path = named.partition(":")

@@ -26,7 +26,7 @@ from mesh.model.match import RouteMatch
 from mesh.model.ports import AUTO
 from mesh.model.workload_identity import DEFAULT_NAMESPACE
 from mesh.names import ServiceRef, fold
-from mesh.proxy_settings import ProxySettings
+from mesh.proxy_settings import ProxySettings, keeps_default
 from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.entries.defaults import ClusterDefaults, ProxyDefaults, ServiceDefaults
 from mesh.traffic.entries.routing import ServiceResolver
@@ -141,7 +141,9 @@ def general_settings(entries: Entries) -> dict[str, Sourced[object]]:
     found: dict[str, Sourced[object]] = {}
     for entry in filter(None, (entries.get(CLUSTER_DEFAULTS), entries.get(PROXY_DEFAULTS))):
         given = general_config(entry).items()
-        found |= {key: Sourced(x, entry_source(entry)) for key, x in given if x not in (None, "") or key not in found}
+        found |= {
+            key: Sourced(x, entry_source(entry)) for key, x in given if key not in found or not keeps_default(key, x)
+        }
     return found
 
 

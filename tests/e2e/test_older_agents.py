@@ -14,7 +14,6 @@ from tests.tools.record_release import checkout
 pytestmark = needs_history
 
 LIMIT = RESTRICTIONS["proxy-defaults:Config.max_request_body_bytes"]
-DEFAULTS = RESTRICTIONS["cluster-defaults:Config"]
 NEW_CLUSTER = '-hcl=connect { initial_protocol = "auto" }'
 
 
@@ -93,7 +92,7 @@ def test_the_primarys_defaults_neither_stop_an_older_secondary_nor_change_one_wi
     replicate("before")
     secondary.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"bind_port": 0}})
     upgrade(secondary)
-    wait_until(lambda: not rejection(primary, DEFAULTS))
+    wait_until(lambda: not rejection(primary, LIMIT, "?dry-run"))
     replicate("after")
     assert protocol(secondary) == "tcp"
     assert secondary.request("DELETE", "/v1/config/proxy-defaults/global")[0] == 200
@@ -102,18 +101,24 @@ def test_the_primarys_defaults_neither_stop_an_older_secondary_nor_change_one_wi
     assert protocol(secondary) == "auto"
 
 
-def test_a_cluster_of_0_4_0_keeps_its_defaults_once_it_is_upgraded(start):
+def test_a_cluster_of_0_4_0_keeps_its_defaults_once_its_servers_are_upgraded(start):
     server = start("s1", "-server", "-bootstrap", NEW_CLUSTER, release="2151a103")
     client = start("c1", f"-retry-join={server.gossip_address}", release="2151a103")
     wait_until(lambda: protocol(server) == "auto")
     upgrade(server)
-    wait_until(lambda: "upgrade c1 " in rejection(server, DEFAULTS, "?dry-run"))
-    assert rejection(server, LIMIT, "?dry-run") == ""  # 0.4.0 enforces it
-    upgrade(client)
     wait_until(lambda: server.get("/v1/config/cluster-defaults/global"))
-    client.put("/v1/config", LIMIT)
+    assert "The cluster has the current defaults" in run_mesh(server, "defaults").output
+    client.register("api", 8080, sidecar_port=21000)
+
+    def older_sidecars_config():
+        return json.loads(client.get("/v1/agent/service/api-sidecar-proxy"))["Proxy"].get("Config")
+
+    defaults = {"protocol": "auto", "hide_error_details": True}
+    assert rejection(server, LIMIT) == ""  # 0.4.0 enforces it
+    wait_until(lambda: older_sidecars_config() == defaults | LIMIT["Config"], why=older_sidecars_config)
+    assert server.request("DELETE", "/v1/config/proxy-defaults/global")[0] == 200
+    wait_until(lambda: older_sidecars_config() == defaults, why=older_sidecars_config)
     assert protocol(server) == "auto"
-    assert "The cluster has the current defaults" in run_mesh(client, "defaults").output
 
 
 def test_a_new_cluster_keeps_its_defaults_and_another_adopts_them_after_a_preview(start):

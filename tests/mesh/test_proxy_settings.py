@@ -75,7 +75,11 @@ def test_an_invalid_restriction_is_rejected_and_another_invalid_value_is_reporte
     ("general", "own", "expected"),
     [
         (None, {}, ("auto", True, 9)),
-        ({"bind_port": 1, "protocol": ""}, {}, ("auto", True, 9)),
+        (
+            {"bind_port": 1, "protocol": "", "hide_error_details": "yes"},
+            {"hide_error_details": "no"},
+            ("auto", True, 9),
+        ),
         ({"protocol": "tcp", "hide_error_details": False, "max_request_body_bytes": 0}, {}, ("tcp", False, 0)),
         ({"protocol": "tcp"}, {"protocol": "http", "hide_error_details": False}, ("http", False, 9)),
         (None, {"protocol": "", "max_request_body_bytes": 0}, ("auto", True, 9)),  # as in Consul, empty is unset

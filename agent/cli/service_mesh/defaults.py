@@ -12,7 +12,7 @@ from agent.cli.common.output import print_json, print_table
 from agent.cli.service_mesh.resources import VALIDATION_S_MAX, print_changes
 from agent.common.definitions.resources import read_resources
 from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS
-from mesh.proxy_settings import CURRENT_DEFAULTS, SETTINGS
+from mesh.proxy_settings import CURRENT_DEFAULTS, SETTINGS, keeps_default
 
 _KIND, _NAME = CLUSTER_DEFAULTS
 
@@ -41,16 +41,14 @@ def defaults(*, update: bool, output_format: str, **_: object) -> None:
     if output_format == "json":
         print_json({"Cluster": config, "NewClusters": cast(Json, CURRENT_DEFAULTS), "ProxyDefaults": own})
         return
-    rows = [
-        (
-            key,
-            _shown(key, config.get(key)),
-            _shown(key, CURRENT_DEFAULTS.get(key)),
-            _shown(key, own[key]) if key in own else "-",
+    rows = []
+    for key in wanted["Config"]:
+        is_own = key in own and not keeps_default(key, own[key])
+        source = "proxy-defaults" if is_own else _KIND if key in config else "built in"
+        rows.append(
+            (key, _shown(key, (own if is_own else config).get(key)), source, _shown(key, CURRENT_DEFAULTS.get(key)))
         )
-        for key in wanted["Config"]
-    ]
-    print_table(("Setting", "This cluster", "New clusters", "proxy-defaults"), rows)
+    print_table(("Setting", "In effect", "Source", "New clusters"), rows)
     if update or is_current:
         click.echo("\nThe cluster has the current defaults.")
         return

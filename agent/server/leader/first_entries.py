@@ -60,7 +60,7 @@ async def write_initial_entries(
 
 
 async def keep_initial_defaults(store: Store, commit: Callable[[Command], Awaitable[None]]) -> None:
-    """Copy the defaults that 0.4.0 gave a new cluster to cluster-defaults, once every agent reads that entry."""
+    """Copy the defaults that 0.4.0 gave a new cluster to cluster-defaults, once every server can store that entry."""
     while store.config.get(*CLUSTER_DEFAULTS) is None:
         entry = store.config.get(*PROXY_DEFAULTS)
         if entry is None or entry.is_replicated or INITIAL_KEY not in entry.meta:

@@ -3,16 +3,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from agent.cluster.state.backends.formats import require_known
 from agent.common.config import load
 from agent.common.definitions import check_definitions, configured_entries
 from agent.server.leader.first_entries import initial_entries, write_first_entries, write_initial_entries
-from mesh.agent_levels import LEVEL_0_4, OlderAgents
 from mesh.errors import ConfigError, Refused
 from mesh.model.command import ConfigEntrySet
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.formats import level_of
 from mesh.model.ownership import require_owner
 from mesh.model.query import GetConfigEntry, ReadOptions
-from mesh.proxyconfig.restrictions import require_enforced
 from tests.support.state.state_backend import MemoryBackend, WallClock
 
 FIRST = """
@@ -82,10 +82,10 @@ async def test_an_entry_that_waits_for_an_upgrade_holds_back_no_other():
     backend, entries = MemoryBackend(), initial_entries(load({"dev": True}, []))
 
     async def commit(command):
-        require_enforced((command.entry,), [OlderAgents(level=LEVEL_0_4, name="old")])
+        require_known(level_of(command), {"old": 77})
         await backend.apply(command)
 
-    with pytest.raises(Refused, match="upgrade old"):
+    with pytest.raises(Refused, match="server old"):
         await write_first_entries(entries, backend, commit, WallClock(1.0), "dc1")
     await write_initial_entries(entries, backend, commit, WallClock(1.0), "dc1")
     assert [command.entry.kind for command in backend.commands] == ["proxy-defaults"]
