@@ -199,7 +199,8 @@ class Setting(Generic[ValueT, DefaultT]):
         """Return an error message if the setting has an invalid value, or ""."""
         warnings: list[str] = []
         self.read(config, warnings)
-        return self._requirement if warnings else ""
+        is_null = self.key in config and config[self.key] is None
+        return self._requirement if warnings or (is_null and self.is_strict) else ""
 
     @property
     def _requirement(self) -> str:

@@ -31,7 +31,9 @@ def test_any_stored_value_is_read_and_an_invalid_one_is_named(seed):
         config, warnings = {key: any_json(rng)}, []
         getattr(ProxySettings(config, warnings), key)
         assert all(text.startswith(key) for text in warnings)
-        assert [one for one, _ in invalid_settings(config)] == [setting] * bool(warnings)
+        assert [one for one, _ in invalid_settings(config)] == [setting] * bool(
+            warnings or (setting.is_strict and config[key] is None)
+        )
 
 
 def test_the_defaults_of_new_clusters_are_valid():
