@@ -470,7 +470,7 @@ class ServerCluster(Cluster):
         response(JoinCheckCall, checker.answer)
         response(MeetCall, self.agent_authority.meet)
         response(TrustCall, self._trust.answer)
-        response(OlderAgentsCall, self._formats.answer)
+        response(OlderAgentsCall, self._formats.report_older_agents)
         response(AgentTlsCall, lambda call: self.agent_authority.operate(call.action))
 
     def _make_wan(self, tags: dict[str, str]) -> WanPool | None:

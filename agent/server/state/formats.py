@@ -31,7 +31,7 @@ class ClusterFormats:
         """Return the older agents that would receive an entry, here and in secondary datacenters."""
         return (*self._servers.older_agents(), *self._secondaries())
 
-    async def answer(self, _: OlderAgentsCall) -> tuple[OlderAgents, ...]:
+    async def report_older_agents(self, _: OlderAgentsCall) -> tuple[OlderAgents, ...]:
         return self.older_agents()
 
     def levels(self) -> dict[str, int]:
