@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 import click
@@ -28,7 +27,7 @@ def set_primary(api: Api, name: str, roots: Sequence[str] = ()) -> None:
     is_hosts = api.uses_stored_token and own["Server"] and bool(host_token())
     api.attempt("PUT", "/v1/operator/primary-datacenter", body={"Datacenter": name, "AgentRoots": list(roots)})
 
-    def has_changed() -> bool:
+    def obstacle() -> str:
         if is_hosts:
             api.use_token(host_token())
         members = api.attempt("GET", "/v1/agent/members").json()
@@ -36,16 +35,21 @@ def set_primary(api: Api, name: str, roots: Sequence[str] = ()) -> None:
         status = api.attempt("GET", REPLICATION).json()
         primaries = {tags.get(PRIMARY_TAG) or tags["dc"] for tags in servers}
         if primaries | {status["PrimaryDatacenter"] or status["Datacenter"]} != {name}:
-            return False
-        return not is_hosts or api.attempt("GET", "/v1/acl/token/self").json()["Local"] == (name != own["Datacenter"])
+            return "not all servers have restarted with it"
+        if is_hosts and api.attempt("GET", "/v1/acl/token/self").json()["Local"] != (name != own["Datacenter"]):
+            return "this server has not renewed its ACL token"
+        return ""
 
     deadline = time.monotonic() + _RESTARTS_S
-    while time.monotonic() < deadline:
-        with suppress(CallFailed):
-            if has_changed():
+    while True:
+        try:
+            if not (problem := obstacle()):
                 return
+        except CallFailed as error:
+            problem = f"the servers cannot confirm it ({error})"
+        if time.monotonic() >= deadline:
+            raise CallFailed(f"{name} is set as the primary, but {problem}; see `mesh check`")
         time.sleep(_POLL_S)
-    raise CallFailed(f"{name} is set as the primary, but not all servers have restarted with it; see `mesh check`")
 
 
 @click.command("promote")
