@@ -22,7 +22,7 @@ KNOWN_MAX = 4096  # tokens in the cache, at about 4 KiB each
 
 
 _OFF: Final = AclMode()
-_NOT_LOADED: Final = AclMode("deny", "deny")  # ACLs are enforced, but the state does not have them yet
+_NOT_LOADED: Final = AclMode("deny", "deny")  # ACLs are enforced, but the state is incomplete
 _NO_TOKENS_YET: Final = (
     "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
 )
@@ -136,7 +136,7 @@ class ServerResolver:
     @property
     def _row(self) -> AclMode:
         store = self._store
-        if self._was_enforced and store.acl.mode.mode != "deny" and not self._is_caught_up():
+        if self._was_enforced and not self._is_caught_up():  # the rest of the log may delete tokens
             return _NOT_LOADED
         return store.acl.mode if store.acl.mode.create_index or store.cluster_id else self._first
 

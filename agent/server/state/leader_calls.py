@@ -133,6 +133,8 @@ class LeaderCalls:
 
         async def attempt() -> QueryResultT:
             if self.leadership.is_leader:
+                if not self._raft.is_caught_up:  # a server can be elected before it has replayed its log
+                    await self._raft.read_index(self.hold_s)
                 return await here()
             if call.forwarded:
                 raise NotLeader(self.leadership.leader_id)

@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from agent.cluster.acl.host_token import FILE
@@ -15,17 +16,17 @@ from mesh.acl.host_tokens import is_host, tokens_of_host
 from mesh.errors import MeshError, PermissionDenied
 from mesh.kubernetes.enrollment.names import node_name
 from mesh.model.acl import AclToken, HostScope
-from mesh.model.command import AclDelete, AclSet
+from mesh.model.command import AclDelete, AclSet, KvSet
 from mesh.state.kept_credentials import keep_credentials
 from mesh.state.store import Store
 from tests.support.agents.clusters import until, world
 
 
 @asynccontextmanager
-async def hosts(folder="", pod=""):
+async def hosts(folder="", pod="", server_folder=""):
     """A server and a client, each with its token."""
     async with world(expect=1) as cluster:
-        server = await cluster.start_server("s1", acl=Acl(enabled=True, default_policy="deny"))
+        server = await cluster.start_server("s1", server_folder, acl=Acl(enabled=True, default_policy="deny"))
         client = await cluster.start_client("C1", folder)
         if pod:
             await cluster.start_client(pod)
@@ -108,6 +109,24 @@ async def test_the_token_works_on_its_own_agent_after_a_restart_without_servers(
         assert (await rights_of(client)).allows("agent", "write", "c1")
         with pytest.raises(MeshError):
             await client.cluster.acl.rights("another secret")
+
+
+async def test_a_server_that_replays_its_log_neither_accepts_nor_confirms_a_deleted_token(tmp_path):
+    async with hosts(server_folder=tmp_path) as (cluster, server, client):
+        deleted = client.cluster.host_token.secret
+        await client.kill()
+        await server.write(*(KvSet(f"key-{number}", b"") for number in range(300)))
+        await server.write(AclDelete("token", tokens_of_host(server.cluster.store.acl, "c1")))
+        await server.kill()
+        cluster.agents.clear()
+        server = await cluster.start_server("s1", tmp_path)
+        with trio.fail_after(60):
+            while server.cluster.store.acl.token_of(deleted) is None:
+                await trio.lowlevel.checkpoint()
+
+        assert server.cluster.acl.known(deleted) is None
+        call = HostTokenCall(node="C1", current=deleted).said_by(Principal(agent="C1"))
+        assert await server.backend.ask(call) not in ("", deleted)
 
 
 def test_a_restore_keeps_the_current_tokens_of_hosts_and_revives_no_other():
