@@ -1,7 +1,10 @@
-"""Real agents of earlier releases beside current servers: restrictions, dry runs, and the cluster's defaults."""
+"""Real agents of earlier releases beside current servers: restrictions, dry runs, the cluster's defaults, traffic."""
 
 import json
-from contextlib import ExitStack
+import threading
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection, HTTPException
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
@@ -121,6 +124,40 @@ def test_a_cluster_of_0_4_0_keeps_its_defaults_once_its_servers_are_upgraded(sta
     assert server.request("DELETE", "/v1/config/proxy-defaults/global")[0] == 200
     wait_until(lambda: older_sidecars_config() == defaults, why=older_sidecars_config)
     assert protocol(server) == "auto"
+
+
+class RespondsFirst(BaseHTTPRequestHandler):
+    """An application that responds with the request's path before it reads the body."""
+
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self):
+        self.wfile.write(f"HTTP/1.1 202 Accepted\r\nContent-Length: {len(self.path)}\r\n\r\n{self.path}".encode())
+        self.rfile.read(int(self.headers["Content-Length"]))
+
+
+def test_an_early_response_passes_between_current_sidecars_and_those_of_0_4_0(start):
+    server = start("s1", "-server", "-bootstrap", NEW_CLUSTER)
+    old = start("old", f"-retry-join={server.gossip_address}", release="2151a103")
+    wait_until(lambda: protocol(server) == "auto")
+
+    def post(agent, path, size):
+        with closing(HTTPConnection(agent.address, 9191, timeout=10)) as client, suppress(OSError, HTTPException):
+            client.request("POST", path, headers={"Content-Length": str(size)})
+            response = client.getresponse()
+            return response.status, response.read().decode()
+
+    with ExitStack() as stack:
+        for agent, name, other in ((server, "new", "old"), (old, "old", "new")):
+            app = stack.enter_context(ThreadingHTTPServer((agent.address, 8080), RespondsFirst))
+            threading.Thread(target=app.serve_forever, daemon=True).start()
+            stack.callback(app.shutdown)
+            server.intend(name, other, "allow")
+            agent.register(name, 8080, sidecar_port=21000, upstreams={other: 9191})
+        for agent in (server, old):
+            wait_until(lambda agent=agent: post(agent, "/", 0) == (202, "/"))
+            for size in (4, 0, 1_000_000, 0):
+                assert post(agent, f"/{size}", size) == (202, f"/{size}")
 
 
 def test_a_new_cluster_keeps_its_defaults_and_another_adopts_them_after_a_preview(start):

@@ -491,6 +491,19 @@ async def test_a_gateway_forwards_a_half_close(autojump_clock, site, delay_s):
         assert (await client.receive_some()).startswith(b"HTTP/1.1 200")
 
 
+@pytest.mark.parametrize("size", [4, 300_000])
+async def test_a_gateway_forwards_an_upload_after_its_response(autojump_clock, nursery, site, size):
+    client = await site.connect(sidecar={"peers_are_verbatim": True})
+    await client.send_all(request(b"POST /", b"Content-Length: %d" % size))
+    with trio.fail_after(5):
+        app = await site.app()
+        await app.receive_some()
+        await app.send_all(OK)
+        assert (await client.receive_some()).startswith(b"HTTP/1.1 200")
+        nursery.start_soon(client.send_all, bytes(size))
+        assert b"".join([data async for data in app]) == bytes(size)
+
+
 @pytest.mark.parametrize(
     ("protocol", "chain", "is_forwarded"),
     [(b"tcp", None, True), (b"a, h2c", None, False), (b"tcp", {"intentions": DENIES_ADMIN}, False)],
