@@ -65,14 +65,11 @@ def passes(agent: AgentProcess, *flags: str, without: str = "failure:") -> None:
     wait_until(is_fixed, timeout_s=PATIENCE_S, why=lambda: runs[-1].output)
 
 
-def run_suggested(agent: AgentProcess, fix: str, *more: str, **placeholders: str) -> str:
+def run_suggested(agent: AgentProcess, fix: str, *more: str) -> str:
     """Run the `mesh` command that a fix suggests, and return its output."""
     command = re.search(r"(?:`|: )mesh ([^`]+)", fix)
     assert command, fix
-    text = command[1]
-    for name, value in placeholders.items():
-        text = text.replace(name, value)
-    done = mesh(agent, *shlex.split(text), *more)
+    done = mesh(agent, *shlex.split(command[1]), *more)
     assert done.exit_code == 0, done.output
     return done.output
 

@@ -229,7 +229,8 @@ def test_the_join_address_is_wrong(lab, keyed):
 def test_a_client_has_no_join_address(lab, keyed):
     agent = lab.agent("alone", f"-encrypt={KEY}")
     start(agent)
-    run_suggested(agent, first_finding(agent, "has not joined a cluster"), ADDRESS=keyed.gossip_address)
+    assert "set retry_join" in first_finding(agent, "has not joined a cluster")
+    start(agent, f"-retry-join={keyed.gossip_address}")
     passes(agent)
 
 
@@ -339,7 +340,7 @@ def test_a_health_check_fails(lab, host):
 
 def test_maintenance_mode_was_left_on(host, api):
     assert mesh(host, "maint", "-enable", "-service=api").exit_code == 0
-    run_suggested(host, first_finding(host, "api: .*Maintenance Mode"), ID="api")
+    run_suggested(host, first_finding(host, "api: .*Maintenance Mode").partition(";")[0])
     passes(host)
 
 
@@ -390,7 +391,7 @@ def test_the_destination_has_no_sidecar(lab, host):
 def test_the_application_fails_every_request(lab, host, api):
     api.status = 500
     succeeds = lab.traffic(host)
-    assert " 500 " in run_suggested(host, first_finding(host, "api: .* the application responds with 500"), "-max=1")
+    assert " 500 " in run_suggested(host, first_finding(host, "api: .* it responds with 500"), "-max=1")
     api.status = 200
     succeeds()
     passes(host)
@@ -434,7 +435,8 @@ def test_a_firewall_blocks_the_sidecar_port(lab, host):
     host.put("/v1/agent/service/register", {"name": "api", "port": APP_PORT, "connect": {"sidecar_service": sidecar}})
     with blocked(host.address, API_SIDECAR_PORT):
         succeeds = lab.traffic(host)
-        assert "open that port" in first_finding(host, f"cannot connect to {host.address}:{API_SIDECAR_PORT}")
+        fix = first_finding(host, "api: .* callers cannot connect to it")
+        assert f"open {host.address}:{API_SIDECAR_PORT} in the firewall" in fix
     succeeds()
     passes(host)
 
