@@ -601,7 +601,9 @@ class AgentAuthority:
         active = {signing.signing_key_id} if signing else set()
         old = {root.signing_key_id for root in self._store.roots.rows} - active
         digests = set(map(_gossip_digest, self._keys()))
-        unexpired = _unexpired_tokens(state.join_tokens, self._runtime.unix_time_s())
+        created_at_s = (one.created_at_s for one in state.join_tokens if f".{one.token_id}." in token)
+        # A new token is listed even if its TTL has already passed.
+        unexpired = _unexpired_tokens(state.join_tokens, next(created_at_s, self._runtime.unix_time_s()))
         return AgentTlsReport(
             signed_by_active_ca=tuple(node for node, key in state.compromised.items() if key in active),
             signed_by_old_ca=tuple(node for node, key in state.compromised.items() if key in old),

@@ -223,6 +223,15 @@ async def test_a_server_with_a_client_certificate_is_not_trusted():
             await open_connection(address, Purpose.CALLS, port.dial(address))
 
 
+async def test_a_join_token_that_expires_immediately_is_listed_only_by_its_creation():
+    async with world(expect=1) as cluster:
+        server = await cluster.start_server("s1")
+        await until(lambda: are_certified(server))
+        made = await server.backend.ask(AgentTlsCall(CreateJoinToken("client", ttl_s=1e-6, uses=1)))
+        assert [token.token_id in made.token for token in made.tokens] == [True]
+        assert not server.cluster.agent_authority.report().tokens
+
+
 async def test_a_joining_machine_keeps_its_token_from_a_client_that_poses_as_a_server(caplog):
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
