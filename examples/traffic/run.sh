@@ -39,7 +39,8 @@ python3 "$here/app.py" web 9000 &
 python3 "$here/app.py" "api v1" 9001 &
 python3 "$here/app.py" "api v2" 9002 &
 [[ -d /etc/mesh.d ]] || install -d -m 750 -g "$(id -g mesh 2>/dev/null || echo 0)" /etc/mesh.d
-install -m 644 <(echo '{"proxy_workers": 1}') /etc/mesh.d/sample.json # each worker balances and counts on its own
+# One worker, because each balances and counts on its own. It frees its ports on a leave, so the sample can start again.
+install -m 644 <(echo '{"proxy_workers": 1, "proxy_drain_on_leave": true}') /etc/mesh.d/sample.json
 init
 mesh service add api -port 9001 -check /health -meta version=v1
 mesh services register "$here/api-2.hcl"
