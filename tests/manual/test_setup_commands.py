@@ -27,7 +27,9 @@ def https(host: str, address: str) -> str:
 @contextmanager
 def unchanged(shell: Shell, *lists: str):
     """Check that the host has the same files and agents afterwards, and that the commands print the same."""
-    files = "find /etc/mesh.d /etc/systemd/system /var/lib/mesh /var/log/mesh -maxdepth 1 2>&1 | grep -v worker | sort"
+    # systemd creates the empty LogsDirectory at the unit's first start.
+    files = "(ls -A /var/log/mesh 2>/dev/null; find /etc/mesh.d /etc/systemd/system /var/lib/mesh -maxdepth 1 2>&1)"
+    files += " | grep -v worker | sort"
     state = "; ".join((files, "cat /etc/mesh.d/*.json /etc/mesh.d/operator/*", "pgrep -f 'agent -config-dir'", *lists))
     before = shell.run(state)
     yield
