@@ -51,7 +51,7 @@ class CompileHook(BuildHookInterface):
 
     def dependencies(self) -> list[str]:
         """What compiling needs, where it can be done."""
-        return [] if _obstacle() else ["mypy>=1.13", "msgspec>=0.19", "setuptools>=77"]
+        return [] if _obstacle() else ["mypy>=1.13", "msgspec>=0.21", "setuptools>=77"]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Adds the extension modules to a wheel, and what the program is to say of its build."""
