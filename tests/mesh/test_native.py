@@ -56,7 +56,7 @@ def test_every_c_function_agrees_with_its_reference(run_sanitized, seed):
 
 
 def test_the_cases_of_smuggling_header_injection_and_sockets_pass_with_the_c_module(run_sanitized):
-    options = ["-p", "no:cacheprovider", "--capture=sys", "-m", "not sources"]
+    options = ["-p", "no:cacheprovider", "--noconftest", "--capture=sys", "-m", "not sources"]
     files = [f"tests/mesh/http/test_{name}.py" for name in ("requests", "responses", "sending")]
     files.append("tests/agent/dataplane/test_socket_calls.py")
     run_sanitized(f"import pytest; raise SystemExit(pytest.main({options + files}))")
