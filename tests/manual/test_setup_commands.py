@@ -412,6 +412,25 @@ def test_a_closed_port_changes_nothing(cluster, invitation, hook, rule, message)
         shell.require("nft delete table inet test")
 
 
+@pytest.mark.parametrize(("token", "command"), [("", "join"), ("-secondary dc2", "init -datacenter dc2 -primary")])
+def test_a_server_that_is_cut_off_from_the_others_is_passed_over(cluster, token, command):
+    first = cluster["server1"]
+    text, _, listed = first.require(f"mesh join-token create {token}").strip().partition("@")
+    rule = (
+        "ip saddr { 10.78.0.1, 10.78.0.2 } tcp dport 8300 drop; ip saddr { 10.78.0.1, 10.78.0.2 } tcp sport 8300 drop"
+    )
+    chain = f"chain test {{ type filter hook input priority 0; {rule}; }}"
+    cluster["server3"].require(f"nft 'table inet test {{ {chain}; }}'")
+    try:
+        see(cluster["server3"], "curl -s 127.0.0.1:8500/v1/status/leader", '""')
+        see(first, "mesh kv put key value", "Success...")
+        fails(cluster["new"], f"mesh {command} {text}@10.78.0.3:8300", "No cluster leader.*mesh check")
+        cluster["new"].require(f"mesh {command} {text}@10.78.0.3:8300,{listed} -dry-run")
+    finally:
+        cluster["server3"].require("nft delete table inet test")
+    see(cluster["server3"], "mesh kv delete key", "Success...")
+
+
 def test_init_does_not_guess_among_several_addresses(cluster):
     cluster["new"].require("ip address add 10.79.0.7/24 dev eth0")
     try:

@@ -3,22 +3,25 @@
 import select
 import socket
 import ssl
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import click
 import trio
 
 from agent.cluster.joining import JoinText, call_with_token
 from agent.common.config.values import Ports
-from agent.common.rpc.calls import JoinCheck, JoinCheckCall
+from agent.common.rpc.calls import Call, JoinCheck, JoinCheckCall
 from agent.system.cluster_time import APART_S_MIN, describe_offset
 from agent.system.net.addresses import Address, join_address
 from agent.system.runtime import Runtime
 from mesh.ca.agents import read_agent
-from mesh.errors import InvalidIdentity, MeshError, Refused
+from mesh.errors import InvalidIdentity, MeshError, NoLeader, NotLeader, OutcomeUnknown, Refused, Unreachable
+
+T = TypeVar("T")
 
 _CONNECT_S: Final = 5.0
 _PING_S, _PINGS = 1.0, 5
@@ -33,6 +36,10 @@ class Server(NamedTuple):
     address: Address
     datacenter: str
     local_address: str
+
+
+class _NoLeaderReached(Refused):
+    """A failure that another server may not have."""
 
 
 def find_server(token: JoinText, now_s: float) -> Server:
@@ -56,18 +63,37 @@ def find_server(token: JoinText, now_s: float) -> Server:
     )
 
 
+def try_servers(token: JoinText, attempt: Callable[[Server], T]) -> tuple[Server, T]:
+    """Return the first of the token's servers through which `attempt` reaches the leader, and the attempt's result."""
+    server = find_server(token, time.time())
+    while True:
+        try:
+            return server, attempt(server)
+        except _NoLeaderReached as failure:
+            token = token._replace(servers=token.servers[token.servers.index(server.address) + 1 :])
+            try:
+                server = find_server(token, time.time())
+            except Refused:
+                raise failure from None
+
+
+def call_leader(call: Call[T], token: JoinText, server: Server, renewal: str) -> T:
+    """Send a call that the token authorizes. Raises Refused, with `renewal` as the way to get a new token."""
+    try:
+        return trio.run(partial(call_with_token, call, token, server.address, Runtime(), datacenter=server.datacenter))
+    except MeshError as error:
+        text = f"cannot join through {join_address(server.address)}: {error}."
+        if isinstance(error, NoLeader | NotLeader | Unreachable | OutcomeUnknown):
+            raise _NoLeaderReached(f"{text}\nRun `mesh check` on a server.") from error
+        raise Refused(f"{text}\nFor a new token, {renewal}.") from error
+
+
 def check_join(call: JoinCheckCall, token: JoinText, server: Server) -> JoinCheck:
     """Have the leader validate the token, and test the clock and the ports in both directions."""
     runtime = Runtime()
     with _listening(call.address) as datagrams:
         began_at_s = runtime.unix_time_s()
-        try:
-            result = trio.run(
-                partial(call_with_token, call, token, server.address, runtime, datacenter=server.datacenter)
-            )
-        except MeshError as error:
-            advice = "For a new token, run `mesh join-token create -command` on a server"
-            raise Refused(f"cannot join through {join_address(server.address)}: {error}.\n{advice}.") from error
+        result = call_leader(call, token, server, "run `mesh join-token create -command` on a server")
         if not began_at_s - APART_S_MIN < result.unix_time_s < runtime.unix_time_s() + APART_S_MIN:
             offset = describe_offset(result.unix_time_s - runtime.unix_time_s())
             raise Refused(f"this host's clock is {offset} the cluster's; {_NTP}")

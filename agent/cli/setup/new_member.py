@@ -1,7 +1,6 @@
 """The steps of `mesh join TOKEN`."""
 
 import socket
-import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
@@ -17,7 +16,7 @@ from agent.cli.setup.readmission import is_own_cluster, readmit
 from agent.cluster.ca.agent_certificate import load_identity
 from agent.cluster.joining import JoinText, configured_servers, parse_join_token
 from agent.common.config import load
-from agent.common.rpc.calls import JoinCheckCall
+from agent.common.rpc.calls import JoinCheck, JoinCheckCall
 from agent.system.net.addresses import join_address
 from mesh.errors import Refused
 
@@ -69,15 +68,18 @@ def _add_host(
     if retry_join:
         config = load({"retry-join": retry_join, "bind": "127.0.0.1"})
         token = token._replace(servers=(*trio.run(configured_servers, config, token), *token.servers))
-    server = cluster_checks.find_server(token, time.time())
-    address = host_checks.own_address(address or server.local_address)
-    call = JoinCheckCall(node, token.role, address, token.token_id, token.secret, credential, server.address[0])
+
+    def check(server: cluster_checks.Server) -> tuple[str, JoinCheck]:
+        own = host_checks.own_address(address or server.local_address)
+        call = JoinCheckCall(node, token.role, own, token.token_id, token.secret, credential, server.address[0])
+        return own, cluster_checks.check_join(call, token, server)
+
+    server, (address, result) = cluster_checks.try_servers(token, check)
     settings = contents.agent_settings(node, address, server.datacenter, is_server=token.role == "server")
-    result = cluster_checks.check_join(call, token, server)
     settings |= result.settings | ({"use_gossip": False} if result.is_linked else {})
     if retry_join:
         settings["retry_join"] = list(retry_join)
-        # The agent then waits for no server that is gone.
+    if retry_join or server.address != token.servers[0]:  # the agent then waits for no server that is gone or cut off
         text = text.replace("@", f"@{join_address(server.address)},", 1)
     host_checks.require_compatible(settings, node, server.datacenter)
 

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, Final
 
 import click
-import trio
 from msgspec.structs import replace
 
 from agent.cli.common.client import Api, segment
@@ -21,13 +20,12 @@ from agent.cli.setup import cluster_checks, contents, host_checks, local_agent
 from agent.cli.setup.changes import Changes
 from agent.cli.setup.contents import Settings
 from agent.cluster.ca.agent_certificate import load_identity
-from agent.cluster.joining import call_with_token, parse_join_token
+from agent.cluster.joining import parse_join_token
 from agent.common.config.values import Ports
 from agent.common.rpc.calls import FederateCall, FederateResponse
 from agent.system.cluster_time import APART_S_MIN, describe_offset
 from agent.system.net.addresses import join_address
-from agent.system.runtime import Runtime
-from mesh.errors import MeshError, Refused
+from mesh.errors import Refused
 
 _CONNECT_S: Final = 5.0
 _FINISH_RETURN: Final = "To finish, run `mesh replication enable -drop-local`."
@@ -39,15 +37,13 @@ class _Primary:
 
     def __init__(self, text: str, datacenter: str, cluster_id: str) -> None:
         self._token = token = parse_join_token(text)
-        self._server = cluster_checks.find_server(token, time.time())
         self._call = FederateCall(
             datacenter=datacenter.lower(), token_id=token.token_id, secret=token.secret, cluster_id=cluster_id
         )
-        began_at_s = time.time()
-        checked = self._send(self._call)
+        self._server, checked = cluster_checks.try_servers(token, partial(self._send, self._call))
         self.name = checked.datacenter
-        if not began_at_s - APART_S_MIN < checked.unix_time_s < time.time() + APART_S_MIN:
-            offset = describe_offset(checked.unix_time_s - time.time())
+        if abs(offset_s := checked.unix_time_s - time.time()) >= APART_S_MIN:
+            offset = describe_offset(offset_s)
             raise Refused(f"this host's clock is {offset} that of {self.name}; run `timedatectl set-ntp true`")
         wan = self._server.address[0], Ports().serf_wan
         try:
@@ -58,14 +54,12 @@ class _Primary:
     def admit(self, address: str) -> FederateResponse:
         """Use up the token, so that the primary trusts the agent CA of this host's cluster."""
         trust = load_identity(DATA_DIR / "raft").trust
-        return self._send(replace(self._call, cluster_id=trust.cluster_id, address=address, roots=trust.roots))
+        call = replace(self._call, cluster_id=trust.cluster_id, address=address, roots=trust.roots)
+        return self._send(call, self._server)
 
-    def _send(self, call: FederateCall) -> FederateResponse:
-        address, datacenter = self._server.address, self._server.datacenter
-        try:
-            return trio.run(partial(call_with_token, call, self._token, address, Runtime(), datacenter=datacenter))
-        except MeshError as error:
-            raise Refused(f"cannot join the federation through {join_address(address)}: {error}") from error
+    def _send(self, call: FederateCall, server: cluster_checks.Server) -> FederateResponse:
+        renewal = f"run `mesh join-token create -secondary {call.datacenter}` in the primary"
+        return cluster_checks.call_leader(call, self._token, server, renewal)
 
 
 def create_secondary(changes: Changes, text: str, *, node: str, address: str, datacenter: str) -> Api | None:
