@@ -20,6 +20,7 @@ from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.ca import agents
 from mesh.ca.agents import proof
+from mesh.ca.parsing import any_serial_number, converting_errors
 from mesh.errors import MeshError, Refused
 from mesh.model.agent_tls import AgentRole, AgentRoot, AgentTrust
 from mesh.wire import encode
@@ -60,13 +61,22 @@ def load_identity(folder: Path | None) -> SavedIdentity:
     try:
         if path is not None:
             saved = msgspec.json.decode(path.read_bytes(), type=SavedIdentity)
-            agents.load_key(saved.key_pem)
+            _require_intact(saved)
             return saved
     except FileNotFoundError:
         pass
     except (OSError, msgspec.MsgspecError, Refused) as error:
         _LOG.error("cannot read the identity file %s (%s); requesting a certificate with a new key", path, error)
     return SavedIdentity(agents.key_pem(agents.new_key()))
+
+
+def _require_intact(saved: SavedIdentity) -> None:
+    key, trust = agents.load_key(saved.key_pem), saved.trust
+    with converting_errors("a certificate is damaged", Refused), any_serial_number():
+        for pem in (*trust.roots, *(root for other in trust.datacenters.values() for root in other.roots)):
+            agents.load_pem(pem)
+        if saved.chain_pem and agents.load_pem(saved.chain_pem).public_key() != key.public_key():
+            raise Refused("the certificate is for another key")
 
 
 def save_identity(folder: Path, identity: SavedIdentity) -> None:

@@ -223,6 +223,21 @@ async def test_a_server_with_a_client_certificate_is_not_trusted():
             await open_connection(address, Purpose.CALLS, port.dial(address))
 
 
+@pytest.mark.parametrize("field", ["key_pem", "chain_pem", "roots"])
+async def test_a_server_with_a_damaged_identity_file_gets_a_new_certificate(tmp_path, caplog, field):
+    async with world(expect=1) as cluster:
+        server = await cluster.start_server("s1", tmp_path)
+        await until(lambda: load_identity(tmp_path / "raft").chain_pem)
+        await server.kill()
+        path = tmp_path / "raft" / FILE
+        before, _, after = path.read_text().partition(f'"{field}"')
+        path.write_text(f'{before}"{field}"{after.replace("nMI", "n!I", 1)}')
+        cluster.agents.clear()
+        server = await cluster.start_server("s1", tmp_path)
+        assert f"cannot read the identity file {path}" in caplog.text
+        await until(lambda: are_certified(server))
+
+
 async def test_a_join_token_that_expires_immediately_is_listed_only_by_its_creation():
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
