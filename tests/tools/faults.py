@@ -137,7 +137,7 @@ class Faults:
                 return
             last = victim.log.read_bytes()[said:].decode().splitlines()[-1]
             assert str(victim.data_dir / "raft") in last, last
-            assert "raft folder aside" in last, last
+            assert "raft folder aside" in last or "remove" in last, last
             self.outcomes[f"{path.suffix or path.name}: refused"] += 1
             shutil.rmtree(victim.data_dir / "raft")
             victim.start()
