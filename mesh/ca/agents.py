@@ -26,6 +26,7 @@ from mesh.errors import InvalidIdentity, Refused
 from mesh.model.agent_tls import AgentRole, AgentRoot
 from mesh.names import is_datacenter_name, is_node_name
 
+ROOT_NAME = "Mesh Agent CA"
 ROOT_LIFE_S = 10 * 365 * 86400.0
 LEAF_LIFE_S = 30 * 86400.0
 RENEWAL_SHARE = 0.6  # the fraction of its lifetime after which a certificate is renewed
@@ -92,7 +93,7 @@ def create_authority(
 ) -> AgentRoot:
     """Create a root for the agent CA. If `former` is given, that previous root cross-signs the new one."""
     subject_key = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
-    name = _name(f"Mesh Agent CA {subject_key.digest.hex()[:8]}")
+    name = _name(f"{ROOT_NAME} {subject_key.digest.hex()[:8]}")
 
     def certified(issuer: x509.Name, signer: ec.EllipticCurvePrivateKey) -> str:
         builder = _builder(name, issuer, key.public_key(), serial_number, now_s, ROOT_LIFE_S)

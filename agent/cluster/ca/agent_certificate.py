@@ -7,6 +7,7 @@ Other agents request one from a server and must present credentials.
 import hmac
 import logging
 import random
+import ssl
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
@@ -20,7 +21,7 @@ from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.ca import agents
 from mesh.ca.agents import proof
-from mesh.ca.parsing import any_serial_number, converting_errors
+from mesh.ca.parsing import converting_errors
 from mesh.errors import MeshError, Refused
 from mesh.model.agent_tls import AgentRole, AgentRoot, AgentTrust
 from mesh.wire import encode
@@ -72,9 +73,11 @@ def load_identity(folder: Path | None) -> SavedIdentity:
 
 def _require_intact(saved: SavedIdentity) -> None:
     key, trust = agents.load_key(saved.key_pem), saved.trust
-    with converting_errors("a certificate is damaged", Refused), any_serial_number():
+    with converting_errors("a certificate is damaged", Refused):
         for pem in (*trust.roots, *(root for other in trust.datacenters.values() for root in other.roots)):
-            agents.load_pem(pem)
+            is_own = agents.ROOT_NAME.encode() in ssl.PEM_cert_to_DER_cert(pem)  # an operator's may be an intermediate
+            if is_own and not agents.is_signed_by(agents.load_pem(pem), (pem,)):
+                raise Refused("a root certificate has an invalid signature")
         if saved.chain_pem and agents.load_pem(saved.chain_pem).public_key() != key.public_key():
             raise Refused("the certificate is for another key")
 

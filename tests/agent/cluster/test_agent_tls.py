@@ -3,6 +3,7 @@
 import random
 import re
 import socket
+import ssl
 import time
 from contextlib import suppress
 
@@ -10,7 +11,7 @@ import pytest
 import trio
 
 from agent.cluster import trust
-from agent.cluster.ca.agent_certificate import FILE, load_identity
+from agent.cluster.ca.agent_certificate import FILE, SavedIdentity, load_identity, save_identity
 from agent.cluster.gossip.servers import parse_server
 from agent.cluster.joining import joined_by_token
 from agent.common.config import AgentConfig
@@ -34,6 +35,7 @@ from agent.server.ca.agent_authority import trust_of
 from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import MeshError, OutcomeUnknown, Refused, Unreachable
+from mesh.model.agent_tls import AgentTrust
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
 from tests.support.agents.clusters import three_servers, until, world
@@ -236,6 +238,15 @@ async def test_a_server_with_a_damaged_identity_file_gets_a_new_certificate(tmp_
         server = await cluster.start_server("s1", tmp_path)
         assert f"cannot read the identity file {path}" in caplog.text
         await until(lambda: are_certified(server))
+
+
+def test_a_saved_root_with_an_invalid_signature_is_not_trusted(tmp_path):
+    root = agents.create_authority(agents.new_key(), serial_number=1, now_s=1e9).certificate_pem
+    der = ssl.PEM_cert_to_DER_cert(root)
+    damaged = ssl.DER_cert_to_PEM_cert(der[:-1] + bytes([der[-1] ^ 1]))
+    for pem, trusted in ((root, (root,)), (damaged, ())):
+        save_identity(tmp_path, SavedIdentity(load_identity(None).key_pem, trust=AgentTrust(roots=(pem,))))
+        assert load_identity(tmp_path).trust.roots == trusted
 
 
 async def test_a_join_token_that_expires_immediately_is_listed_only_by_its_creation():
