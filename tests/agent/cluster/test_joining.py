@@ -80,7 +80,9 @@ async def test_a_server_that_joined_under_an_earlier_release_finds_its_servers_a
     token = f"mesh1.server.{'p' * 22}.0123abcd.{'0' * 32}@10.0.0.1:8300"
     config = machine(token, data_dir=str(tmp_path), server=True)
     config.identity_folder.mkdir()
-    save_identity(config.identity_folder, replace(load_identity(None), chain_pem="certificate"))
+    saved = load_identity(None)
+    certificate = agents.self_signed(agents.load_key(saved.key_pem), "new", serial_number=1, now_s=1e9)
+    save_identity(config.identity_folder, replace(saved, chain_pem=certificate))
     KeyringFile(str(tmp_path), "local", b"").save([b"k" * 32])
     joined = await join(config)
     assert (joined.retry_join, joined.gossip_key) == (("10.0.0.1:8301",), b"k" * 32)
