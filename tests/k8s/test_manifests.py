@@ -13,7 +13,7 @@ from tests.k8s import support
 from tests.k8s.node import IMAGE_VARIABLE
 from tests.k8s.support import PATIENCE_S, ROOT, eventually, provide_volumes
 
-LARGEST_IMAGE = 80e6
+LARGEST_IMAGE = 75e6
 
 kubectl = partial(support.kubectl, "--namespace=mesh")
 rolled_out = partial(support.rolled_out, "mesh")
