@@ -915,7 +915,7 @@ class Exchange(Attempt):
         was_refused = kind == "refused-stream" and self.multiplexes and self.replayable
         lost_race = lost_keepalive_race(
             method=self.request.method, reused=channel.reused, resets=self.resets, replayable=self.replayable,
-            kind=kind, safe_only=self.resends_safe_only,
+            kind=kind, safe_only=self.resends_safe_only, to_sidecar=self.to_sidecar,
         )  # fmt: skip
         if was_refused or lost_race:
             self.resets += 1
@@ -1422,7 +1422,7 @@ class HedgedAttempt(Attempt):
         channel, self._early_head = self.channel, None
         if channel is not None and lost_keepalive_race(
             method=self._exchange.request.method, reused=channel.reused, resets=self.resets, replayable=True,
-            kind=kind, safe_only=self.resends_safe_only,
+            kind=kind, safe_only=self.resends_safe_only, to_sidecar=self.to_sidecar,
         ):  # fmt: skip
             self.resets += 1
             self.channel = None

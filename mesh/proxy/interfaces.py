@@ -58,7 +58,7 @@ class Attempt(ABC):
 
     __slots__ = (
         "binds", "cut_status", "done", "endpoint", "endpoint_host", "has_login", "imported", "is_connected", "moves",
-        "multiplexes", "pinned", "probe", "resends_safe_only", "resets",
+        "multiplexes", "pinned", "probe", "resends_safe_only", "resets", "to_sidecar",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -75,6 +75,7 @@ class Attempt(ABC):
         self.moves = 0  # away from ejected endpoints, while it waited for a connection; likewise
         self.cut_status = b""  # the gRPC status given by the side that aborted the attempt, if any
         self.resends_safe_only = False  # see `lost_keepalive_race`; the target sets it
+        self.to_sidecar = False  # likewise
         self.resets = 0  # after a reset, use a new connection, because the idle ones may be closed too
 
     @abstractmethod

@@ -100,7 +100,14 @@ def resent_methods(*, safe_only: bool) -> frozenset[bytes]:
 
 
 def lost_keepalive_race(
-    *, method: bytes, reused: bool, resets: int, replayable: bool, kind: FailureKind = "reset", safe_only: bool = False
+    *,
+    method: bytes,
+    reused: bool,
+    resets: int,
+    replayable: bool,
+    kind: FailureKind = "reset",
+    safe_only: bool = False,
+    to_sidecar: bool = False,
 ) -> bool:
     """Return whether to resend a request whose channel closed without a response byte, regardless of the policy.
 
@@ -108,9 +115,14 @@ def lost_keepalive_race(
     9.3.1). A request whose body is still buffered is therefore resent once, on a new channel, if it certainly did not
     arrive or is idempotent. With `safe_only`, which is for the protocol `auto`, PUT and DELETE do not count as such.
     `resets` is the number of times that this has already happened to the request.
+
+    A sidecar responds with 503 if its application closes a connection. If a new channel `to_sidecar` is lost, the
+    failure is therefore not the application's, and a safe method is resent too.
     """
-    if not reused or resets or not replayable or kind in INVALID_RESPONSE:
+    if resets or not replayable or kind in INVALID_RESPONSE:
         return False
+    if not reused:
+        return to_sidecar and kind == "reset" and method in _SAFE_METHODS
     return kind == "reset-before-request" or method in resent_methods(safe_only=safe_only and kind == "reset")
 
 

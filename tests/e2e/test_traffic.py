@@ -74,7 +74,7 @@ def stream(world):
 def retried_resets(world):
     """Add a retry policy for requests that another sidecar has lost.
 
-    Without one, Envoy resends none of them, and a worker only those that it had sent on a reused connection.
+    Without one, Envoy resends none of them.
     """
 
     def has_policy(*, wanted):

@@ -376,7 +376,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
             if bound is not None or attempt.binds:
                 self._bindings.prepare(exchange, is_bound=bound is not None)
         exchange.hosts_tried = exchange.hosts_tried + endpoint.hosts if exchange.hosts_tried else endpoint.hosts
-        attempt.resends_safe_only = self._resends_safe_only
+        attempt.resends_safe_only, attempt.to_sidecar = self._resends_safe_only, not self.config.plain
         if bound is not None:
             attempt.pinned = True
             endpoint.occupy(attempt)

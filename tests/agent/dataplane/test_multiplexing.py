@@ -304,6 +304,25 @@ def test_a_callee_that_dies_fails_the_requests_in_flight_and_frees_their_places(
     assert is_shared(pair, hops)
 
 
+def test_a_callee_that_dies_loses_no_get_on_new_connections(pair, tmp_path):
+    hops = pair.hops()
+    web, api = hops.apply().sidecars
+    configure(pair, web)
+    callee = pair.track(WorkerProcess(tmp_path))
+    assert callee.configure(WorkerConfig(1, (api,))) == Ack(1)
+    clients = [hold(hops)[0] for _ in range(2)]  # the first on a connection of its own, the second on a shared one
+    other = replace(web.outbound[0].target, endpoints=(EndpointConfig("api-2", hops.address, 21001),))
+    web = replace(web, outbound=(replace(web.outbound[0], target=other),))
+    configure(pair, web, replace(api, inbound=replace(api.inbound, bind_port=21001)))
+    callee.process.kill()
+    callee.process.wait()
+    for _ in clients:
+        app = hops.app()
+        app.read_head()
+        app.send(OK.replace(HEAD_END, b"\r\nConnection: close" + HEAD_END))
+    assert [client.read_message()[1] for client in clients] == [b"ok", b"ok"]
+
+
 def test_a_refused_request_is_sent_again_whatever_the_retry_policy(pair):
     hops = pair.hops()
     callee = EndpointConfig("api-1", hops.address, hops.app_port)
