@@ -212,6 +212,7 @@ class ServerCluster(Cluster):
             send=self._transport.send,
             rng=runtime.random_source("raft"),
             on_leadership=self.leadership.update,
+            on_loaded=lambda commands: self._trust.recover(self.port, cluster_id, commands),
             name_of=self._name_of,
         )
         self._clocks = VoterClocks(

@@ -1,7 +1,8 @@
 """A server's trusted CA roots for agent TLS: reading them, serving them, and exchanging them with other datacenters."""
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 
 import trio
 from msgspec.structs import replace
@@ -10,11 +11,13 @@ from agent.cluster.gossip.servers import ServerList, ServerMember
 from agent.cluster.trust import HOLD_S_MAX, RemoteTrust, should_replace_trust
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, TrustCall, decode_result
-from agent.server.ca.agent_authority import AgentAuthority, trust_of
+from agent.common.rpc.port_tls import PortTls
+from agent.server.ca.agent_authority import AgentAuthority, trust_in, trust_of
 from agent.server.state.watches import Watches
 from agent.system.gate import WAKE_UPS, GatedEvent
-from mesh.errors import MeshError
+from mesh.errors import MeshError, ProtocolError
 from mesh.model.agent_tls import AgentRoot, AgentTrust, OtherDatacenter
+from mesh.model.command import COMMAND_CODEC, AgentTlsSet
 from mesh.state.store import Store
 from mesh.state.watch import AGENT_TLS, ROOTS
 
@@ -63,6 +66,25 @@ class LocalTrust(RemoteTrust):
         self._settings_changed = GatedEvent(WAKE_UPS)
         self._compare_settings()
         watches.tell((AGENT_TLS, ROOTS), self._compare_settings)
+
+    def recover(self, port: PortTls, cluster_id: str, commands: Iterable[bytes]) -> None:
+        """Replace a lost identity file's contents from the snapshot and the log's `commands`, if mTLS is required.
+
+        The log is applied only after a leader has connected. Until then, any caller could pose as that leader.
+        """
+        if port.trust.roots:
+            return
+        state = self._store.agent_tls
+        for data in commands:
+            with suppress(ProtocolError):  # applying it rejects it too
+                if isinstance(command := COMMAND_CODEC.decode(data), AgentTlsSet):
+                    state = replace(command.value, modify_index=command.cas_index)
+        cluster_id = self._store.cluster_id or cluster_id
+        if state.required and cluster_id:
+            self._saved = state.roots[0]
+            port.change(trust=trust_in(state, cluster_id, self._unix_time_s()))
+        elif state.required:
+            port.change(trust=AgentTrust(required=True))
 
     def _compare_settings(self) -> None:
         """Wake the agents' long polls if the trust settings differ. Each use of a join token changes only the index."""

@@ -8,7 +8,7 @@ next one, so many proposals share one fsync and one message per follower.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from random import Random
 from typing import Final, Protocol, TypeVar
 
@@ -17,7 +17,7 @@ import trio
 from agent.server.raft.apply_pace import ApplyPace
 from agent.server.raft.catch_up import CatchUp
 from agent.server.raft.status import RaftStatus, status_of
-from agent.server.raft.store import RaftStore
+from agent.server.raft.store import RaftStore, StoredState
 from agent.server.raft.waiters import WAIT_S_MAX, RaftWaiters
 from agent.server.raft.write_watch import WriteWatch
 from agent.system.slices import run_sliced
@@ -106,12 +106,14 @@ class RaftDriver:
         rng: Random,
         on_leadership: Callable[[LeadershipChanged], None],
         name_of: Callable[[str], str] = lambda node_id: "",
+        on_loaded: Callable[[Iterable[bytes]], None] = lambda commands: None,
     ) -> None:
         """Create the driver.
 
         `send(peer_id, message)` sends a message to another server. It must not block and may drop messages.
         `on_leadership` is called for every leader change. `name_of` maps a node ID to the server's name for log lines,
-        or to "" if the name is unknown.
+        or to "" if the name is unknown. `on_loaded` is called at startup, once the snapshot is restored. It may read
+        the log's later commands, which are not known to be committed. That blocks, so it is only for recovery.
         """
         self._node_id = node_id
         self._config = config
@@ -121,6 +123,7 @@ class RaftDriver:
         self._rng = rng
         self._on_leadership = on_leadership
         self._name_of = name_of
+        self._on_loaded = on_loaded
         self._peer: Peer | None = None
         self._ended: Peer | None = None  # lets other tasks read the status while they shut down
         self._broken: BaseException | None = None
@@ -148,6 +151,7 @@ class RaftDriver:
         state = await self._run_blocking(lambda: self._store.load(self._config.trailing_bytes))
         if state.snapshot is not None:
             (await self._read_state(state.snapshot))()
+        self._on_loaded(entry.data for entry in self._stored_entries(state) if entry.kind is EntryKind.COMMAND)
         self._peer = Peer(
             node_id=self._node_id,
             config=self._config,
@@ -171,6 +175,15 @@ class RaftDriver:
         finally:
             self._ended, self._peer = self._peer, None
             self._waiters.fail_all()
+
+    def _stored_entries(self, state: StoredState) -> Iterator[Entry]:
+        """Yield the entries after the snapshot, with their data."""
+        first = state.snapshot.index + 1 if state.snapshot else 1
+        while first <= state.offloaded:
+            batch = self._store.read_entries(first, state.offloaded, _READ_BYTES)
+            yield from batch
+            first = batch[-1].index + 1
+        yield from (entry for entry in state.entries if entry.index >= first)
 
     async def _read_state(self, snapshot: SnapshotMeta) -> Callable[[], None]:
         # Restoring a million keys takes seconds. A worker thread keeps the server responsive meanwhile.

@@ -1,5 +1,6 @@
 """Agents certify each other by themselves; where certificates are required, who has none or a void one is refused."""
 
+import dataclasses
 import random
 import re
 import socket
@@ -38,6 +39,7 @@ from mesh.errors import MeshError, OutcomeUnknown, Refused, Unreachable
 from mesh.model.agent_tls import AgentTrust
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
+from tests.support.agents import clusters
 from tests.support.agents.clusters import three_servers, until, world
 from tests.support.agents.flaky_servers import member
 
@@ -247,6 +249,28 @@ def test_a_saved_root_with_an_invalid_signature_is_not_trusted(tmp_path):
     for pem, trusted in ((root, (root,)), (damaged, ())):
         save_identity(tmp_path, SavedIdentity(load_identity(None).key_pem, trust=AgentTrust(roots=(pem,))))
         assert load_identity(tmp_path).trust.roots == trusted
+
+
+@pytest.mark.parametrize("trailing_bytes", [1, 10**6], ids=["log on disk", "log in memory"])
+async def test_servers_that_lose_their_identity_files_still_require_certificates(tmp_path, monkeypatch, trailing_bytes):
+    names = "s1", "s2", "s3"
+    for name in names:
+        (tmp_path / name).mkdir()
+    async with world() as cluster:
+        servers = [await cluster.start_server(name, tmp_path / name) for name in names]
+        await cluster.wait_for_voters()
+        await until(lambda: are_certified(*servers))
+        await require(servers[0])
+        await until(lambda: all(one.cluster.port.is_closed for one in servers))
+        for name, server in zip(names, servers, strict=True):
+            await server.kill()
+            (tmp_path / name / "raft" / FILE).unlink()
+        cluster.agents.clear()
+        monkeypatch.setattr(clusters, "RAFT", dataclasses.replace(clusters.RAFT, trailing_bytes=trailing_bytes))
+        for name in names:
+            server = await cluster.start_server(name, tmp_path / name)
+            assert server.cluster.port.refusal(Caller("unknown"), Purpose.RAFT)
+        await cluster.wait_for_leader()
 
 
 async def test_a_join_token_that_expires_immediately_is_listed_only_by_its_creation():
