@@ -28,7 +28,10 @@ PREFIX = "/etc/mesh"
 # Parts of the standard library for development, terminals and desktops. GNU Readline is under the GPL.
 UNUSED_STANDARD = """__pycache__ site-packages config-* ensurepip idlelib pydoc_data test tkinter turtle* venv curses
 _curses* _tkinter* readline* _test* _xx* xx* _ctypes_test*"""
-UNUSED_INSTALLED = ("trio/_tests", "trio/_core/_tests", "acme/_internal/tests", "pygments", "pygments-*")
+# Tests and examples, what Rich needs for source code and Markdown, and what Lexicon needs for other providers.
+UNUSED_INSTALLED = """bin .lock mesh-*/direct_url.json **/*.pyi trio/_tests trio/_core/_tests acme/_internal/tests
+botocore/data/*/*/examples-1.json pygments pygments-* markdown_it* mdurl* bs4 beautifulsoup4-* soupsieve*"""
+DNS_PROVIDERS = ("__init__", "cloudflare")  # the modules of Lexicon that stay
 
 
 def run(*command: str | Path, **variables: str) -> str:
@@ -71,6 +74,15 @@ def add_python(tree: Path, conda: Path) -> list[dict]:
     return [record for record in records if any((tree / file).exists() for file in record["files"])]
 
 
+def remove_unused(site: Path) -> None:
+    unused = [path for pattern in UNUSED_INSTALLED.split() for path in site.glob(pattern)]
+    unused += [path for path in site.glob("lexicon/_private/providers/*") if path.stem not in DNS_PROVIDERS]
+    for service in site.glob("botocore/data/*/"):
+        unused += sorted(service.iterdir())[:-1] if service.name in AWS_SERVICES else [service]  # or old API versions
+    for path in unused:
+        shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+
+
 def add_mesh(tree: Path, work: Path) -> None:
     """Build Mesh's wheel, and install it with the locked dependencies."""
     run(
@@ -81,11 +93,7 @@ def add_mesh(tree: Path, work: Path) -> None:
     )
     site = tree / "lib" / PYTHON / "site-packages"
     pip_install(site, f"{next(work.glob('*.whl'))}[{EXTRAS}]")
-    unused = [path for pattern in ("bin", *UNUSED_INSTALLED) for path in site.glob(pattern)]
-    for path in unused + [path for path in site.glob("botocore/data/*/") if path.name not in AWS_SERVICES]:
-        shutil.rmtree(path)
-    for path in (*site.glob(".lock"), *site.glob("mesh-*/direct_url.json"), *site.rglob("*.pyi")):
-        path.unlink()
+    remove_unused(site)
     # Stripping can damage a library that auditwheel has patched. These have no patches, and most of the symbols.
     unstripped = ("yaml/*.so", "msgpack/*.so", "httptools/*/*.so", "msgspec/*.so", "cryptography/**/*.so", "*.so")
     run(binutil("strip"), "--strip-unneeded", *(path for pattern in unstripped for path in site.glob(pattern)))

@@ -28,7 +28,7 @@ def pack(trees: list[tuple[Path, str]], latest: int) -> bytes:
     with tarfile.open(fileobj=plain, mode="w") as archive:
         for source, target in trees:
             archive.add(source, f"./{target.strip('/')}", filter=settled)
-    return gzip.compress(plain.getvalue(), compresslevel=6, mtime=0)
+    return gzip.compress(plain.getvalue(), compresslevel=9, mtime=0)
 
 
 def write(out: Path, name: str, config: dict[str, object], layers: list[bytes], created: int = 0) -> None:

@@ -42,6 +42,20 @@ def test_binaries_look_for_libraries_only_in_the_tree_and_the_system(binaries):
     assert {(name, folder) for name, folder in folders if not folder.startswith("$ORIGIN")} == set()
 
 
+def test_the_libraries_work_without_the_parts_that_the_build_removes(root):
+    script = """
+import rich.console, rich.live, rich.table
+from botocore.session import Session
+from lexicon._private.providers.cloudflare import Provider
+
+for name in ("ec2", "route53", "sts"):
+    client = Session().create_client(name, "us-east-1", aws_access_key_id="id", aws_secret_access_key="key")
+    print(client.meta.service_model.api_version)
+"""
+    versions = subprocess.check_output([root / "usr/lib/mesh/package/bin/python3", "-c", script], text=True)
+    assert versions.split() == ["2016-11-15", "2013-04-01", "2011-06-15"]
+
+
 def test_the_sbom_has_the_runtime_and_the_locked_libraries(components):
     urls = [one["purl"] for one in components.values()]
     assert {"pkg:conda/python", "pkg:conda/openssl", "pkg:pypi/acme"} <= {url.partition("@")[0] for url in urls}
