@@ -913,16 +913,23 @@ class Exchange(Attempt):
             return
         # On a connection of its own, the request would not have been refused, so the retry policy does not apply.
         was_refused = kind == "refused-stream" and self.multiplexes and self.replayable
-        lost_race = lost_keepalive_race(
-            method=self.request.method, reused=channel.reused, resets=self.resets, replayable=self.replayable,
-            kind=kind, safe_only=self.resends_safe_only, to_sidecar=self.to_sidecar,
-        )  # fmt: skip
-        if was_refused or lost_race:
+        if was_refused or (self.replayable and self.resends(self, channel, kind, self.sent_at)):
             self.resets += 1
             self.leave_channel(reusable=False)
             self.acquire()
             return
         self._try_failed(kind, reason)
+
+    def resends(self, attempt: Attempt, channel: Channel, kind: FailureKind, sent_at: float) -> bool:
+        """Return whether to resend what the channel has lost. A new channel's loss still counts for ejection."""
+        if not lost_keepalive_race(
+            method=self.request.method, reused=channel.reused, resets=attempt.resets, replayable=True, kind=kind,
+            safe_only=attempt.resends_safe_only, to_sidecar=attempt.to_sidecar,
+        ):  # fmt: skip
+            return False
+        if not channel.reused and self.plan.target.watched:
+            self.plan.target.failed(attempt, kind, sent_at)
+        return True
 
     def _follow_close(self) -> None:
         """End the exchange of an application that took the half-close for a disconnect. It has not failed."""
@@ -1420,10 +1427,7 @@ class HedgedAttempt(Attempt):
         if self.done:
             return
         channel, self._early_head = self.channel, None
-        if channel is not None and lost_keepalive_race(
-            method=self._exchange.request.method, reused=channel.reused, resets=self.resets, replayable=True,
-            kind=kind, safe_only=self.resends_safe_only, to_sidecar=self.to_sidecar,
-        ):  # fmt: skip
+        if channel is not None and self._exchange.resends(self, channel, kind, self.sent_at):
             self.resets += 1
             self.channel = None
             self._exchange.plan.target.release(self, channel, reusable=False)

@@ -116,8 +116,8 @@ def lost_keepalive_race(
     arrive or is idempotent. With `safe_only`, which is for the protocol `auto`, PUT and DELETE do not count as such.
     `resets` is the number of times that this has already happened to the request.
 
-    A sidecar responds with 503 if its application closes a connection. If a new channel `to_sidecar` is lost, the
-    failure is therefore not the application's, and a safe method is resent too.
+    If a new channel `to_sidecar` is lost, the sidecar may have crashed. The application should not pay for that, so a
+    safe method is resent too.
     """
     if resets or not replayable or kind in INVALID_RESPONSE:
         return False

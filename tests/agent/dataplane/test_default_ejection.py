@@ -117,6 +117,15 @@ async def test_a_frozen_sidecar_is_ejected_and_its_waiting_requests_move(autojum
             assert causes(mesh).keys() == {"sick"}
 
 
+async def test_an_instance_that_loses_requests_is_ejected_although_they_are_resent(autojump_clock):
+    as_http = {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": {"Defaults": {"Protocol": "http"}}}
+    async with calling(defaults("tcp"), as_http) as mesh:
+        mesh.apps["sick"].status = CLOSE
+        responses = [await mesh.request() for _ in range(20)]
+        assert {one.status for one in responses} == {200}
+        assert causes(mesh) == {"sick": "errors"}
+
+
 async def test_callers_get_the_error_that_all_instances_return(autojump_clock):
     async with calling(defaults()) as mesh:
         await served(mesh, 4)
