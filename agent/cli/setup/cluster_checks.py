@@ -84,7 +84,7 @@ def call_leader(call: Call[T], token: JoinText, server: Server, renewal: str) ->
     except MeshError as error:
         text = f"cannot join through {join_address(server.address)}: {error}."
         if isinstance(error, NoLeader | NotLeader | Unreachable | OutcomeUnknown):
-            raise _NoLeaderReached(f"{text}\nRun `mesh check` on a server.") from error
+            raise _NoLeaderReached(f"{text}\nRun `mesh check` on a server. For a new token, {renewal}.") from error
         raise Refused(f"{text}\nFor a new token, {renewal}.") from error
 
 
