@@ -112,7 +112,7 @@ from agent.server.state.watches import WatchedState, Watches
 from agent.server.state.writes import LocalWrites
 from agent.server.subscriptions.server import SubscriptionServer
 from agent.server.tokens import ServerTokens
-from agent.server.trust import Introductions, LocalTrust
+from agent.server.trust import Introductions, LocalTrust, keep_mtls_required
 from agent.server.voter_clocks import VoterClocks
 from agent.system.capacity import waiting_calls_max
 from agent.system.garbage import postpone_full_collections
@@ -212,7 +212,7 @@ class ServerCluster(Cluster):
             send=self._transport.send,
             rng=runtime.random_source("raft"),
             on_leadership=self.leadership.update,
-            on_loaded=lambda commands: self._trust.recover(self.port, cluster_id, commands),
+            on_loaded=partial(keep_mtls_required, self.port, self.store),
             name_of=self._name_of,
         )
         self._clocks = VoterClocks(

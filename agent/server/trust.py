@@ -12,7 +12,7 @@ from agent.cluster.trust import HOLD_S_MAX, RemoteTrust, should_replace_trust
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, TrustCall, decode_result
 from agent.common.rpc.port_tls import PortTls
-from agent.server.ca.agent_authority import AgentAuthority, trust_in, trust_of
+from agent.server.ca.agent_authority import AgentAuthority, trust_of
 from agent.server.state.watches import Watches
 from agent.system.gate import WAKE_UPS, GatedEvent
 from mesh.errors import MeshError, ProtocolError
@@ -31,6 +31,27 @@ INTRODUCTION_INTERVAL_S = 5.0
 def hold_s(call: TrustCall, open_polls: int) -> float:
     """Return how long a server holds a poll for trust settings while nothing changes."""
     return max(call.wait_s, min(open_polls / POLLS_PER_S, HOLD_S_MAX, call.hold_s))
+
+
+def keep_mtls_required(port: PortTls, store: Store, commands: Iterable[bytes]) -> None:
+    """Require mTLS from startup if there is no identity file, but the snapshot or the log's `commands` require it.
+
+    The log is applied only after a leader has connected. Until then, any caller could pose as that leader.
+    """
+    if port.trust.roots:
+        return
+    required, index = store.agent_tls.required, store.agent_tls.modify_index
+    for data in commands:
+        with suppress(ProtocolError):  # applying it rejects it too
+            if b"AgentTlsSet" in data and isinstance(command := COMMAND_CODEC.decode(data), AgentTlsSet):
+                required, index = command.value.required, command.cas_index + 1
+    if required:
+        port.required_before_index = index
+        if not port.shown.is_certified:
+            _LOG.warning(
+                "this server has lost its certificate, and the cluster requires one. If it obtains none, give it a "
+                "join token; if no server has one, run `mesh operator raft recover`"
+            )
 
 
 class LocalTrust(RemoteTrust):
@@ -66,25 +87,6 @@ class LocalTrust(RemoteTrust):
         self._settings_changed = GatedEvent(WAKE_UPS)
         self._compare_settings()
         watches.tell((AGENT_TLS, ROOTS), self._compare_settings)
-
-    def recover(self, port: PortTls, cluster_id: str, commands: Iterable[bytes]) -> None:
-        """Replace a lost identity file's contents from the snapshot and the log's `commands`, if mTLS is required.
-
-        The log is applied only after a leader has connected. Until then, any caller could pose as that leader.
-        """
-        if port.trust.roots:
-            return
-        state = self._store.agent_tls
-        for data in commands:
-            with suppress(ProtocolError):  # applying it rejects it too
-                if isinstance(command := COMMAND_CODEC.decode(data), AgentTlsSet):
-                    state = replace(command.value, modify_index=command.cas_index)
-        cluster_id = self._store.cluster_id or cluster_id
-        if state.required and cluster_id:
-            self._saved = state.roots[0]
-            port.change(trust=trust_in(state, cluster_id, self._unix_time_s()))
-        elif state.required:
-            port.change(trust=AgentTrust(required=True))
 
     def _compare_settings(self) -> None:
         """Wake the agents' long polls if the trust settings differ. Each use of a join token changes only the index."""

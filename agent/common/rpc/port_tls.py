@@ -143,6 +143,8 @@ class PortTls:
         """Predicate: plaintext is allowed to servers that advertise no TLS, as those of the first release do."""
         self.vouched = set(vouched)
         """Names of this datacenter's servers that have presented a valid certificate. They must always do so again."""
+        self.required_before_index = 0
+        """mTLS is required as long as `trust` is older than this Raft index, whatever it says."""
         self.given = given
         self.shown = given.shown or shown
         self.trust = trust
@@ -332,7 +334,7 @@ class PortTls:
     @property
     def is_closed(self) -> bool:
         """True if mTLS is required, so that peers without a certificate are rejected."""
-        return self.trust.required or self.given.verify_incoming
+        return self.trust.required or self.given.verify_incoming or self.trust.index < self.required_before_index
 
 
 @lru_cache(maxsize=PARSED_MAX)

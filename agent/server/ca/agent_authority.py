@@ -93,14 +93,10 @@ def trust_of(store: Store, now_s: float, given: tuple[str, ...] = ()) -> AgentTr
 
     `given` is a tuple of additional root certificates (PEM) that the operator has configured. They are trusted too.
     """
-    return trust_in(store.agent_tls, store.cluster_id, now_s, given)
-
-
-def trust_in(state: AgentTls, cluster_id: str, now_s: float, given: tuple[str, ...] = ()) -> AgentTrust:
-    """Return the same as `trust_of` for a state that is not in the store."""
+    state = store.agent_tls
     counting = (root for root in state.roots if not root.retired_at_s or now_s - root.retired_at_s < FORGOTTEN_S)
     return AgentTrust(
-        cluster_id=cluster_id,
+        cluster_id=store.cluster_id,
         roots=(*(root.certificate_pem for root in counting), *given),
         required=state.required,
         revoked=state.revoked,

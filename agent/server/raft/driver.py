@@ -113,7 +113,7 @@ class RaftDriver:
         `send(peer_id, message)` sends a message to another server. It must not block and may drop messages.
         `on_leadership` is called for every leader change. `name_of` maps a node ID to the server's name for log lines,
         or to "" if the name is unknown. `on_loaded` is called at startup, once the snapshot is restored. It may read
-        the log's later commands, which are not known to be committed. That blocks, so it is only for recovery.
+        the log's later commands, which are not known to be committed. That blocks all other tasks.
         """
         self._node_id = node_id
         self._config = config

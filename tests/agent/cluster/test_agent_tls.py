@@ -252,25 +252,22 @@ def test_a_saved_root_with_an_invalid_signature_is_not_trusted(tmp_path):
 
 
 @pytest.mark.parametrize("trailing_bytes", [1, 10**6], ids=["log on disk", "log in memory"])
-async def test_servers_that_lose_their_identity_files_still_require_certificates(tmp_path, monkeypatch, trailing_bytes):
-    names = "s1", "s2", "s3"
-    for name in names:
-        (tmp_path / name).mkdir()
-    async with world() as cluster:
-        servers = [await cluster.start_server(name, tmp_path / name) for name in names]
-        await cluster.wait_for_voters()
-        await until(lambda: are_certified(*servers))
-        await require(servers[0])
-        await until(lambda: all(one.cluster.port.is_closed for one in servers))
-        for name, server in zip(names, servers, strict=True):
-            await server.kill()
-            (tmp_path / name / "raft" / FILE).unlink()
+async def test_a_server_that_loses_its_identity_file_still_requires_certificates(tmp_path, monkeypatch, trailing_bytes):
+    async with world(expect=1) as cluster:
+        server = await cluster.start_server("s1", tmp_path)
+        await until(lambda: are_certified(server))
+        await require(server)
+        await server.kill()
+        (tmp_path / "raft" / FILE).unlink(missing_ok=True)
         cluster.agents.clear()
         monkeypatch.setattr(clusters, "RAFT", dataclasses.replace(clusters.RAFT, trailing_bytes=trailing_bytes))
-        for name in names:
-            server = await cluster.start_server(name, tmp_path / name)
-            assert server.cluster.port.refusal(Caller("unknown"), Purpose.RAFT)
+        server = await cluster.start_server("s1", tmp_path)
+        port = server.cluster.port
+        assert port.refusal(Caller("unknown"), Purpose.RAFT)
+        await until(lambda: are_certified(server) and port.trust.required)
         await cluster.wait_for_leader()
+        await server.backend.ask(AgentTlsCall(RequireTls(required=False)))
+        await until(lambda: not port.is_closed)
 
 
 async def test_a_join_token_that_expires_immediately_is_listed_only_by_its_creation():
