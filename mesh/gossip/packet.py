@@ -136,5 +136,5 @@ def _decode_parts(parts: list[bytes]) -> Datagram:
         try:
             messages.append(decode(part))
         except WireError as error:
-            problems.append(error)
+            problems.append(WireError(error.reason, str(error)))  # the traceback would form a reference cycle
     return Datagram(tuple(messages), tuple(problems))
