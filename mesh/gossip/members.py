@@ -63,6 +63,8 @@ class NodeRecord:
     returns: int = 0
     returned_at: float = float("-inf")
 
+    dead_incarnation: int = -1  # of the last dead message; later suspicions raise only `incarnation`
+
     def returned(self, incarnation: int, now: float) -> None:
         """Count that this member came back after being declared dead, in order to detect a flapping link.
 

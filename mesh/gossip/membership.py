@@ -207,13 +207,15 @@ class Membership:
             return
         if not record.is_live:
             self._notify_accuser(record, suspect, now)
+        elif suspect.incarnation > record.incarnation:
+            self._clear_suspicion(record)  # the node has refuted it, and this one missed that
         record.incarnation = suspect.incarnation
         if record.suspicion is not None:
             if self._is_credible(suspect.accuser) and record.suspicion.confirm(suspect.accuser):
                 self._observer.broadcast(record.name, suspect)
                 self._watch(record, record.suspicion)
             return
-        if record.state != NodeState.ALIVE:
+        if not record.is_live:
             return
         if suspect.accuser == self.local.name:
             self._accusations.made(now)
@@ -244,7 +246,7 @@ class Membership:
         if record is self.local:
             self._refute(dead.incarnation, dead.accuser)
             return
-        record.incarnation = dead.incarnation
+        record.incarnation = record.dead_incarnation = dead.incarnation
         if not record.is_live:
             return
         self._depart(record, dead, now)
@@ -450,8 +452,11 @@ class Membership:
     def _notify_accuser(self, record: NodeRecord, suspect: Suspect, now: float) -> None:
         """Tell the sender of a suspicion that the suspected node is already dead or has left.
 
-        Otherwise the sender would report a graceful leave as a failure.
+        Otherwise the sender would report a graceful leave as a failure. A newer suspicion gets no such response,
+        because the node has been alive since its death.
         """
+        if suspect.incarnation > record.dead_incarnation:
+            return
         accuser = self.records.get(suspect.accuser)
         if accuser is None or accuser is self.local or not accuser.is_live or now - record.told_at < _RESEND_S:
             return

@@ -91,6 +91,15 @@ def test_an_accuser_that_missed_a_leave_is_notified_of_it():
     assert late.status("b") == "left"
 
 
+def test_an_outdated_death_is_not_reported_to_the_accusers_of_a_later_incarnation():
+    talk = Conversation("b", "c", "d")
+    talk.hear(Dead(1, "b", "d"))
+    for accuser in ("c", "d"):
+        talk.wait(5)
+        talk.hear(Suspect(2, "b", accuser))
+        assert talk.sent() == []
+
+
 def test_accusations_about_unknown_nodes_are_dropped():
     talk = Conversation("b")
     talk.hear(Suspect(1, "ghost", "b"), Dead(1, "ghost", "b"))

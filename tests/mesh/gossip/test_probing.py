@@ -273,6 +273,12 @@ def test_refutation_clears_the_suspicion():
     assert talk.record("b").suspicion is None
 
 
+def test_a_suspicion_starts_again_if_its_refutation_was_missed():
+    talk = Conversation("b", "c", "d", "e", "f")
+    talk.hear(Suspect(1, "b", "c"), Suspect(1, "b", "d"), Suspect(2, "b", "e"))
+    assert talk.record("b").suspicion.deadline - talk.now == pytest.approx(24.0, abs=0.05)
+
+
 def test_a_member_refutes_its_own_suspicion_and_death():
     for accusation in (Suspect(3, "me", "b"), Dead(3, "me", "b")):
         talk = Conversation("b", "c")
