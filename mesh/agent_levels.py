@@ -15,11 +15,19 @@ LEVEL_0_2: Final = 6  # resources, JWTs and HTTP/2
 LEVEL_0_3: Final = 7  # subscriptions, gateways, replication, and authorization policies as written
 LEVEL_0_4: Final = 8  # protocol detection, external authorization, Ingresses, and limits for bodies and TLS
 LEVEL_0_5: Final = 9  # cluster defaults; the first level that agents advertise
+LEVEL_0_6: Final = 10  # confirms that a write is in effect
 
-AGENT_LEVEL: Final = LEVEL_0_5
+AGENT_LEVEL: Final = LEVEL_0_6
 """The level of this version. Raise it once in each release that adds a field to the worker's configuration."""
 
-RELEASES: Final = {LEVEL_0_1: "0.1.0", LEVEL_0_2: "0.2.0", LEVEL_0_3: "0.3.0", LEVEL_0_4: "0.4.0", LEVEL_0_5: "0.5.0"}
+RELEASES: Final = {
+    LEVEL_0_1: "0.1.0",
+    LEVEL_0_2: "0.2.0",
+    LEVEL_0_3: "0.3.0",
+    LEVEL_0_4: "0.4.0",
+    LEVEL_0_5: "0.5.0",
+    LEVEL_0_6: "0.6.0",
+}
 
 
 class Harmless(msgspec.Struct, frozen=True, kw_only=True):
