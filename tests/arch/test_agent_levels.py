@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from agent.common.definitions.entry_schemas import KIND_CLASSES
-from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, RELEASES
+from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, RELEASES
 from mesh.proxy_settings import SETTINGS
 from mesh.proxyconfig.restrictions import field_level, restricting_inputs, worker_fields
 from mesh.traffic.entries.schema import fields_of
@@ -30,7 +30,9 @@ print(json.dumps([PROTOCOL, found]))
 
 
 @needs_history
-@pytest.mark.parametrize(("release", "level"), [("17cc1e85", LEVEL_0_3), ("2151a103", LEVEL_0_4)])
+@pytest.mark.parametrize(
+    ("release", "level"), [("17cc1e85", LEVEL_0_3), ("2151a103", LEVEL_0_4), ("e7d0d2d4", LEVEL_0_5)]
+)
 def test_each_field_that_a_release_lacks_declares_a_later_level(release, level):
     """A new Struct is covered by the field that has it. For earlier releases, `mesh check` names the differences."""
     printed = subprocess.check_output([sys.executable, "-c", _INSPECT], cwd=checkout(release), text=True)

@@ -230,8 +230,7 @@ class SecuredCluster(Cluster):
         """Start the first server, and join the other hosts. Everyone may read the catalog, for DNS."""
         first, *others = self.servers
         # As after an upgrade from 0.4.0, any host may add any service.
-        has_flag = "-shared-credential" in first.set_up("init", "-h")
-        printed = first.set_up("init", *(["-shared-credential"] if has_flag else []))
+        printed = first.set_up("init", "-shared-credential")
         self.token = (first.config_dir / "operator/token").read_text().strip()
         further = first.set_up("join-token", "create", "-command", "-role", "server", "-uses", str(len(others)))
         # The servers come first, so that the rest of the setup fills the ten seconds until they vote.

@@ -18,7 +18,12 @@ from tests.tools.record_secured import MANAGEMENT, READ_AND_WRITE, SERVICE_PORTS
 pytestmark = [needs_namespaces]  # the recorded sidecars listen on fixed ports of 127.0.0.1
 
 # The address of each recorded server. The stored checks of its sidecars connect to it.
-ADDRESSES = {"d954ec0b": "127.90.175.228", "17cc1e85": "127.63.132.102", "2151a103": "127.116.57.133"}
+ADDRESSES = {
+    "d954ec0b": "127.90.175.228",
+    "17cc1e85": "127.63.132.102",
+    "2151a103": "127.116.57.133",
+    "e7d0d2d4": "127.77.16.64",
+}
 LENIENT_RELEASE = "d954ec0b"  # it stored input that later releases reject
 only_lenient = pytest.mark.parametrize("release", [LENIENT_RELEASE], indirect=True)
 
