@@ -1,4 +1,4 @@
-# Runs jobs of .ci/run in parallel. push.yml and nightly.yml choose them.
+# Runs jobs of .ci/run in parallel. push.yml and all.yml choose them.
 name: Jobs
 
 on:

@@ -1,4 +1,4 @@
-# A tag such as v0.6.0 publishes the packages, the image and the chart under this repository's name.
+# A tag such as v0.6.0 publishes the packages, the image and the chart under this repository's name, if every job passes.
 # A manual run on a branch only builds the files.
 name: Release
 
@@ -11,6 +11,10 @@ permissions:
   contents: read
 
 jobs:
+  check:
+    if: github.ref_type == 'tag'
+    uses: ./.github/workflows/all.yml
+
   build:
     strategy:
       matrix:
@@ -33,6 +37,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
+          fetch-depth: 0 # the upgrade tests run earlier releases
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
@@ -51,7 +56,7 @@ jobs:
 
   publish:
     if: github.ref_type == 'tag'
-    needs: build
+    needs: [check, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

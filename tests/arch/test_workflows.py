@@ -1,5 +1,6 @@
 """GitHub's workflows: the actions that they trust, and what a release publishes."""
 
+import json
 import os
 import re
 import shutil
@@ -11,7 +12,8 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 WORKFLOWS = ROOT / ".github/workflows"
-PUBLISH = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]["publish"]
+RELEASE = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]
+PUBLISH = RELEASE["publish"]
 BUILT = [f"mesh_1_{cpu}.{kind}" for cpu in ("amd64", "arm64") for kind in ("cdx.json", "deb", "rpm", "tar.gz")]
 # Stands in for the programs that call GitHub. It prints its command line, and creates the files that they would.
 PROGRAM = """#!/bin/sh
@@ -27,6 +29,22 @@ def test_every_action_is_pinned_to_a_commit():
     used = [one for path in WORKFLOWS.iterdir() for one in re.findall(r"\buses: *(.+)", path.read_text())]
     assert used
     assert [one for one in used if not re.fullmatch(r"\./.+|[\w./-]+@[0-9a-f]{40} # v[\d.]+", one)] == []
+
+
+@pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
+def test_a_release_is_published_only_after_every_job_has_passed(tmp_path):
+    def called(job):
+        return yaml.safe_load((ROOT / job["uses"]).read_text())["jobs"]
+
+    assert "check" in PUBLISH["needs"]
+    assert PUBLISH["if"] == RELEASE["check"]["if"] == "github.ref_type == 'tag'"  # `always()` would ignore a failure
+    jobs = called(RELEASE["check"])
+    assert jobs["check"]["with"]["jobs"] == "${{ needs.list.outputs.jobs }}"
+    assert "continue-on-error" not in str(called(jobs["check"]))
+    variables = os.environ | {"GITHUB_OUTPUT": f"{tmp_path}/outputs"}
+    subprocess.run(["bash", "-ec", jobs["list"]["steps"][-1]["run"]], cwd=ROOT, env=variables, check=True)
+    listed = json.loads((tmp_path / "outputs").read_text().removeprefix("jobs="))
+    assert set(listed) == set(re.findall(r"^job_(\S+)\(\)", (ROOT / ".ci/run").read_text(), re.MULTILINE))
 
 
 def publish(folder, tag):

@@ -1,0 +1,33 @@
+# Runs every job of .ci/run, for nightly.yml and release.yml.
+name: All jobs
+
+on:
+  workflow_call:
+    inputs:
+      pytest-options:
+        description: Options for every run of pytest
+        type: string
+        default: ""
+
+permissions:
+  contents: read
+
+jobs:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      jobs: ${{ steps.list.outputs.jobs }}
+    steps:
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "jobs=$(.ci/run list | jq --raw-input --null-input --compact-output '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  check:
+    needs: list
+    uses: ./.github/workflows/jobs.yml
+    with:
+      jobs: ${{ needs.list.outputs.jobs }}
+      pytest-options: ${{ inputs.pytest-options }}
