@@ -3,6 +3,7 @@
 import http.client
 import json
 import lzma
+from base64 import b64decode
 from datetime import datetime
 from pathlib import Path
 
@@ -10,12 +11,13 @@ import msgspec
 import pytest
 
 from agent.server.backups.snapshot_archive import blocks, read_archive
-from mesh.model.formats import ADDITIONS
+from mesh.model.formats import ADDITIONS, knows
 from mesh.state import snapshot
+from mesh.state.sealed import sealed_in, unseal
 from tests.e2e.dated_agent import server_with_data
 from tests.support.agents.processes import wait_until
 from tests.tools.record_judgements import Judged, replayed
-from tests.tools.record_release import RELEASED, RELEASES
+from tests.tools.record_release import FORMAT_LEVELS, GOSSIP_KEY, RELEASED, RELEASES
 
 # A restore under way is in the logs that were judged, not in the backup of an agent.
 SECTIONS = {
@@ -62,7 +64,16 @@ def test_every_row_of_a_released_backup_is_kept(release: str):
     assert "backup.snap" in states
     for data in states.values():
         again = b"".join(snapshot.capture(snapshot.restore_store([data]))())
-        assert_kept(raw_frames(data), raw_frames(again))
+        assert_kept([one for one in raw_frames(data) if one["type"] != "SealedRows"], raw_frames(again))
+
+
+@pytest.mark.parametrize("release", [one for one in RELEASES if knows(FORMAT_LEVELS[one], "SealedRows")])
+def test_the_gossip_key_opens_the_agent_ca_in_a_released_backup(release: str):
+    key = b64decode(GOSSIP_KEY)
+    membership = unseal(sealed_in([state_in(RELEASED / release / "secured.snap")]), [key])
+    assert (membership.lan_keys, list(membership.servers)) == ((key,), ["s1"])
+    assert membership.agent_tls.required
+    assert membership.agent_tls.roots
 
 
 @pytest.mark.parametrize("release", RELEASES)
