@@ -188,16 +188,17 @@ def _children(node: ast.AST) -> list[object]:
     return list(fields.values())
 
 
-def duplicates(tests: Checkout, seen: set[str], excluded: Iterable[str] = ()) -> list[str]:
+def duplicates(tests: Checkout, seen: set[str], corrected: Iterable[str] = ()) -> list[str]:
     """Return the node IDs of the files and tests whose fingerprints are in `seen`, and then add the others to it.
 
-    `excluded` has the node IDs of tests that do not run, or not with all their cases. They replace no other test.
+    `corrected` has the node IDs of the cases that must fail. Their tests always run, and replace no other test.
     """
-    found, partial = [], {one.partition("[")[0] for one in excluded}
+    found, partial = [], {one.partition("[")[0] for one in corrected}
     running = set()
     for file, fingerprints in tests.fingerprints():
-        repeated = [f"{file}::{name}" for name, one in fingerprints.items() if one in seen]
+        whole = {name: one for name, one in fingerprints.items() if f"{file}::{name}" not in partial}
+        repeated = [f"{file}::{name}" for name, one in whole.items() if one in seen]
         found += [file] if repeated and len(repeated) == len(fingerprints) else repeated
-        running.update(one for name, one in fingerprints.items() if partial.isdisjoint((file, f"{file}::{name}")))
+        running.update(whole.values())
     seen |= running - {""}
     return found

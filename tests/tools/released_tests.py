@@ -1,7 +1,7 @@
 """Runs each release's own `tests/mesh` against the current library: `make released` (ARGS go to pytest).
 
-A test may fail only if `tests/released/COMMIT/corrected.toml` lists it with the reason. Without ARGS, a test is left
-out if a later release has the same one, or today's `tests/mesh`, which the jobs `test` and `slow` run.
+A case must fail if `tests/released/COMMIT/corrected.toml` lists it with the reason, and must pass otherwise. Without
+ARGS, a test is left out if a later release has the same one, or today's `tests/mesh`, which `test` and `slow` run.
 """
 
 import gc

@@ -70,8 +70,8 @@ def test_a_test_that_reads_files_beside_it_always_runs(tmp_path):
         assert duplicates(checkout(tmp_path / name, "LIMIT = 3", "LIMIT = open(__file__)"), seen) == []
 
 
-@pytest.mark.parametrize("excluded", [TEST, f"{TEST}::test_size", f"{TEST}::test_size[5]"])
-def test_a_corrected_test_replaces_no_other(tmp_path, excluded):
+@pytest.mark.parametrize("listed_in", ["new", "old"])
+def test_a_corrected_test_always_runs_and_replaces_no_other(tmp_path, listed_in):
     seen = set()
-    duplicates(checkout(tmp_path / "new"), seen, [excluded])
-    assert duplicates(checkout(tmp_path / "old"), seen) == []
+    for name in ("new", "old"):
+        assert duplicates(checkout(tmp_path / name), seen, [f"{TEST}::test_size[5]"] * (name == listed_in)) == []
