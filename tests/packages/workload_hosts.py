@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.packages.machines import ROOT, SOURCES, WORKLOADS_ROOT, Machine, machines
+from tests.tools.record_release import checkout, run_in_release
 
 INSTALL = "dpkg --install /packages/mesh_*.deb"  # also an upgrade, to the same version
 # Creates the image `busybox`, which also has nginx.
@@ -57,9 +58,24 @@ def _build_from_sources(folder: Path) -> None:
     subprocess.run(build, env=environment, check=True)
 
 
+def _install_release(machine: Machine, commit: str) -> None:
+    """Install the deb that a release's own `_build_from_sources` builds."""
+    folder = Path(f"/proc/{machine.init_pid}/root/opt/released")
+    for package in ("agent", "mesh"):
+        shutil.copytree(checkout(commit) / package, folder / package)
+    with tempfile.TemporaryDirectory() as built:
+        script = "from tests.packages import workload_hosts as it; it.SOURCES[it.ROOT] = '/opt/released'"
+        run_in_release(commit, f"{script}; it._build_from_sources(it.Path({built!r}))")
+        shutil.copy(*Path(built).glob("*.deb"), folder)
+    machine.require("dpkg --install /opt/released/*.deb")
+
+
 @contextmanager
-def workload_hosts(*names: str) -> Iterator[Sequence[Machine]]:
-    """Boot a host for each name. The first runs `mesh init`, and the others join it and may run every service."""
+def workload_hosts(*names: str, release: str = "") -> Iterator[Sequence[Machine]]:
+    """Boot a host for each name. The first runs `mesh init`, and the others join it and may run every service.
+
+    With the commit of a release, the hosts run that release until INSTALL upgrades them.
+    """
     with tempfile.TemporaryDirectory(prefix="mesh-packages-") as folder:
         Path(folder).chmod(0o755)
         if not (dist := os.environ.get("MESH_PACKAGES")):
@@ -67,7 +83,7 @@ def workload_hosts(*names: str) -> Iterator[Sequence[Machine]]:
         with machines(names, Path(dist or folder), WORKLOADS_ROOT) as started:
             server, *others = started.values()
             for machine in started.values():
-                machine.require(INSTALL)
+                _install_release(machine, release) if release else machine.require(INSTALL)
             server.require("mesh init")
             for machine in others:
                 output = server.require("mesh join-token create -services '*'")

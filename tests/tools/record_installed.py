@@ -2,6 +2,7 @@
 
 `python -m tests.tools.record_installed COMMIT` adds it to `tests/released/COMMIT`. It needs root and
 `.ci/install oidc_provider`. On `server1`, `api` runs. On `host1`, `web` calls it, and the gateway `edge` serves `web`.
+There, the unit `report` also calls the container `cart`, and a user has logged in.
 """
 
 import json
@@ -17,12 +18,20 @@ from tests.manual.pages import Command, File
 from tests.manual.setups import installed
 from tests.support.agents.processes import READY_S
 from tests.support.credentials import oidc_provider
-from tests.tools.record_release import RELEASED, checkout
+from tests.tools.record_release import RELEASED, ROOT, checkout
 
 HOSTS = ("server1", "host1")
 APPLICATIONS = {"server1": ("api", 9001), "host1": ("web", 8000)}
 FOLDER_ID = "0123456789abcdef site"
 ISSUER = "http://127.0.0.1:5556"
+AS_USER = "MESH_CONTEXT=/var/lib/mesh/user/context.json"
+AS_HOST = '-H "X-Consul-Token: $(cat /var/lib/mesh/host-token)"'
+_BROKER = "/run/netns.sock"
+# What mesh-workloads.service sends. It needs systemd, so tests/packages/test_released_workloads.py covers its files.
+_WORKLOADS = {
+    "cart": {"Kind": "container", "Name": "shop-cart-1", "NetworkNamespace": "cart.1", "Ports": [8001]},
+    "report": {"Kind": "unit", "Name": "report.service", "Upstreams": {"cart": 9192}},
+}
 _KEY = "dGhlIGtleSBvZiB0aGUgcmVjb3JkZWQgaXNzdWVyISE="
 _RESOURCES = f"""
 apiVersion: networking.k8s.io/v1
@@ -139,9 +148,41 @@ def expect(shell: Shell, command: str, *lines: str) -> None:
     shell.follow(Command(shell.name, command, expected=list(lines)), retry_s=READY_S)
 
 
+def start_container(host: Shell, sources: Path = ROOT) -> None:
+    """Run `cart` in a network namespace, and a broker that has the namespace."""
+    host.require("touch /run/cart && unshare --net=/run/cart ip link set lo up")
+    host.require("nsenter --net=/run/cart python3 examples/traffic/app.py cart 8001 >cart.log 2>&1 &")
+    broker = f"env -C {sources} python3 -m tests.support.agents.brokers {_BROKER} /run/brokers"
+    host.require(f"(echo add cart.1 /run/cart; sleep infinity) | {broker} >broker.log 2>&1 &")
+    expect(host, "cat broker.log", "cart.1")
+
+
+def _add_workloads(server: Shell, host: Shell) -> None:
+    host.save(File(host.name, "/etc/mesh.d/workloads.json", json.dumps({"netns_broker": _BROKER})))
+    host.require("systemctl restart mesh")
+    for name, fields in _WORKLOADS.items():
+        body = json.dumps({"Service": name, "Run": "1", **fields})
+        expect(host, f"curl -s --fail-with-body -X PUT {AS_HOST} -d '{body}' localhost:8500/v1/agent/workload/{name}")
+    server.require("mesh intention create report cart")
+    expect(host, "curl -s localhost:9192", "cart")
+
+
+def _add_user(server: Shell, host: Shell) -> None:
+    key = host.require("openssl genrsa -out issuer.key 2048 && openssl pkey -in issuer.key -pubout")
+    method = {"JWTValidationPubKeys": [key], "BoundIssuer": "https://issuer.example", "BoundAudiences": ["mesh"]}
+    method |= {"ClaimMappings": {"team": "team"}, "ListClaimMappings": {"groups": "groups"}}
+    server.require(f"mesh acl auth-method create -name ci -type jwt -max-token-ttl 8h -config '{json.dumps(method)}'")
+    for kind, name in (("user", "${value.team}"), ("group", "${list.groups}")):
+        server.require(f"mesh acl binding-rule create -method ci -bind-type {kind} -bind-name '{name}'")
+    server.require("mesh intention create user:ci/shop api && mesh intention create group:ci/dev cart")
+    host.require(f"{AS_USER} mesh context set -http-addr 127.0.0.1:8500")
+    host.require(f"bash examples/traffic/issue-jwt.sh dev | {AS_USER} mesh login -method ci -bearer-token-file -")
+    expect(host, f"{AS_USER} mesh run -calls api:7001 -- curl -s localhost:7001", "api")
+
+
 def _start_provider(shell: Shell, folder: Path) -> None:
     client = oidc_provider.client("http://localhost:8550/oidc/callback")
-    settings = oidc_provider.OidcProvider(folder, (client,), False, {"issuer": ISSUER}).settings
+    settings = oidc_provider.OidcProvider(folder, (client,), False, {"issuer": ISSUER, "address": "127.0.0.1"}).settings
     shell.save(File(shell.name, "provider.json", json.dumps(settings)))
     script = Path(oidc_provider.__file__).with_suffix(".cjs")
     shell.require(f"NODE_PATH={oidc_provider.MODULES} node {script} provider.json >provider.log 2>&1 &")
@@ -176,9 +217,12 @@ def record(folder: Path, sources: Path, target: Path) -> None:
             shell.require(join)
         for shell in (server, host):
             _start_provider(shell, folder)
+        stolen.require("mesh service add lost -port 8002")  # leaves a name without an owner
         _fill_credentials(server, stolen)
+        server.require("mesh service grant 'batch*=host1' && mesh join-token create -services 'shop*'")
         server.require("mesh service add api -port 9001 -check /")
         host.require("mesh service add web -port 8000 -calls api:9191 -meta version=v1 -yes")
+        server.require("mesh intention create web api")
         host.require(f"{_NEW_CERTIFICATE} -subj /CN=shop -addext subjectAltName=DNS:shop.example -keyout k -out c")
         host.require("mesh expose web -host shop.example -cert c -key k -port 80=8080 -port 443=8443")
         server.save(File(server.name, "site/resources.yaml", _RESOURCES))
@@ -186,6 +230,9 @@ def record(folder: Path, sources: Path, target: Path) -> None:
         server.require("mesh apply -prune -f site")
         expect(host, "curl -s localhost:9191", "api")
         expect(host, "curl -s -H 'Host: ingress.example' localhost:8080/old/cart", "web GET /echo/cart")
+        start_container(host, sources)
+        _add_workloads(server, host)
+        _add_user(server, host)
         server.require(f"mesh snapshot save {target}/installed.snap")
         for shell in (host, server):
             shell.require("systemctl stop mesh")

@@ -1,0 +1,43 @@
+"""The containers and units that a release enrolled keep their identities through an upgrade and a reboot."""
+
+import pytest
+
+from agent.system.built import VERSION
+from tests.packages.machines import WORKLOADS_ROOT
+from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write_unit
+from tests.tools.record_release import RELEASES
+
+pytestmark = pytest.mark.skipif(not WORKLOADS_ROOT.exists(), reason="needs `.ci/install workloads_root nfpm`")
+
+CONTAINER = (
+    "docker run -d --name web --restart always --stop-signal KILL --runtime mesh -l mesh.service=web -l mesh.port=8000"
+    " busybox sh -c 'echo container >/tmp/index.html && exec httpd -f -p 8000 -h /tmp'"
+)
+
+
+def assert_only_allowed_calls_pass(host):
+    host.eventually("docker exec web timeout 10 wget -qO- api", "unit")
+    host.eventually("mesh service run api curl -sS -m 10 web", "container")
+    address = host.require("docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' web")
+    for target in ("127.0.0.1:9000", f"{address}:8000"):
+        assert host.run(f"runuser -u nobody -- curl -s -m 1 {target}")[0] in (7, 28)  # refused, or dropped
+
+
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("e7d0d2d4") :])
+def test_a_container_and_a_unit_of_a_release_keep_working(release):
+    version = VERSION.partition(".dev")[0]
+    with workload_hosts("host1", release=release) as (host,):
+        host.require("systemctl enable --now docker")
+        write_unit(host, "api", "ExecStart=/bin/busybox httpd -f -p 9000 -h /srv\nUser=www-data")
+        host.require(f"echo unit >/srv/index.html && mesh workloads enable && {IMAGE} && {CONTAINER}")
+        host.require("mesh service add api -port 9000 -unit api -callers web && mesh intention create api web")
+        host.require("systemctl enable --now api")
+        assert version not in host.require("mesh members")
+        assert_only_allowed_calls_pass(host)
+
+        host.require(INSTALL)
+        host.eventually("mesh members", version)
+        assert_only_allowed_calls_pass(host)
+        host.reboot()
+        assert_only_allowed_calls_pass(host)
+        assert "Traceback" not in host.require("journalctl -u mesh -u mesh-workloads")
