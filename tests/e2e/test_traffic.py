@@ -72,30 +72,21 @@ def stream(world):
 
 @pytest.fixture
 def retried_resets(world):
-    """Add a retry policy for requests that another sidecar has lost.
-
-    Without one, Envoy resends none of them.
-    """
-
-    def has_policy(*, wanted):
-        if not world.proxies.is_envoy(CALLER):
-            workers = json.loads(world.web.get("/v1/agent/proxy/config") or "{}").get("Workers")
-            return workers and all((f"retries {RETRIES}" in json.dumps(one)) == wanted for one in workers)
-        caller = world.proxies.envoys.running[world.web, "web"]
-        if wanted:
-            return caller.has_settings(f'"num_retries": {RETRIES}', f'"max_retries": {CONCURRENT_RETRIES}')
-        return caller.has_settings() and not caller.has_settings(f'"num_retries": {RETRIES}')
-
+    """Add the retry policy without which Envoy does not resend a request that another sidecar has lost."""
+    if not world.proxies.is_envoy(CALLER):
+        yield
+        return
+    caller = world.proxies.envoys.running[world.web, "web"]
     policy = {
         "retries": {"attempts": RETRIES, "retryOn": "reset"},
         "connectionPool": {"http": {"maxRetries": CONCURRENT_RETRIES}},
     }
     rule = manifest("DestinationRule", {"host": "api", "trafficPolicy": policy})
     world.web.put("/v1/resources", rule)
-    wait_until(lambda: has_policy(wanted=True))
+    wait_until(lambda: caller.has_settings(f'"num_retries": {RETRIES}', f'"max_retries": {CONCURRENT_RETRIES}'))
     yield
     assert world.web.request("DELETE", "/v1/resources", json.dumps(rule).encode())[0] == 200
-    wait_until(lambda: has_policy(wanted=False))
+    wait_until(lambda: caller.has_settings() and not caller.has_settings(f'"num_retries": {RETRIES}'))
 
 
 def echoes(peer):
