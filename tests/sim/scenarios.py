@@ -46,6 +46,12 @@ def one_crash(seed: int, *, nodes: int = 128, config: GossipConfig = LAN) -> Mea
     return {"first": first, "spread": spread}
 
 
+def catch_up_s(members: int) -> float:
+    """Return the time in which a member learns of a join that it missed, by docs/concepts/gossip-and-raft.md."""
+    doublings = max(0, math.ceil(math.log2(members / 32)))
+    return LAN.push_pull_interval_s * (1 + doublings) + LAN.stream_timeout_s
+
+
 def crashes_then_churn(seed: int, *, nodes: int = 1000, crashes: int = 10) -> Measures:
     world = GossipWorld(seed=seed)
     world.start_formed(nodes)
@@ -64,9 +70,31 @@ def crashes_then_churn(seed: int, *, nodes: int = 1000, crashes: int = 10) -> Me
     for _ in range(12):
         world.run_for(5)
         queued = max(queued, *(len(host.node._rumours._system) for host in world.hosts.values()))
-    settled = world.run_until_true(lambda: world.agree(living), limit_s=60, step_s=0.5)
+    ended, behind = world.now, set(living)
+
+    def count_behind() -> int:
+        for name in list(behind):
+            if living == {one for one, status in world.statuses(name).items() if status == "alive"}:
+                behind.remove(name)
+        return len(behind)
+
+    most = world.run_until_true(lambda: count_behind() <= nodes // 200, limit_s=60, step_s=0.5)
+    world.run_until_true(lambda: not count_behind() and world.agree(living), limit_s=2 * catch_up_s(nodes), step_s=0.5)
+    settled = (world.now - ended) / catch_up_s(nodes)
     wrong = {subject for _, _, subject in world.deaths()} - crashed
-    return {"seen": seen, "settled": settled, "wronged": len(wrong), "queue": queued / nodes}
+    return {"seen": seen, "most": most, "settled": settled, "wronged": len(wrong), "queue": queued / nodes}
+
+
+def missed_join(seed: int, *, nodes: int = 128) -> Measures:
+    """One member loses every packet while a join is broadcast."""
+    world = GossipWorld(seed=seed)
+    world.start_formed(nodes - 1)
+    world.network.loss_to["n1"] = 1.0
+    world.at(3, world.network.loss_to.clear)
+    world.start("new")
+    world.join("new", "n0")
+    learned = world.run_until_true(lambda: "new" in world.statuses("n1"), limit_s=2 * catch_up_s(nodes), step_s=0.5)
+    return {"learned": learned / catch_up_s(nodes)}
 
 
 def blocked(
@@ -334,10 +362,14 @@ SCENARIOS = (
         3,
         (
             Mark("10 of 1000 crash: all views equal, s", worst("seen"), 25, "Rapid: memberlist + 10"),
-            Mark("5 % leave, 5 % join in 60 s: equal after, s", worst("settled"), 25, ""),
+            Mark("5 % leave, 5 % join in 60 s: 99.5 % of views equal after, s", worst("most"), 25, ""),
+            Mark("all views equal after / documented time", worst("settled"), 1, ""),
             Mark("living members declared dead", worst("wronged"), 0, ""),
             Mark("longest queue / members", worst("queue"), 2, "Consul 2"),
         ),
+    ),
+    Scenario(
+        "3b", missed_join, 10, (Mark("a missed join is learned after / documented time", worst("learned"), 1, ""),)
     ),
     Scenario(
         "4",

@@ -1,5 +1,7 @@
 """A few seeds of each scenario of `.ci/run sim`, in smaller pools where the pool's size is not the point."""
 
+from pathlib import Path
+
 import pytest
 
 from mesh.gossip.config import LAN
@@ -10,6 +12,7 @@ SMALL = {
     "1": lambda seed: scenarios.steady(seed, nodes=24, seconds=40),
     "2": lambda seed: scenarios.one_crash(seed, nodes=64),
     "3": lambda seed: scenarios.crashes_then_churn(seed, nodes=40, crashes=2),
+    "3b": lambda seed: scenarios.missed_join(seed, nodes=16),
     "5": lambda seed: scenarios.uniform_loss(seed, loss=0.1, nodes=20, seconds=30),
     "5c": scenarios.lossy_join,
     "6": lambda seed: scenarios.deaf_members(seed, nodes=16, seconds=60),
@@ -27,6 +30,12 @@ def test_each_scenario_meets_its_thresholds(number):
     for mark in scenario.marks:
         value = mark.judge(runs)
         assert mark.passes(value), f"{mark.title}: {value}, mark {mark.limit}"
+
+
+def test_the_manual_states_the_time_in_which_a_missed_join_is_learned():
+    page = (Path(__file__).parents[2] / "docs/concepts/gossip-and-raft.md").read_text()
+    for members in (32, 1000, 5000):
+        assert f"{scenarios.catch_up_s(members):.0f} s with {members:,}" in page
 
 
 def test_blocked_members_cause_false_failures_only_without_lifeguard():
