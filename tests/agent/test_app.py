@@ -22,6 +22,7 @@ from agent.system.process import locked_data_dir, notify_systemd
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
 from mesh.state.fsm import Fsm
+from tests.support.agents.clusters import until
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
@@ -132,8 +133,7 @@ async def test_an_agent_stops_within_ten_seconds_even_if_a_step_hangs(mock_clock
     times = {}
 
     async def terminate_when(is_ready):
-        while not is_ready():
-            await trio.sleep(0.01)
+        await until(is_ready)
         mock_clock.rate = 0
         times["signal"] = trio.current_time()
         signal.raise_signal(signal.SIGTERM)

@@ -10,7 +10,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TextIO
@@ -23,6 +23,7 @@ from mesh.gossip.config import LAN
 from mesh.gossip.events import GossipEvent, QueryReceived, UserEventReceived
 from mesh.gossip.internal_queries import KeyResponse, encode_key_request
 from tests.support.agents import processes
+from tests.support.agents.clusters import until
 from tests.support.host.namespaces import hosts, needs_namespaces
 from tests.support.host.needs import needs
 
@@ -183,12 +184,6 @@ def text(key: bytes) -> str:
     return base64.b64encode(key).decode()
 
 
-async def wait_until(condition: Callable[[], bool], limit_s: float = LIMIT_S) -> None:
-    with trio.fail_after(limit_s):
-        while not condition():
-            await trio.sleep(0.05)
-
-
 def status(driver: GossipDriver, name: str) -> str | None:
     return {member.name: member.status for member in driver.members()}.get(name)
 
@@ -244,7 +239,7 @@ async def test_five_mesh_and_five_serf_agents_interoperate(tmp_path):
 
 async def everyone_sees(meshes: list[GossipDriver], serfs: list["Serf"], names: list[str], wanted: str) -> None:
     for mesh in meshes:
-        await wait_until(lambda mesh=mesh: all(status(mesh, name) == wanted for name in names))
+        await until(lambda mesh=mesh: all(status(mesh, name) == wanted for name in names), timeout_s=LIMIT_S)
     for serf in serfs:
         await serf.wait_members(names, wanted)
 
@@ -253,8 +248,9 @@ async def change_tags(meshes: list[GossipDriver], serfs: list["Serf"]) -> None:
     meshes[0].set_tags({"side": "python", "dc": "dc2"})
     assert await serfs[1].run("tags", "-set", "side=gopher") == 0
     await serfs[2].wait_members(["mesh1"], "alive", dc="dc2")
-    await wait_until(
-        lambda: {member.name: member.tags for member in meshes[1].members()}["serf2"] == {"side": "gopher"}
+    await until(
+        lambda: {member.name: member.tags for member in meshes[1].members()}["serf2"] == {"side": "gopher"},
+        timeout_s=LIMIT_S,
     )
 
 
@@ -263,14 +259,14 @@ async def speak(meshes: list[GossipDriver], serfs: list["Serf"], heard: dict[str
     assert await serfs[0].run("event", "deploy", "1") == 0
     meshes[0].fire_event("restart", b"2")
     for events in heard.values():
-        await wait_until(
+        await until(
             lambda events=events: (
                 {("deploy", b"1"), ("restart", b"2")}
                 == {(event.name, event.payload) for event in events if isinstance(event, UserEventReceived)}
             )
         )
     for serf in serfs:
-        await wait_until(lambda serf=serf: "user-event: restart" in serf.log.read_text())
+        await until(lambda serf=serf: "user-event: restart" in serf.log.read_text(), timeout_s=LIMIT_S)
 
     async def answer() -> None:
         def asked() -> list[QueryReceived]:
@@ -278,7 +274,7 @@ async def speak(meshes: list[GossipDriver], serfs: list["Serf"], heard: dict[str
                 event for event in heard["mesh2"] if isinstance(event, QueryReceived) and event.query.name == "disk"
             ]
 
-        await wait_until(asked)
+        await until(asked, timeout_s=LIMIT_S)
         meshes[1].answer(asked()[0], b"42 percent")
 
     async with trio.open_nursery() as nursery:

@@ -34,6 +34,7 @@ from tests.k8s.isolation import (
     start_isolated,
 )
 from tests.k8s.worker_node import FIRST, NODES_MAX, OVERLAY_VARIABLE, WORK_VARIABLE, Node, set_up
+from tests.support.agents.processes import wait_until
 
 INSTALLED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "mesh-k8s")  # by `.ci/install kubernetes`
 PATH = os.pathsep.join([str(INSTALLED / "bin"), os.environ["PATH"], "/usr/sbin", "/sbin"])
@@ -128,19 +129,20 @@ class Cluster:
             )
 
     def _wait_for(self, what: str, happened) -> None:
-        end = time.monotonic() + READY_S
-        while time.monotonic() < end:
+        def is_ready() -> bool:
             for name, process in self._processes.items():
                 if process.poll() is not None:
                     sys.exit(f"{name} ended with {process.returncode}:\n{self._end_of_log(name)}")
             try:
-                if happened():
-                    return
+                return happened()
             except OSError:
-                pass
-            time.sleep(0.1)
-        logs = "\n".join(f"== {name}\n{self._end_of_log(name)}" for name in self._processes)
-        sys.exit(f"{what} not ready after {READY_S:.0f} s\n{logs}")
+                return False
+
+        def describe() -> str:
+            logs = "\n".join(f"== {name}\n{self._end_of_log(name)}" for name in self._processes)
+            return f"{what} not ready after {READY_S:.0f} s\n{logs}"
+
+        wait_until(is_ready, timeout_s=READY_S, interval_s=0.1, why=describe)
 
     def _end_of_log(self, name: str) -> str:
         return (self._work / f"{name}.log").read_text(errors="replace")[-2000:]

@@ -3,7 +3,6 @@
 import json
 import os
 import subprocess
-import time
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 
 from tests.k8s.node import IMAGE_VARIABLE, NODES_VARIABLE
 from tests.k8s.worker_node import CNI_CONFIG, CNI_PROGRAMS, FIRST, Node
+from tests.support.agents.processes import wait_until
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "charts/mesh"
@@ -71,10 +71,13 @@ def diagnosis(namespace):
 
 def eventually(ask, wanted=bool):
     """Call `ask` until `wanted` accepts its result, and return that result."""
-    end = time.monotonic() + PATIENCE_S
-    while not wanted(result := ask()):
-        assert time.monotonic() < end, f"after {PATIENCE_S} s still: {result}"
-        time.sleep(0.5)
+    result = None
+
+    def is_wanted():
+        nonlocal result
+        return wanted(result := ask())
+
+    wait_until(is_wanted, timeout_s=PATIENCE_S, interval_s=0.5, why=lambda: f"after {PATIENCE_S} s still: {result}")
     return result
 
 

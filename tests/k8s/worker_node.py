@@ -9,12 +9,12 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.k8s.isolation import CGROUPS, remove_group, run_steps, shield_kernel, start_isolated
+from tests.support.agents.processes import wait_until
 
 WORK_VARIABLE = "MESH_K8S_FOLDER"  # the cluster's temporary folder
 OVERLAY_VARIABLE = "MESH_K8S_OVERLAY"  # not empty if the pods are on an overlay
@@ -107,12 +107,7 @@ def has_overlay() -> bool:
 
 
 def _wait(what: str, ask):
-    end = time.monotonic() + WAIT_S
-    while not (result := ask()):
-        if time.monotonic() > end:
-            raise TimeoutError(f"waited {WAIT_S:.0f} s for {what}")
-        time.sleep(0.05)
-    return result
+    return wait_until(ask, timeout_s=WAIT_S, why=lambda: f"waited {WAIT_S:.0f} s for {what}")
 
 
 def _child(pid: int) -> str:

@@ -23,16 +23,9 @@ from agent.dataplane.telemetry.otlp import BATCHES_MAX, LogEntry, OtlpSender, en
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.record import LogContext
 from mesh.proxy.sidecar_config import AccessLogConfig, SourceRule
+from tests.support.agents.processes import wait_until
 
 TIMEOUT_S = 10.0
-
-
-def until(done):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (result := done()):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-    return result
 
 
 def configured(pair, hops, log, *, of_sidecar=None, **fields):
@@ -58,7 +51,7 @@ def test_requests_and_connections_are_logged_as_json_lines(pair, tmp_path):
     client = hops.client()
     client.send(b"GET /x HTTP/1.1\r\nHost: api\r\n\r\n")
     client.read_message()
-    line = json.loads(until(lambda: path.exists() and path.read_text()))
+    line = json.loads(wait_until(lambda: path.exists() and path.read_text()))
     assert (line["code"], line["tls"], line["chain"]) == (200, None, "api")
     assert line["near"] == f"{hops.address}:9191"
     assert line["peer"].rpartition(":")[2] == str(client.sock.getsockname()[1])
@@ -91,13 +84,13 @@ def test_a_tcp_connection_is_logged_at_its_end_with_the_reason_for_a_denial(pair
     application.end()
     assert client.at_end()
     host = f"{hops.address}:8080"
-    until(lambda: path.exists() and len(path.read_text().splitlines()) == 1)
+    wait_until(lambda: path.exists() and len(path.read_text().splitlines()) == 1)
     assert hops.tls_client("other").at_end()
     cut = hops.client()
     hops.app()
     apply(SourceRule("web", "deny"))
     assert cut.at_end()
-    until(lambda: len(path.read_text().splitlines()) == 3)
+    wait_until(lambda: len(path.read_text().splitlines()) == 3)
     assert path.read_text().splitlines() == [
         f"web 4 5 {host} -",
         "other 0 0 - rbac_access_denied_matched_policy[none]",
@@ -115,7 +108,7 @@ def test_malformed_input_is_logged(pair, tmp_path):
     client = hops.client()
     client.send(b"GET /a b HTTP/1.1\r\n\r\n")
     client.read_message()
-    assert until(lambda: path.exists() and path.read_text()) == "- 400 DPE\n"
+    assert wait_until(lambda: path.exists() and path.read_text()) == "- 400 DPE\n"
 
 
 def test_an_invalid_format_is_rejected_and_the_previous_log_stays(pair, tmp_path):
@@ -132,7 +125,7 @@ def test_an_invalid_format_is_rejected_and_the_previous_log_stays(pair, tmp_path
     client = hops.client()
     client.send(b"GET /x HTTP/1.1\r\nHost: api\r\n\r\n")
     client.read_message()
-    assert until(lambda: path.read_text()) == "HTTP/1.1\n"
+    assert wait_until(lambda: path.read_text()) == "HTTP/1.1\n"
 
 
 def test_an_unwritable_log_fails_no_request_and_is_reported(pair, tmp_path):
@@ -155,12 +148,12 @@ def test_an_unwritable_log_fails_no_request_and_is_reported(pair, tmp_path):
     path.parent.mkdir()
     os.kill(pair.worker.process.pid, signal.SIGUSR1)
     ask()
-    until(lambda: path.exists() and path.read_text())
+    wait_until(lambda: path.exists() and path.read_text())
     assert problems() == ()
     config, reply = configured(pair, hops, AccessLogConfig("otlp"))
     assert reply == Ack(config.version)
     ask()
-    assert "no collector is configured" in until(problems)[0]
+    assert "no collector is configured" in wait_until(problems)[0]
 
 
 def test_a_renamed_file_is_reopened_and_sigusr1_reopens_it_immediately(pair, tmp_path):
@@ -176,11 +169,11 @@ def test_a_renamed_file_is_reopened_and_sigusr1_reopens_it_immediately(pair, tmp
         client.read_message()
 
     ask()
-    until(lambda: path.read_text())
+    wait_until(lambda: path.read_text())
     path.rename(tmp_path / "access.1")
     os.kill(pair.worker.process.pid, signal.SIGUSR1)
     ask()
-    assert until(lambda: path.exists() and path.read_text()) == "HTTP/1.1\n"
+    assert wait_until(lambda: path.exists() and path.read_text()) == "HTTP/1.1\n"
     assert (tmp_path / "access.1").read_text() == "HTTP/1.1\n"
 
 
@@ -189,10 +182,10 @@ def test_a_file_that_was_moved_away_is_noticed_without_a_signal(tmp_path, monkey
     path = tmp_path / "log"
     file = LineFile(str(path))
     file.write([b"one\n"])
-    until(lambda: path.read_text() == "one\n")
+    wait_until(lambda: path.read_text() == "one\n")
     path.rename(tmp_path / "log.1")
     file.write([b"two\n", b"three\n"])
-    until(lambda: path.exists() and path.read_text() == "two\nthree\n")
+    wait_until(lambda: path.exists() and path.read_text() == "two\nthree\n")
     path.unlink()
     path.mkdir()  # cannot be opened: lines go on to where they went
     file.write([b"four\n"])
@@ -271,7 +264,7 @@ def test_a_full_pipe_is_waited_for_by_a_process_with_thousands_of_connections(tm
     room = fcntl.fcntl(reader, fcntl.F_GETPIPE_SZ)
     lines = [b"x" * 999 + b"\n"] * (room // 1000 + 50)
     file.write(lines)
-    until(lambda: int.from_bytes(fcntl.ioctl(reader, termios.FIONREAD, bytes(4)), sys.byteorder) > room - 4096)
+    wait_until(lambda: int.from_bytes(fcntl.ioctl(reader, termios.FIONREAD, bytes(4)), sys.byteorder) > room - 4096)
     received = bytearray()
 
     def is_complete():
@@ -279,7 +272,7 @@ def test_a_full_pipe_is_waited_for_by_a_process_with_thousands_of_connections(tm
             received.extend(os.read(reader, room))
         return len(received) == sum(map(len, lines))
 
-    until(is_complete)
+    wait_until(is_complete)
     os.close(reader)
     file.close(wait_s=TIMEOUT_S)
     assert file.dropped == 0
@@ -293,9 +286,9 @@ def test_a_partial_line_does_not_corrupt_the_next_one(tmp_path, monkeypatch):
     file = LineFile(str(path))
     room = fcntl.fcntl(reader, fcntl.F_GETPIPE_SZ)
     file.write([b"x" * room + b"\n"])
-    until(lambda: int.from_bytes(fcntl.ioctl(reader, termios.FIONREAD, bytes(4)), sys.byteorder) == room)
+    wait_until(lambda: int.from_bytes(fcntl.ioctl(reader, termios.FIONREAD, bytes(4)), sys.byteorder) == room)
     os.close(reader)
-    until(lambda: file.dropped == 1)
+    wait_until(lambda: file.dropped == 1)
     reader = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
     try:
         assert os.read(reader, room) == b"x" * room
@@ -345,7 +338,7 @@ def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector):
     client.read_message()
     client.send(b"GET /b HTTP/1.1\r\nHost: api\r\n\r\n")
     client.read_message()
-    records = until(
+    records = wait_until(
         lambda: (
             len(
                 found := [
@@ -375,10 +368,10 @@ def test_a_collector_that_is_briefly_down_gets_every_entry(collector, monkeypatc
     statuses += [503, 429]
     sender = OtlpSender("logs", endpoint + "/", lambda entries: encode_logs(entries, hostname="h"))
     sender.put([LogEntry(1, b"kept")])
-    until(lambda: received)
+    wait_until(lambda: received)
     statuses += [400]  # it will not take this one at any time
     sender.put([LogEntry(1, b"refused"), LogEntry(2, b"refused")])
-    until(lambda: sender.dropped == 2)
+    wait_until(lambda: sender.dropped == 2)
     sender.put([LogEntry(1, b"last")])
     sender.close(wait_s=TIMEOUT_S)
     assert [len(request.resource_logs[0].scope_logs[0].log_records) for _, _, request in received] == [1, 1]
@@ -403,7 +396,7 @@ def test_entries_are_dropped_when_a_collector_is_too_slow(monkeypatch):
     sender.put([1, 2, 3])
     assert sender.dropped == 3
     go_on.set()
-    until(lambda: sender.dropped == 3 + 1 + 2 * BATCHES_MAX)  # nobody listens there
+    wait_until(lambda: sender.dropped == 3 + 1 + 2 * BATCHES_MAX)  # nobody listens there
     sender.close(wait_s=TIMEOUT_S)
 
 
@@ -436,4 +429,4 @@ def test_logs_can_be_filtered_by_status_and_direction(pair, tmp_path):
         client = hops.client()
         client.send(f"GET /{number} HTTP/1.1\r\nHost: api\r\n\r\n".encode())
         client.read_message()
-    assert until(lambda: path.exists() and path.read_text()) == "/2\n"
+    assert wait_until(lambda: path.exists() and path.read_text()) == "/2\n"

@@ -1,29 +1,21 @@
 """The address of a gateway's client: the PROXY protocol, and limits on connections."""
 
 import json
-import time
 
 import pytest
 from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import AccessLogConfig, TerminatedTls
 from mesh.traffic.edge import EdgePolicy
+from tests.support.agents.processes import wait_until
 from tests.support.gateways.gateway_listeners import Edge, status
 from tests.support.peers.external_servers import ExternalCa
 from tests.support.peers.proxy_headers import version_1, version_2
-from tests.support.peers.socket_peers import TIMEOUT_S
 
 BALANCER, STRANGER = "127.0.0.9", "127.0.0.10"
 BEHIND_BALANCER = EdgePolicy(trusted_proxies=(f"{BALANCER}/32",), proxy_protocol=True)
 REQUEST = b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 TLS = TerminatedTls((ExternalCa().issue("shop.example"),))
-
-
-def eventually(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def reporting(edge, address):
@@ -58,7 +50,7 @@ def test_a_header_in_pieces_precedes_tls_and_the_log_has_the_client_and_its_serv
     assert edge.app().read(4) == b"ping"
     client.reset()
 
-    eventually(log.read_text)
+    wait_until(log.read_text)
     assert json.loads(log.read_text()) == {"client": "203.0.113.7:4711", "name": "shop.example"}
 
 
@@ -102,7 +94,7 @@ def test_a_clients_limit_counts_all_its_connections_and_spares_other_clients(pai
 
     for client in held:
         client.close()
-    eventually(lambda: edge.count("mesh_gateway_connections_active") == 1)
+    wait_until(lambda: edge.count("mesh_gateway_connections_active") == 1)
     assert [status(edge.https("shop.example", sock=edge.connect(STRANGER))) for _ in held] == [200] * 3
 
 

@@ -13,6 +13,7 @@ from mesh.http.head import RequestHead
 from mesh.http2.multiplexer import ClientMultiplexer
 from mesh.model.match import RouteMatch
 from mesh.traffic.route import Forward, Rule, WeightedTarget
+from tests.support.agents.clusters import until
 from tests.support.gateways.gateway_listeners import table
 
 BODY = bytes(range(256)) * 1000
@@ -29,12 +30,6 @@ async def world(gateway_of, tmp_path):
     made.files = made.reactor.body_files
     made.files.directory = str(tmp_path)
     return made
-
-
-async def until(condition):
-    with trio.fail_after(30):
-        while not condition():
-            await trio.sleep(0.002)
 
 
 async def sent(world, data):

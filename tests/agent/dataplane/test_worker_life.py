@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from agent.dataplane.control import Ack, Adopt, Configure, Drain, Handover, Nack, Pong, Reconfigure, Stats, frame
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import AccessLogConfig, ConfigChange, EndpointConfig, SourceRule, WorkerConfig
+from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import REPOSITORY, WorkerProcess
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports, loopback_address
@@ -172,7 +173,7 @@ def test_a_drain_finishes_requests_in_flight_and_exits(own):
     busy.send(GET)
     app = hops.app()
     app.read_message()
-    until(lambda: own.worker.counter("mesh_worker_connections_open") >= 3)
+    wait_until(lambda: own.worker.counter("mesh_worker_connections_open") >= 3)
     own.worker.drain(NEVER_S)
     assert idle.at_end()
     with pytest.raises(ConnectionRefusedError):
@@ -323,13 +324,6 @@ def accepts(address, port):
     return True
 
 
-def until(condition):
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 def test_a_drain_ends_inbound_first_and_outbound_when_inbound_is_over(own):
     hops = own.hops()
     direct = hops.tls_client()
@@ -337,14 +331,14 @@ def test_a_drain_ends_inbound_first_and_outbound_when_inbound_is_over(own):
     app = hops.app()
     app.read_message()
     assert own.worker.ask(Drain(NEVER_S, idle_s=1.0, outbound_s=0.01)) == Ack(own._version)
-    until(lambda: not accepts(hops.address, hops.inbound_port))
+    wait_until(lambda: not accepts(hops.address, hops.inbound_port))
     for _ in range(100):  # longer than outbound_s: the request under way may still need to call others
         assert accepts(hops.address, hops.outbound_port)
     app.send(OK)
     head, body = direct.read_message()
     assert body == b"ok"
     assert b"connection: close" in head
-    until(lambda: not accepts(hops.address, hops.outbound_port))
+    wait_until(lambda: not accepts(hops.address, hops.outbound_port))
     assert own.worker.process.wait(DEADLINE_S) == 0
     hops.close()
 
@@ -353,7 +347,7 @@ def test_a_drain_ends_inbound_first_and_outbound_when_inbound_is_over(own):
 def test_a_more_urgent_drain_ends_the_one_before(own, by_signal):
     hops = own.hops()
     assert own.worker.ask(Drain(NEVER_S, outbound_s=LATE_S)) == Ack(own._version)
-    until(lambda: not accepts(hops.address, hops.inbound_port))
+    wait_until(lambda: not accepts(hops.address, hops.inbound_port))
     assert accepts(hops.address, hops.outbound_port)
     if by_signal:  # as when the host shuts down
         own.worker.process.terminate()

@@ -18,6 +18,7 @@ from mesh.kubernetes.kinds import NAMESPACE, Key, Kind
 from mesh.kubernetes.objects import Object
 from tests.k8s.control.plane import service_account_kubeconfig
 from tests.k8s.support import PATIENCE_S, SYSTEM, kubectl
+from tests.support.agents.clusters import until
 
 CONFIG_MAP = Kind("", "v1", "ConfigMap", "configmaps")
 API_PORT, ETCD = 6443, "http://127.0.0.1:2379"  # those of node.py
@@ -69,12 +70,6 @@ async def admin():
         yield client
 
 
-async def until(condition):
-    with trio.fail_after(PATIENCE_S):
-        while not condition():
-            await trio.sleep(0.05)
-
-
 @pytest.mark.parametrize("is_compacted", [False, True], ids=["resumes", "lists again after 410"])
 async def test_an_informer_keeps_its_objects_during_an_outage_and_catches_up(
     is_compacted, admin, nursery, tmp_path, monkeypatch
@@ -95,7 +90,7 @@ async def test_an_informer_keeps_its_objects_during_an_outage_and_catches_up(
         cache = Informer(client, CONFIG_MAP, Object, {"labelSelector": f"test={label}"}, only_names=True)
         tasks.start_soon(cache.run)
         with cache.listening(note):
-            await until(cache.synced.is_set)
+            await until(cache.synced.is_set, timeout_s=PATIENCE_S)
             link.cut()
             await admin.delete(CONFIG_MAP, Key("default", f"{label}-a"))
             await create("x")
@@ -104,12 +99,12 @@ async def test_an_informer_keeps_its_objects_during_an_outage_and_catches_up(
             if is_compacted:
                 async with httpx.AsyncClient(trust_env=False, timeout=PATIENCE_S) as etcd:
                     (await etcd.post(f"{ETCD}/v3/kv/compaction", json={"revision": revision})).raise_for_status()
-            await until(lambda: link.rejected)
+            await until(lambda: link.rejected, timeout_s=PATIENCE_S)
             assert changes == ["+a", "+b", "+c"]
             link.is_up = True
-            await until(lambda: "+d" in changes)
+            await until(lambda: "+d" in changes, timeout_s=PATIENCE_S)
             await create("e")
-            await until(lambda: "+e" in changes)
+            await until(lambda: "+e" in changes, timeout_s=PATIENCE_S)
         # Only a watch that resumes sees the object that came and went.
         assert changes[3:] == ["-a", *(() if is_compacted else ("+x", "-x")), "+d", "+e"]
         assert "secret" not in str(cache.objects)
@@ -150,9 +145,9 @@ async def test_one_of_two_candidates_leads_and_the_other_takes_over(nursery, tmp
         links = {"a": link_a, "b": link_b}
         for name, client in (("a", client_a), ("b", client_b)):
             tasks.start_soon(Election(client, key, name).run, partial(lead, name))
-        await until(lambda: leaders)
+        await until(lambda: leaders, timeout_s=PATIENCE_S)
         (first,) = leaders
         links[first].cut()
-        await until(lambda: leaders == links.keys() - {first})
+        await until(lambda: leaders == links.keys() - {first}, timeout_s=PATIENCE_S)
         tasks.cancel_scope.cancel()
     kubectl("delete", "lease", key.name, f"--namespace={SYSTEM}")

@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 import uuid
 from functools import partial
 from pathlib import Path
@@ -25,20 +24,13 @@ from mesh.errors import Unreachable
 from mesh.kubernetes.cni.messages import InProgress
 from mesh.kubernetes.cni.rules import listening_ports
 from mesh.kubernetes.workload import Workload, WorkloadPort, WorkloadService
+from tests.support.agents.processes import wait_until
 
 ROOT = Path(__file__).parents[3]
 PATIENCE_S = 60
 PRIMARY = {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge"}, {"type": "portmap"}]}
 RESULT = {"cniVersion": "1.0.0", "interfaces": [{"name": "eth0"}], "ips": [{"address": "10.244.0.2/24"}]}
 API = WorkloadService("api_shop", 20001, (WorkloadPort("http", 80, 8080),))
-
-
-def until(condition):
-    end = time.monotonic() + PATIENCE_S
-    while not (result := condition()):
-        assert time.monotonic() < end, f"still false after {PATIENCE_S} s"
-        time.sleep(0.02)
-    return result
 
 
 def build_plugin(folder):
@@ -244,7 +236,7 @@ class Daemon:
         self._thread.start()
         started.wait()
         self.assign(*workloads)
-        until(lambda: self.status == "ready")
+        wait_until(lambda: self.status == "ready")
         return self
 
     def stop_agent(self):

@@ -17,6 +17,7 @@ from agent.system.netns.client import BrokerClient
 from agent.system.netns.protocol import SOCKETS_MAX, Added, Complete, Dial, Listen, Removed, Slot
 from mesh.errors import ConfigError, NotFound
 from mesh.redirection import SOCKET_MARK
+from tests.support.agents.clusters import until
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
 
 pytestmark = needs_namespaces
@@ -42,12 +43,6 @@ async def started(nursery: trio.Nursery, path: Path) -> tuple[Broker, BrokerClie
     await nursery.start(broker.run)
     await nursery.start(client.run, lambda _change: None)
     return broker, client
-
-
-async def until(condition) -> None:
-    with trio.fail_after(WAIT_S):
-        while not condition():
-            await trio.sleep(0.01)
 
 
 async def test_sockets_are_marked_and_in_the_namespace(nursery, tmp_path, pods):

@@ -18,7 +18,8 @@ from mesh.kubernetes.cni.rules import API_SERVER_ADDRESS, OPEN_ADDRESS, sidecar_
 from mesh.kubernetes.settings import SIDECAR_UID, Exclusions
 from mesh.kubernetes.workload import NodePort, WorkloadPort, WorkloadService
 from mesh.redirection import SOCKET_MARK
-from tests.k8s.host.cni_node import API, PATIENCE_S, PRIMARY, RESULT, Node, build_plugin, call_plugin, until
+from tests.k8s.host.cni_node import API, PATIENCE_S, PRIMARY, RESULT, Node, build_plugin, call_plugin
+from tests.support.agents.processes import wait_until
 from tests.support.host.needs import needs
 
 pytestmark = needs("gcc", "ip", "nft", as_root=True)
@@ -162,11 +163,11 @@ def test_a_node_port_gives_way_to_a_listener_on_the_node(shared):
     other, pod = node.pod(), started(node, daemon)
     address = other.v4[:-1] + "1"
     daemon.send(pod.workload(), node_ports=(NodePort(address=address, port=61000, uid=pod.uid, proxy_port=20001),))
-    until(lambda: other.reaches(address, 61000, daemon.proxy(pod)) == 20001)
+    wait_until(lambda: other.reaches(address, 61000, daemon.proxy(pod)) == 20001)
     with node.listen(61000) as own:
-        until(lambda: other.reaches(address, 61000, [own, *daemon.proxy(pod)]) == 61000)
-        until(lambda: reasons(daemon, pod) == ["NodePortInUse"])
-    until(lambda: other.reaches(address, 61000, daemon.proxy(pod)) == 20001)
+        wait_until(lambda: other.reaches(address, 61000, [own, *daemon.proxy(pod)]) == 61000)
+        wait_until(lambda: reasons(daemon, pod) == ["NodePortInUse"])
+    wait_until(lambda: other.reaches(address, 61000, daemon.proxy(pod)) == 20001)
 
 
 def test_the_rules_follow_the_services(shared):
@@ -175,8 +176,8 @@ def test_the_rules_follow_the_services(shared):
     application = pod.listen(9000)
     assert other.reaches(pod.v4, 9000, [application]) is None
     daemon.assign(pod.workload((API, WorkloadService("admin_shop", 20002, (WorkloadPort("", 80, 9000),)))))
-    until(lambda: len(daemon.proxy(pod)) == 3)
-    assert until(lambda: other.reaches(pod.v4, 9000, [application, *daemon.proxy(pod)])) == 20002
+    wait_until(lambda: len(daemon.proxy(pod)) == 3)
+    assert wait_until(lambda: other.reaches(pod.v4, 9000, [application, *daemon.proxy(pod)])) == 20002
 
 
 def test_a_sidecars_rules_need_no_services(shared):
@@ -261,7 +262,7 @@ def test_a_late_deletion_of_an_earlier_sandbox_leaves_the_new_one_alone(shared):
     assert second.reaches("192.0.2.1", 80, daemon.proxy(second)) == 15001
     daemon.assign()
     assert node.call("DEL", second) == ""
-    until(lambda: not daemon.has_namespace(second))
+    wait_until(lambda: not daemon.has_namespace(second))
 
 
 # ---- running pods
@@ -278,7 +279,7 @@ def test_a_running_pod_joins_and_leaves_only_on_confirmation(shared):
     earlier = pod.socket(other.v4)
     earlier.connect((other.v4, 80))
     daemon.assign(system.workload(), pod.workload())
-    until(lambda: pod.has_rules)
+    wait_until(lambda: pod.has_rules)
     with server.accept()[0] as accepted:
         earlier.sendall(b"x")
         assert accepted.recv(1) == b"x"
@@ -286,10 +287,10 @@ def test_a_running_pod_joins_and_leaves_only_on_confirmation(shared):
     assert not daemon.has_namespace(system), "the agent cannot name an exempt pod"
     daemon.meshed = None
     daemon.send()
-    until(lambda: reasons(daemon, pod) == ["EnrollmentFailed"])
+    wait_until(lambda: reasons(daemon, pod) == ["EnrollmentFailed"])
     assert pod.has_rules
     daemon.assign()
-    until(lambda: not pod.has_rules)
+    wait_until(lambda: not pod.has_rules)
     assert pod.reaches(other.v4, 80, [server]) == 80
 
 
@@ -320,7 +321,7 @@ def test_a_pod_that_the_plugin_missed_is_cut_off_and_reported_even_without_a_pro
     node.start_process(unlabelled)
     node.start_process(witness)
     daemon.assign(missed.workload(), witness.workload())
-    until(lambda: witness.has_rules)  # so the list has arrived
+    wait_until(lambda: witness.has_rules)  # so the list has arrived
     daemon.meshed = None  # the agent serves no further pod
     ports = itertools.count(7000)
     unprotected = [
@@ -334,12 +335,12 @@ def test_a_pod_that_the_plugin_missed_is_cut_off_and_reported_even_without_a_pro
     ]
     node.add_log_folder(missed)
     node.start_process(missed)
-    until(lambda: reasons(daemon, missed) == ["StartedUnprotected", "EnrollmentFailed"])
+    wait_until(lambda: reasons(daemon, missed) == ["StartedUnprotected", "EnrollmentFailed"])
     assert not any(map(is_open, unprotected))
     assert missed.reaches(other.v4, 80, [other.listen(80)]) is None
     assert other.reaches(missed.v4, 8080, [missed.listen(8080)]) is None
     daemon.assign(missed.workload(), unlabelled.workload())
-    until(lambda: unlabelled.has_rules and len(daemon.proxy(missed)) == 2)
+    wait_until(lambda: unlabelled.has_rules and len(daemon.proxy(missed)) == 2)
     assert all(map(is_open, kept))
     assert "StartedUnprotected" not in reasons(daemon, unlabelled)
 
@@ -350,10 +351,10 @@ def test_removed_rules_and_listeners_are_restored(shared):
     application = pod.listen(8081)
     pod.run("nft", "flush", "chain", "inet", "mesh-node", "guard")
     node.run("nft", "delete", "table", "inet", "mesh-probes")
-    until(lambda: reasons(daemon, pod) == reasons(daemon, None) == ["RulesRestored"])
+    wait_until(lambda: reasons(daemon, pod) == reasons(daemon, None) == ["RulesRestored"])
     assert [caller.reaches(pod.v4, 8081, [application]) for caller in (other, node)] == [None, 8081]
     daemon.listeners[pod.uid, 20001].shutdown(socket.SHUT_RDWR)
-    until(lambda: ":20001" in pod.run("ss", "-Hltn"))
+    wait_until(lambda: ":20001" in pod.run("ss", "-Hltn"))
 
 
 # ---- the life cycle
@@ -361,7 +362,7 @@ def test_removed_rules_and_listeners_are_restored(shared):
 
 def test_pods_stay_protected_while_mesh_is_down_and_are_served_when_it_returns(node):
     daemon = node.daemon()
-    until(lambda: daemon.status == "waiting for the node agent")
+    wait_until(lambda: daemon.status == "waiting for the node agent")
     assert json.loads(node.config.read_text()) == PRIMARY, "Mesh's servers may need other pods to start"
     daemon.start_agent()
     pod, new, other = started(node, daemon), node.pod(), node.pod()
@@ -376,23 +377,23 @@ def test_pods_stay_protected_while_mesh_is_down_and_are_served_when_it_returns(n
     node.rewrite_config()
     pod.run("nft", "-f", Path(__file__).with_name("first_rules.nft"))  # of an earlier version, with another proxy port
     daemon.start()
-    until(lambda: "mesh-cni" in node.config.read_text())
+    wait_until(lambda: "mesh-cni" in node.config.read_text())
     daemon.start_agent(pod.workload())
-    until(lambda: len(daemon.proxy(pod)) == 2 and reasons(daemon, None) == ["CniConflict"])
+    wait_until(lambda: len(daemon.proxy(pod)) == 2 and reasons(daemon, None) == ["CniConflict"])
     assert pod.reaches(other.v4, 80, [server, *daemon.proxy(pod)]) == 15001
-    assert until(lambda: other.reaches(pod.v4, 8080, daemon.proxy(pod))) == 20001
+    assert wait_until(lambda: other.reaches(pod.v4, 8080, daemon.proxy(pod))) == 20001
 
 
 def test_with_the_guard_only_the_known_pods_of_the_mesh_wait_while_mesh_is_down(node):
     daemon = node.daemon("-guard").start_agent()
     known, other, listed = started(node, daemon), node.pod(), node.folder / "bin/mesh-cni.pods"
-    until(lambda: known.uid in listed.read_text())
+    wait_until(lambda: known.uid in listed.read_text())
     for stop in (daemon.stop_agent, daemon.stop):
         stop()
         assert "is not running" in node.call("ADD", known)
         assert node.call("ADD", other) == ""
     node.daemon()
-    until(lambda: not listed.exists())
+    wait_until(lambda: not listed.exists())
     assert "is not running" in node.call("ADD", other)
 
 
@@ -401,7 +402,7 @@ def test_a_slow_enrollment_delays_a_new_pod_but_does_not_fail_its_sandbox(node):
     daemon.slow_responses = 5
     pod = started(node, daemon)
     assert pod.has_rules
-    until(lambda: reasons(daemon, pod))
+    wait_until(lambda: reasons(daemon, pod))
     assert [one.message for one in daemon.problems] == ["still waiting, because its proxy is starting"]
 
 
@@ -409,7 +410,7 @@ def test_an_upgrade_moves_the_plugin_to_the_new_process_and_only_uninstalling_re
     old = node.daemon().start_agent()
     pod = started(node, old, probe_ports=(8081,))
     new = node.daemon("-own-config").start_agent(pod.workload(probe_ports=(8081,)))
-    until(lambda: len(new.proxy(pod)) == 2)
+    wait_until(lambda: len(new.proxy(pod)) == 2)
     node.rewrite_config()
     second = node.pod()
     new.assign(pod.workload(), second.workload())
@@ -419,7 +420,7 @@ def test_an_upgrade_moves_the_plugin_to_the_new_process_and_only_uninstalling_re
     old.stop()
     assert pod.reaches("192.0.2.1", 80, new.proxy(pod)) == 15001
     remover = node.daemon("-uninstall")
-    until(lambda: remover.status == "ready")
+    wait_until(lambda: remover.status == "ready")
     remover.stop()
     new.stop()
     assert {path.name: json.loads(path.read_text()) for path in node.config.parent.iterdir()} == {

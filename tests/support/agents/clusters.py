@@ -24,9 +24,9 @@ from tests.support.host.deadlines import DEADLINE_S
 RAFT = RaftConfig(heartbeat_interval_s=0.05, election_timeout_s=0.6, lease_s=0.45, retransmit_s=0.15)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Waits until the condition holds."""
-    with trio.fail_after(DEADLINE_S):
+async def until(condition: Callable[[], object], *, timeout_s: float = DEADLINE_S) -> None:
+    """Poll until the condition holds, by Trio's clock."""
+    with trio.fail_after(timeout_s):
         while not condition():
             await trio.sleep(0.01)
 

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TypeVar
 
 import trio
 
@@ -25,18 +26,23 @@ from tests.support.host.loopback import loopback_address
 
 __all__ = ["AgentProcess", "Cluster", "cluster_of", "cpu_seconds", "wait_until"]
 
+T = TypeVar("T")
+
 _ROOT = Path(__file__).parents[3]
 READY_S = 180.0  # a loaded machine, on which starting Python takes its time; a healthy agent needs well under one
 HTTP_PORT, SERF_PORT, RPC_PORT = 8500, 8301, 8300
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 
 
-def wait_until(condition: Callable[[], object], *, timeout_s: float = READY_S, why: Callable[[], str] = str) -> None:
-    """Polls until the condition holds; `why` is shown when it never does."""
+def wait_until(
+    condition: Callable[[], T], *, timeout_s: float = READY_S, interval_s: float = 0.02, why: Callable[[], str] = str
+) -> T:
+    """Poll until the condition returns a true value, and return that. `why` gives the message of a timeout."""
     deadline = time.monotonic() + timeout_s
-    while not condition():
+    while not (result := condition()):
         assert time.monotonic() < deadline, why()
-        time.sleep(0.02)
+        time.sleep(interval_s)
+    return result
 
 
 def rss_mib(pid: int) -> float:

@@ -22,6 +22,7 @@ from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft, MemberRea
 from mesh.gossip.fields import pack
 from mesh.gossip.messages import VERSIONS, Ack, Nack, NodeState, NodeStateEntry, Ping, decode, encode
 from mesh.gossip.stream import PushPull, StreamDecoder, StreamError, encode_stream
+from tests.support.agents.clusters import until
 
 KEY = bytes(range(32))
 
@@ -66,12 +67,6 @@ def statuses(driver):
     return {member.name: member.status for member in driver.members()}
 
 
-async def wait_until(condition, *, limit_s=60):
-    with trio.fail_after(limit_s):
-        while not condition():
-            await trio.sleep(0.05)
-
-
 async def read_reply(stream):
     decoder = StreamDecoder(keyring=None, label="")
     while True:
@@ -86,7 +81,7 @@ async def read_reply(stream):
 async def test_joined_drivers_see_each_other_and_report_it(clock):
     events = []
     async with running(make("a", events=events), make("b"), make("c")) as (a, b, c):
-        await wait_until(lambda: all(len(driver.members()) == 3 for driver in (a, b, c)))
+        await until(lambda: all(len(driver.members()) == 3 for driver in (a, b, c)))
         assert [member.name for member in a.members()] == ["a", "b", "c"]
         assert a.members()[1] == b.local_member()
         assert b.local_member().tags == {"role": "b"}
@@ -102,8 +97,8 @@ async def test_reconnect_revives_only_the_failed_members_that_respond(clock):
     async with running(make("a", config=replace(LAN, reconnect_interval_s=3600))) as (a,):
         async with running(make("b"), make("c"), make("d")) as (b, c, _):
             await a.join([at(b)])
-            await wait_until(lambda: len(a.members()) == 4)
-        await wait_until(lambda: list(statuses(a).values()).count("failed") == 3)
+            await until(lambda: len(a.members()) == 4)
+        await until(lambda: list(statuses(a).values()).count("failed") == 3)
         await trio.sleep(60)  # until gossip to failed members has stopped
         async with running(make("b", port=b.address[1])), running(make("stranger", port=c.address[1])):
             clock.autojump_threshold = math.inf  # the deadlines must not pass on a slow machine
@@ -113,7 +108,7 @@ async def test_reconnect_revives_only_the_failed_members_that_respond(clock):
 
 async def test_ipv6_pool_works(clock):
     async with running(make("a", host="::1"), make("b", host="::1")) as (a, b):
-        await wait_until(lambda: statuses(a) == statuses(b) == {"a": "alive", "b": "alive"})
+        await until(lambda: statuses(a) == statuses(b) == {"a": "alive", "b": "alive"})
 
 
 async def test_join_counts_the_reached_addresses_and_tolerates_the_rest(clock):
@@ -184,7 +179,7 @@ def test_bad_configuration_is_rejected_before_any_socket():
 async def test_leave_is_seen_as_left_and_ends_in_bounded_time(clock):
     events = []
     async with running(make("a", events=events), make("b")) as (a, b):
-        await wait_until(lambda: statuses(a).get("b") == "alive")
+        await until(lambda: statuses(a).get("b") == "alive")
         started = trio.current_time()
         await b.leave()
         assert trio.current_time() - started < 2 * LAN.broadcast_timeout_s + LAN.leave_propagate_s
@@ -199,23 +194,23 @@ async def test_vanished_member_fails_and_can_be_forced_out_and_pruned(clock):
     async with running(a, c):
         async with running(b):
             await b.join([at(a)])
-            await wait_until(lambda: statuses(c).get("b") == "alive")
-        await wait_until(lambda: statuses(a)["b"] == statuses(c)["b"] == "failed")
+            await until(lambda: statuses(c).get("b") == "alive")
+        await until(lambda: statuses(a)["b"] == statuses(c)["b"] == "failed")
         assert [event.member.name for event in events if isinstance(event, MemberFailed)] == ["b"]
         assert await a.force_leave("b")
-        await wait_until(lambda: statuses(c)["b"] == "left")
+        await until(lambda: statuses(c)["b"] == "left")
         assert not await a.force_leave("nobody")
         assert await c.force_leave("b", prune=True)
-        await wait_until(lambda: "b" not in statuses(a))
+        await until(lambda: "b" not in statuses(a))
         assert isinstance(events[-1], MemberReaped)
 
 
 async def test_a_tag_change_reaches_all_members(clock):
     events = []
     async with running(make("a", events=events), make("b")) as (a, b):
-        await wait_until(lambda: statuses(a).get("b") == "alive")
+        await until(lambda: statuses(a).get("b") == "alive")
         b.set_tags({"dc": "dc2"})
-        await wait_until(lambda: a.members()[1].tags == {"dc": "dc2"})
+        await until(lambda: a.members()[1].tags == {"dc": "dc2"})
         assert [event.member.tags for event in events if isinstance(event, MemberUpdated)] == [{"dc": "dc2"}]
         with pytest.raises(LimitExceeded):
             b.set_tags({"dc": "x" * 600})
@@ -231,13 +226,13 @@ async def test_a_restart_on_the_same_port_works_immediately(clock):
         second = make("b", port=first.address[1], tags={"role": "again"})
         async with running(second):
             await second.join([at(a)])
-            await wait_until(lambda: a.members()[1].tags == {"role": "again"}, limit_s=2)
+            await until(lambda: a.members()[1].tags == {"role": "again"}, timeout_s=2)
             assert statuses(second) == {"a": "alive", "b": "alive"}
 
 
 async def test_encrypted_pool_rejects_plain_text_and_other_keys(clock):
     async with running(make("a", keys=(KEY,)), make("b", keys=(KEY,))) as (a, _):
-        await wait_until(lambda: statuses(a) == {"a": "alive", "b": "alive"})
+        await until(lambda: statuses(a) == {"a": "alive", "b": "alive"})
         assert a.statistics()["encrypted"] == "true"
         for outsider in (make("plain"), make("other", keys=(bytes(32),))):
             async with running(outsider):
@@ -245,7 +240,7 @@ async def test_encrypted_pool_rejects_plain_text_and_other_keys(clock):
                     await outsider.join([at(a)])
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             udp.sendto(encode(Ping(1, "a")), a.address)
-        await wait_until(lambda: a.counters["decrypt"] == 3)
+        await until(lambda: a.counters["decrypt"] == 3)
         assert statuses(a) == {"a": "alive", "b": "alive"}
 
 
@@ -327,7 +322,7 @@ async def test_stalled_stream_is_closed_at_its_deadline(clock):
         started = trio.current_time()
         assert await stream.receive_some() == b""
         assert trio.current_time() - started <= LAN.stream_timeout_s + 1
-        await wait_until(lambda: a.counters["stream-timeout"] == 1)
+        await until(lambda: a.counters["stream-timeout"] == 1)
 
 
 async def test_a_stream_reset_at_any_byte_leaves_the_driver_working(clock):
@@ -352,13 +347,13 @@ async def test_connections_above_the_limit_are_closed_and_the_rest_served(clock)
             )
             for number in range(INBOUND_STREAMS_MAX)
         ]
-        await wait_until(lambda: a._inbound == INBOUND_STREAMS_MAX, limit_s=5)
+        await until(lambda: a._inbound == INBOUND_STREAMS_MAX, timeout_s=5)
         async with await trio.open_tcp_stream(*a.address) as extra:
             assert await extra.receive_some() == b""
         assert a.counters["stream-limit"] == 1
         for stream in held:
             await stream.aclose()
-        await wait_until(lambda: a._inbound == 0)
+        await until(lambda: a._inbound == 0)
         async with await trio.open_tcp_stream(*a.address) as stream:
             await stream.send_all(encode_stream(Ping(1, "a"), keyring=None, label=""))
             assert await read_reply(stream) == Ack(1)
@@ -376,7 +371,7 @@ async def test_one_host_that_stalls_its_streams_blocks_no_other(clock):
             assert await read_reply(stream) == Ack(1)
         for stream in held:
             await stream.aclose()
-        await wait_until(lambda: a._inbound == 0)
+        await until(lambda: a._inbound == 0)
         assert not a._inbound_from
 
 
@@ -386,12 +381,12 @@ async def test_unfinished_streams_together_hold_bounded_memory(clock, monkeypatc
     async with running(make("a")) as (a,):
         async with await trio.open_tcp_stream(*a.address) as first, await trio.open_tcp_stream(*a.address) as second:
             await first.send_all(unfinished)
-            await wait_until(lambda: a._streams.buffered_bytes == len(unfinished))
+            await until(lambda: a._streams.buffered_bytes == len(unfinished))
             with suppress(trio.BrokenResourceError):
                 await second.send_all(unfinished)
-            await wait_until(lambda: a.counters["stream-memory"] == 1)
+            await until(lambda: a.counters["stream-memory"] == 1)
             assert a._inbound <= 2
-        await wait_until(lambda: a._streams.buffered_bytes == 0)
+        await until(lambda: a._streams.buffered_bytes == 0)
         async with await trio.open_tcp_stream(*a.address) as stream:
             await stream.send_all(encode_stream(Ping(1, "a"), keyring=None, label=""))
             assert await read_reply(stream) == Ack(1)
@@ -410,13 +405,13 @@ async def test_listener_survives_running_out_of_descriptors(clock):
                         fillers.append(socket.socket())
                 client.setblocking(False)
                 assert client.connect_ex(a.address) in (0, errno.EINPROGRESS)
-                await wait_until(lambda: a.counters["accept-failed"] >= 2)
+                await until(lambda: a.counters["accept-failed"] >= 2)
             finally:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
                 for filler in fillers:
                     filler.close()
-            await wait_until(lambda: a._inbound == 1)
-        await wait_until(lambda: a._inbound == 0)
+            await until(lambda: a._inbound == 1)
+        await until(lambda: a._inbound == 0)
 
 
 async def test_a_large_state_is_merged(clock):
@@ -431,4 +426,4 @@ async def test_a_large_state_is_merged(clock):
             await stream.send_all(encoded)
             reply = await read_reply(stream)
         assert [entry.name for entry in reply.nodes] == ["a"]
-        await wait_until(lambda: len(a.members()) == 3001, limit_s=5)
+        await until(lambda: len(a.members()) == 3001, timeout_s=5)

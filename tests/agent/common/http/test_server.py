@@ -22,6 +22,7 @@ from agent.common.telemetry import Metrics
 from agent.system.net.batch_listener import BatchListener
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
+from tests.support.agents.clusters import until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.state_backend import MemoryBackend
 
@@ -69,12 +70,6 @@ async def ask(stream, path="/client") -> bytes:
     while data := await stream.receive_some():
         received += data
     return received
-
-
-async def until(condition) -> None:
-    with trio.fail_after(DEADLINE_S):
-        while not condition():
-            await trio.sleep(0.005)
 
 
 async def test_client_with_a_long_pipeline_does_not_hold_up_another():

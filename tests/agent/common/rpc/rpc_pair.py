@@ -9,7 +9,6 @@ from agent.common.rpc import RpcPool, RpcServer
 from agent.common.rpc.caller import UNKNOWN, Caller
 from agent.system.net.addresses import Address
 from mesh.errors import NoLeader, NotLeader, ProtocolError, Refused
-from tests.support.host.deadlines import DEADLINE_S
 
 
 class Service:
@@ -65,9 +64,3 @@ async def running(**limits: int):
         await nursery.start(pool.run)
         yield service, server, pool, address
         nursery.cancel_scope.cancel()
-
-
-async def until(condition) -> None:
-    with trio.fail_after(DEADLINE_S):
-        while not condition():
-            await trio.sleep(0.005)

@@ -10,7 +10,8 @@ import trio
 from agent.common.rpc import server as rpc_server
 from agent.common.rpc.frames import CALL_BYTES_MAX, MAGIC, Call, Hello, Ping, Purpose, frame, message_frame, preface
 from mesh.errors import LimitExceeded, Unreachable
-from tests.agent.common.rpc.rpc_pair import running, until
+from tests.agent.common.rpc.rpc_pair import running
+from tests.support.agents.clusters import until
 from tests.support.host.deadlines import DEADLINE_S
 
 

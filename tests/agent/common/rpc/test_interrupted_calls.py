@@ -10,7 +10,8 @@ from agent.common.rpc import RpcPool, RpcServer
 from agent.common.rpc import pool as rpc_pool
 from agent.common.rpc.frames import Call, Purpose, message_frame, preface
 from mesh.errors import OutcomeUnknown, Unreachable
-from tests.agent.common.rpc.rpc_pair import Service, listen, running, until
+from tests.agent.common.rpc.rpc_pair import Service, listen, running
+from tests.support.agents.clusters import until
 from tests.support.host.deadlines import DEADLINE_S
 
 

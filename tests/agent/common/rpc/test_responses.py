@@ -9,8 +9,9 @@ from agent.common.rpc import RpcPool, RpcServer
 from agent.server.raft.transport import RaftTransport
 from agent.system.net.addresses import Address
 from mesh.errors import MeshError, NoLeader, NotLeader, Refused, Unreachable
-from tests.agent.common.rpc.rpc_pair import Service, listen, running, until
+from tests.agent.common.rpc.rpc_pair import Service, listen, running
 from tests.agent.common.rpc.tls_contexts import tls_contexts
+from tests.support.agents.clusters import until
 from tests.support.host.deadlines import DEADLINE_S
 
 

@@ -16,7 +16,8 @@ from agent.common.rpc.port_tls import Dialled
 from agent.system.capacity import client_descriptors_max
 from agent.system.gate import BATCH_MAX, HANDSHAKES
 from mesh.errors import LimitExceeded, OutcomeUnknown, Unreachable
-from tests.agent.common.rpc.rpc_pair import listen, running, until
+from tests.agent.common.rpc.rpc_pair import listen, running
+from tests.support.agents.clusters import until
 from tests.support.host.deadlines import DEADLINE_S
 
 

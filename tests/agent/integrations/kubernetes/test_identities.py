@@ -14,6 +14,7 @@ from agent.integrations.kubernetes.enrollment import identities
 from agent.integrations.kubernetes.enrollment.workloads import Workloads
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.kinds import Key
+from tests.support.agents.clusters import until
 from tests.support.sidecars.kubernetes import namespace, replica, service
 
 
@@ -57,12 +58,6 @@ class ApiServer:
             body["metadata"]["namespace"] = "mesh-system"
             self.put(plural, body)
         return httpx.Response(200, json={})
-
-
-async def until(condition):
-    with trio.fail_after(60):
-        while not condition():
-            await trio.sleep(0.01)
 
 
 @pytest.fixture

@@ -148,11 +148,6 @@ class Cluster:
             except NotLeader:
                 await trio.sleep(0.05)
 
-    async def wait_until(self, condition: Callable[[], bool]) -> None:
-        with trio.fail_after(60):
-            while not condition():
-                await trio.sleep(0.05)
-
 
 async def three(cluster: Cluster) -> None:
     voters = {name: f"127.0.0.1:{port}" for port, name in enumerate(("a", "b", "c"), 1)}

@@ -20,6 +20,7 @@ from mesh.errors import LimitExceeded, NotLeader, OutcomeUnknown, ProtocolError,
 from mesh.raft.config import RaftConfig
 from mesh.raft.messages import AppendResponse
 from tests.agent.server.raft.driver_cluster import CONFIG, Cluster, History, three
+from tests.support.agents.clusters import until
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ async def cluster(nursery: trio.Nursery, sqlite_stores: Callable[[str], RaftStor
 async def test_three_servers_elect_a_leader_and_commit_to_all(clock: MockClock, cluster: Cluster) -> None:
     assert await cluster.propose(b"one") == 1
     assert await cluster.propose(b"two") == 2
-    await cluster.wait_until(lambda: all(h.data == [b"one", b"two"] for h in cluster.histories.values()))
+    await until(lambda: all(h.data == [b"one", b"two"] for h in cluster.histories.values()))
     leader = await cluster.leader()
     assert {d.status.leader_id for d in cluster.drivers.values()} == {leader}
     assert sorted(cluster.drivers[leader].status.voters) == ["a", "b", "c"]
@@ -69,7 +70,7 @@ async def test_replaying_costly_entries_does_not_hold_the_event_loop(clock, clus
         for _ in range(200):
             writers.start_soon(leader.propose, b"costly")
     follower = next(name for name, driver in cluster.drivers.items() if driver is not leader)
-    await cluster.wait_until(lambda: all(len(history.data) == 200 for history in cluster.histories.values()))
+    await until(lambda: all(len(history.data) == 200 for history in cluster.histories.values()))
     await cluster.kill(follower)
     apply = History.apply
     monkeypatch.setattr(History, "apply", lambda *given: clock.jump(0.002) or apply(*given))
@@ -104,8 +105,8 @@ async def test_a_slow_command_holds_up_what_follows_it_and_nothing_else(
     assert {tuple(history.data) for history in cluster.histories.values()} == {(b"before",)}
     for history in cluster.histories.values():
         history.may_finish.set()
-    await cluster.wait_until(lambda: results == [2, 3])
-    await cluster.wait_until(lambda: all(len(history.data) == 3 for history in cluster.histories.values()))
+    await until(lambda: results == [2, 3])
+    await until(lambda: all(len(history.data) == 3 for history in cluster.histories.values()))
 
 
 async def test_a_snapshot_that_arrives_while_a_command_is_slow_takes_its_place(
@@ -121,15 +122,15 @@ async def test_a_snapshot_that_arrives_while_a_command_is_slow_takes_its_place(
         if name != slow:
             history.may_finish.set()
     await cluster.propose(b"slow")
-    await cluster.wait_until(lambda: cluster.drivers[slow].status.commit_index >= 4)
+    await until(lambda: cluster.drivers[slow].status.commit_index >= 4)
     cluster.cut_off = {slow}
     for number in range(30):
         await cluster.propose(b"%d" % number)
     cluster.cut_off = set()
-    await cluster.wait_until(lambda: cluster.histories[slow].restored_at > 0)
+    await until(lambda: cluster.histories[slow].restored_at > 0)
     cluster.histories[slow].may_finish.set()
     await cluster.propose(b"last")
-    await cluster.wait_until(lambda: cluster.histories[slow].data == cluster.histories[leader].data)
+    await until(lambda: cluster.histories[slow].data == cluster.histories[leader].data)
 
 
 async def test_many_concurrent_proposals_share_writes_and_messages(clock: MockClock, cluster: Cluster) -> None:
@@ -191,7 +192,7 @@ async def test_writes_go_on_when_the_leader_is_killed(clock: MockClock, cluster:
     await cluster.propose(b"after")
     assert trio.current_time() - started < 5.0
     await cluster.start(old)
-    await cluster.wait_until(lambda: cluster.histories[old].data == [b"before", b"after"])
+    await until(lambda: cluster.histories[old].data == [b"before", b"after"])
 
 
 async def test_proposal_on_a_leader_without_quorum_ends_as_unknown(clock: MockClock, cluster: Cluster) -> None:
@@ -207,7 +208,7 @@ async def test_proposal_on_a_leader_without_quorum_ends_as_unknown(clock: MockCl
     assert not driver.lease_valid()
     await cluster.propose(b"by the others")
     cluster.cut_off.clear()
-    await cluster.wait_until(lambda: cluster.histories[leader].data == [b"by the others"])
+    await until(lambda: cluster.histories[leader].data == [b"by the others"])
 
 
 async def test_waiting_for_followers_that_respond_but_never_store_times_out(
@@ -301,15 +302,15 @@ async def test_empty_server_joins_and_a_member_leaves(clock: MockClock, nursery:
         assert not (await cluster.start(node_id)).has_state()
         await driver.add_learner(node_id, "127.0.0.1:2")
         assert node_id not in driver.status.voters
-        await cluster.wait_until(lambda node_id=node_id: driver.status.peers[node_id].match_index > 0)
+        await until(lambda node_id=node_id: driver.status.peers[node_id].match_index > 0)
         await driver.promote(node_id)
     assert list(driver.status.voters) == ["a", "b", "c"]
     assert driver.status.learners == {}
-    await cluster.wait_until(lambda: cluster.histories["c"].data == [b"x"])
+    await until(lambda: cluster.histories["c"].data == [b"x"])
     await driver.remove_server("b")
     await cluster.kill("b")
     await driver.remove_server("a")
-    await cluster.wait_until(lambda: cluster.drivers["c"].lease_valid())
+    await until(lambda: cluster.drivers["c"].lease_valid())
     assert cluster.drivers["c"].status.voters == {"c": "127.0.0.1:2"}
     assert await cluster.drivers["c"].propose(b"y") == 2
 
@@ -341,13 +342,13 @@ async def test_a_follower_that_was_down_catches_up_by_snapshot(
     cluster.cut_off.add(away)
     for number in range(180):
         await cluster.drivers[leader].propose(b"%d" % number)
-    await cluster.wait_until(lambda: cluster.drivers[leader].status.first_log_index > 100)
+    await until(lambda: cluster.drivers[leader].status.first_log_index > 100)
     cluster.cut_off.clear()
-    await cluster.wait_until(lambda: len(cluster.histories[away].data) == 180)
+    await until(lambda: len(cluster.histories[away].data) == 180)
     assert cluster.histories[away].restored_at > 0
     assert cluster.histories[away].applied == cluster.histories[leader].applied
     await cluster.drivers[leader].propose(b"after")
-    await cluster.wait_until(lambda: cluster.histories[away].data[-1] == b"after")
+    await until(lambda: cluster.histories[away].data[-1] == b"after")
 
 
 async def test_restart_restores_the_snapshot_and_replays_the_rest(
@@ -357,7 +358,7 @@ async def test_restart_restores_the_snapshot_and_replays_the_rest(
     (await cluster.start("a")).bootstrap({"a": "127.0.0.1:1"})
     for number in range(130):
         await cluster.propose(b"%d" % number)
-    await cluster.wait_until(lambda: cluster.drivers["a"].status.last_snapshot_index >= 100)
+    await until(lambda: cluster.drivers["a"].status.last_snapshot_index >= 100)
     await cluster.kill("a")
     await cluster.start("a")
     assert cluster.histories["a"].restored_at >= 100

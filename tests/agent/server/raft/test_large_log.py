@@ -15,6 +15,7 @@ from mesh.raft.log import RaftLog
 from mesh.raft.messages import Configuration, Entry, EntryKind, HardState, Server, SnapshotMeta, encode_configuration
 from mesh.raft.ready import Compaction, Write
 from tests.agent.server.raft.driver_cluster import CONFIG, Cluster, three
+from tests.support.agents.clusters import until
 
 SMALL_CACHE = replace(CONFIG, trailing_bytes=2000, snapshot_bytes=5000)
 VALUES = [b"%04d" % number * 250 for number in range(40)]
@@ -35,7 +36,7 @@ async def cluster(clock: MockClock, nursery: trio.Nursery, tmp_path: Path) -> Cl
 
 async def test_a_follower_catches_up_from_the_disk_of_a_restarted_leader(cluster: Cluster) -> None:
     await cluster.propose(b"first")
-    await cluster.wait_until(lambda: all(one.data == [b"first"] for one in cluster.histories.values()))
+    await until(lambda: all(one.data == [b"first"] for one in cluster.histories.values()))
     await cluster.kill("c")
     for value in VALUES:
         await cluster.propose(value)
@@ -45,7 +46,7 @@ async def test_a_follower_catches_up_from_the_disk_of_a_restarted_leader(cluster
     assert cluster.drivers[await cluster.leader()].status.last_snapshot_index > 10
     await trio.sleep(2 * CONFIG.retransmit_s)  # the new leader's first probe is lost
     await cluster.start("c")
-    await cluster.wait_until(lambda: all(one.data == [b"first", *VALUES] for one in cluster.histories.values()))
+    await until(lambda: all(one.data == [b"first", *VALUES] for one in cluster.histories.values()))
     assert cluster.histories["c"].restored_at == 0
 
 
@@ -56,7 +57,7 @@ async def test_an_empty_server_gets_the_snapshot_although_the_log_is_complete(cl
     assert leader.status.first_log_index == 1
     await cluster.start("d")
     await leader.add_learner("d", "127.0.0.1:4")
-    await cluster.wait_until(lambda: cluster.histories["d"].data == VALUES)
+    await until(lambda: cluster.histories["d"].data == VALUES)
     assert cluster.histories["d"].restored_at > 0
 
 

@@ -19,7 +19,8 @@ from agent.system.net.spare_descriptors import AGENT_SPARES, hold_spares, with_s
 from mesh.ca import agents
 from mesh.errors import StorageFailed, Unreachable
 from mesh.raft.messages import Configuration, Server, SnapshotMeta
-from tests.agent.common.rpc.rpc_pair import running, until
+from tests.agent.common.rpc.rpc_pair import running
+from tests.support.agents.clusters import until
 from tests.support.host.descriptors import no_free_descriptors
 
 META = SnapshotMeta(1, 1, Configuration((Server("a", "a:1"),)))
