@@ -31,7 +31,12 @@ print(json.dumps([PROTOCOL, found]))
 
 @needs_history
 @pytest.mark.parametrize(
-    ("release", "level"), [("17cc1e85", LEVEL_0_3), ("2151a103", LEVEL_0_4), ("e7d0d2d4", LEVEL_0_5)]
+    ("release", "level"),
+    [
+        pytest.param("17cc1e85", LEVEL_0_3, marks=pytest.mark.slow),
+        pytest.param("2151a103", LEVEL_0_4, marks=pytest.mark.slow),
+        ("e7d0d2d4", LEVEL_0_5),
+    ],
 )
 def test_each_field_that_a_release_lacks_declares_a_later_level(release, level):
     """A new Struct is covered by the field that has it. For earlier releases, `mesh check` names the differences."""

@@ -6,14 +6,13 @@ import threading
 import time
 from pathlib import Path
 
-import pytest
-
 from mesh.model.formats import knows
+from tests.e2e.releases import each_release
 from tests.support.agents.meshed_cluster import TO_API, meshed
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import Load, back_off
-from tests.tools.record_release import FORMAT_LEVELS, RELEASES, ROOT, checkout
+from tests.tools.record_release import FORMAT_LEVELS, ROOT, checkout
 
 pytestmark = needs_history
 
@@ -76,7 +75,7 @@ def speaking(agent: AgentProcess) -> dict[str, str]:
     return {row["Node"]: row["Speaks"] for row in rows}
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@each_release
 def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_path: Path):
     settings = {"leave_on_terminate": False, "autopilot": {"server_stabilization_time": "1s"}}
     old = checkout(release)

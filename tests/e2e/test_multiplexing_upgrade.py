@@ -3,19 +3,18 @@
 import contextlib
 from pathlib import Path
 
-import pytest
-
 from agent.dataplane.control import Ack
 from mesh.proxy.sidecar_config import WorkerConfig
+from tests.e2e.releases import each_release
 from tests.support.agents.workers import WorkerProcess
 from tests.support.host.needs import needs_history
 from tests.support.sidecars.mesh_pair import Pair
-from tests.tools.record_release import RELEASES, checkout
+from tests.tools.record_release import checkout
 
 pytestmark = needs_history
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@each_release
 def test_concurrent_requests_pass_to_and_from_an_older_sidecar(tmp_path: Path, release: str) -> None:
     (tmp_path / "old").mkdir()
     with (

@@ -4,13 +4,12 @@ import json
 import shutil
 from pathlib import Path
 
-import pytest
-
 from mesh.model.formats import LEVEL, knows
+from tests.e2e.releases import each_release
 from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
 from tests.support.host.needs import needs_history
 from tests.tools.faults import OFTEN_COMPACTED
-from tests.tools.record_release import FORMAT_LEVELS, RELEASES, ROOT, checkout
+from tests.tools.record_release import FORMAT_LEVELS, ROOT, checkout
 
 pytestmark = needs_history
 
@@ -59,7 +58,7 @@ def votes(agent: AgentProcess, cluster: Cluster) -> bool:
     return node_id(agent) in [row["ID"] for row in rows if row["Voter"]]
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@each_release
 def test_a_cluster_is_upgraded_server_by_server(release: str, tmp_path: Path):
     released, current = checkout(release), ROOT
     settings = {**OFTEN_COMPACTED, "retry_interval": "1s", "autopilot": {"server_stabilization_time": "1s"}}

@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.agents.processes import is_alive, wait_until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 JOBS = """
 unset -f $(compgen -A function job_)
@@ -115,7 +117,6 @@ def test_invalid_arguments_run_nothing(ci, arguments, runs, message):
     assert message in ci.output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("runs", "status", "message"), [(1, 0, "passed 1 of 1"), (3, 1, "failed in run 2 of 3")])
 def test_deflake_repeats_a_test_under_load_until_it_fails(ci, runs, status, message):
     (ci.root / ".venv").symlink_to(sys.prefix)
