@@ -61,8 +61,7 @@ def _build_from_sources(folder: Path) -> None:
 def _install_release(machine: Machine, commit: str) -> None:
     """Install the deb that a release's own `_build_from_sources` builds."""
     folder = Path(f"/proc/{machine.init_pid}/root/opt/released")
-    for package in ("agent", "mesh"):
-        shutil.copytree(checkout(commit) / package, folder / package)
+    shutil.copytree(checkout(commit), folder, symlinks=True)
     with tempfile.TemporaryDirectory() as built:
         script = "from tests.packages import workload_hosts as it; it.SOURCES[it.ROOT] = '/opt/released'"
         run_in_release(commit, f"{script}; it._build_from_sources(it.Path({built!r}))")
