@@ -77,8 +77,10 @@ class Checkout:
                     visit(item, local)
             elif not isinstance(node, ast.AST):
                 words.append(repr(node))
-            elif getattr(node, "id", getattr(node, "attr", None)) in _OPAQUE:
+            elif _is_opaque(node):
                 raise _Opaque
+            elif isinstance(node, ast.Attribute) and (module := self._helper_module(path, node, local)):
+                use(self._resolve(module, node.attr))
             elif isinstance(node, ast.Name | ast.arg):
                 word = node.id if isinstance(node, ast.Name) else node.arg
                 words.append(f"name {word}" if word in local or word not in names else "global")
@@ -100,6 +102,17 @@ class Checkout:
         if name != _ALWAYS and names[_ALWAYS]:
             used.append((path, _ALWAYS))
         return hashlib.sha256(repr(words).encode()).hexdigest(), used
+
+    def _helper_module(self, path: Path, node: ast.Attribute, local: set[str]) -> Path | None:
+        """Return the file of `helpers` if the node reads `helpers.name`, after `from package import helpers`."""
+        if not (isinstance(node.value, ast.Name) and isinstance(node.ctx, ast.Load)) or node.value.id in local:
+            return None
+        match self._statements(path).get(node.value.id):
+            case [ast.ImportFrom(module=str(package), names=names)] if package.startswith("tests."):
+                module = next(one.name for one in names if _bound_name(one) == node.value.id)
+                file = self._root.joinpath(*package.split("."), f"{module}.py")
+                return file if file.exists() else None
+        return None
 
     def _resolve(self, path: Path, name: str) -> str | Reference:
         """Follow imports to the definition of a helper, or to the identity of anything else."""
@@ -138,6 +151,13 @@ def _identity(module: str, name: str) -> str:
 
 
 _KEPT: list[object] = []  # keeps each `id` unique
+
+
+def _is_opaque(node: ast.AST) -> bool:
+    match node:
+        case ast.Attribute(value=ast.Call(func=ast.Name(id="type")), attr="__name__"):
+            return False  # a fingerprint has the names of classes
+    return getattr(node, "id", getattr(node, "attr", None)) in _OPAQUE
 
 
 def _bound_name(alias: ast.alias) -> str:

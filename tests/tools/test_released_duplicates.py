@@ -7,6 +7,7 @@ from tests.tools.released_duplicates import Checkout, duplicates
 TEST, HELPER, CONFTEST = "tests/mesh/test_a.py", "tests/support/helper.py", "tests/mesh/conftest.py"
 FILES = {
     "pyproject.toml": "[tool.pytest.ini_options]",
+    "tests/conftest.py": "",
     HELPER: "LIMIT = 3\ndef build(size):\n    return min(size, LIMIT)\ndef unused():\n    return 1",
     CONFTEST: "import pytest\n@pytest.fixture\ndef shared():\n    return 4",
     TEST: """
@@ -75,3 +76,23 @@ def test_a_corrected_test_always_runs_and_replaces_no_other(tmp_path, listed_in)
     seen = set()
     for name in ("new", "old"):
         assert duplicates(checkout(tmp_path / name), seen, [f"{TEST}::test_size[5]"] * (name == listed_in)) == []
+
+
+@pytest.mark.parametrize(
+    ("use", "changed", "is_same"),
+    [
+        ("values.USED", "OTHER", True),
+        ("values.USED", "USED", False),
+        ("vars(values)", "OTHER", False),
+        ("type(values.USED).__name__", "OTHER", True),
+        ("values.USED.__name__", "OTHER", False),
+    ],
+)
+def test_a_module_of_helpers_counts_with_the_names_that_a_test_reads(tmp_path, use, changed, is_same):
+    seen = set()
+    for name in ("new", "old"):
+        tests = checkout(tmp_path / name)
+        (tmp_path / name / TEST).write_text(f"from tests.mesh import values\ndef test_it():\n    assert {use}")
+        (tmp_path / name / "tests/mesh/values.py").write_text(f"USED = 1\nOTHER = 1\n{changed} = {name!r}")
+        found = duplicates(tests, seen)
+    assert found == [TEST] * is_same
