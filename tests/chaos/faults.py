@@ -269,8 +269,6 @@ def join(scene: Scene, server: Agent) -> Iterator[None]:
     cluster, name = scene.cluster, f"new{scene.joined}"
     agent = Agent(name, cluster.spare, cluster, cluster.sources if scene.joined % 2 else scene.sources)
     command = server.insist_on("join-token", "create", "-command", "-node", name)
-    if scene.joined % 2:  # `mesh join` of 0.4.0 gives up at a server that has no leader
-        command = command.replace("@", f"@{server.rpc_address},", 1)
     agent.join(command)
     port = scene.workload.deploy(agent)
     wait_until(lambda: fetch(cluster.clients[0], API_PORT) == (200, str(port)), why=lambda: f"{name} gets no calls")
