@@ -454,6 +454,7 @@ class Agent:
             is_rejected=cluster.is_rejected,
         )
         cluster.subscribe(host.handle_event)
+        cluster.settle = host.propagation.settle
         cluster.tokens.changes.add(host.sidecars.tokens_changed)
         cluster.tokens.changes.add(host.gateways.tokens_changed)
         return host

@@ -29,6 +29,7 @@ from agent.cluster.gossip.servers import (
 from agent.cluster.gossip.wan import WanPool
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.coordinates import CoordinateSender
+from agent.cluster.state.follow import CurrentIndex, Settle
 from agent.cluster.state.guard import AuthorizerLookup, Guard
 from agent.cluster.state.open_requests import OpenRequests
 from agent.cluster.state.overload import OverloadProtection
@@ -50,9 +51,14 @@ from mesh.gossip.events import GossipEvent, MemberFailed
 from mesh.gossip.members import Member
 from mesh.model.agent_tls import AgentTrust
 from mesh.state.store import Store
+from mesh.subscriptions.messages import Report
 
 GOSSIP_LEAVE_DEADLINE_S = 4.0
 JOIN_ERROR_CHARS_MAX = 1000  # the error has a part for each address, and an agent may try hundreds
+
+
+async def _without_proxies(_current_index: CurrentIndex) -> Report:
+    return Report()
 
 
 class Cluster:
@@ -73,6 +79,7 @@ class Cluster:
         self, config: AgentConfig, runtime: Runtime, metrics: Metrics, *, node_id: str, gossip: GossipConfig
     ) -> None:
         self.node_id = node_id
+        self.settle: Settle = _without_proxies
         self.is_replica = config.read_replica
         self.servers = ServerList(config.datacenter, runtime.random_source("servers"))
         self._config = config

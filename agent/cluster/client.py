@@ -68,8 +68,10 @@ class ClientCluster(Cluster):
             metrics,
             node_id=node_id,
             member_count=self.size,
+            node=config.node_name,
+            settle=lambda: self.settle(self._views.index_of),
         )
-        self._views = Views(
+        self._views: Views = Views(
             subscriptions, runtime.random_source("views"), metrics, hold_s=config.performance.rpc_hold_timeout_s
         )
         self.backend = ClientBackend(

@@ -15,7 +15,7 @@ from agent.common.telemetry.metrics import Reading
 from agent.common.telemetry.open_files import OpenFiles, open_files
 from agent.host.host import Host
 from mesh.ca.key_pairs import validities_s
-from mesh.proxy.sync_status import SYNCED
+from mesh.proxy.sync_status import HEALTHY
 
 PARSED_MAX: Final = 4096
 
@@ -80,5 +80,5 @@ class HostGauges:
 
     def _stale_proxies(self) -> Iterator[Reading]:
         for proxy in self._host.proxies.reports():
-            if proxy.state != SYNCED:
+            if proxy.state not in HEALTHY:
                 yield {"proxy": proxy.proxy_id, "state": proxy.state}, round(proxy.age_s or 0.0)

@@ -26,6 +26,7 @@ from agent.host.checks.runner import CheckRunner
 from agent.host.gateways import GatewayHost, GatewayManager
 from agent.host.gateways.tokens import GatewayTokens
 from agent.host.gateways.user_api import UserApiServers
+from agent.host.propagation import HostPropagation
 from agent.host.proxy_monitor import ProxyMonitor
 from agent.host.services.local_state import LocalState, Source
 from agent.host.services.owners import ProxyOwners
@@ -137,6 +138,7 @@ class Host:
         self._runtime = runtime
         self._servers = servers
         self.node = node
+        self.propagation: HostPropagation = HostPropagation(self, backend)
         self.data_dir = data_dir = Path(config.data_dir) if config.data_dir else None
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
         self.state = LocalState(
@@ -210,7 +212,9 @@ class Host:
     @cached_property
     def workloads(self) -> Workloads:
         """The containers and units among this host's services."""
-        return Workloads(self.state, self.checks, self.sidecars, self.views, self.written)
+        return Workloads(
+            self.state, self.checks, self.sidecars, self.views, self.written, self.propagation.wait_for_callers
+        )
 
     def _make_edges(self, polls: EdgePolls, cluster_size: Callable[[], int]) -> EdgeReporter:
         return EdgeReporter(
@@ -262,6 +266,7 @@ class Host:
             external=self.external,
             rule_index=self._rule_index,
             servers=self._servers,
+            wait_for_callers=self.propagation.wait_for_callers,
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)
@@ -285,6 +290,7 @@ class Host:
             rng=self._runtime.random_source("gateways"),
             acls_enforced=acls_enforced,
             servers=servers,
+            wait_for_callers=self.propagation.wait_for_callers,
             external=self.external,
         )
         return GatewayManager(shared, backend, scoped=not self._config.server, rule_index=self._rule_index)
@@ -441,17 +447,18 @@ class Host:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run all components until cancelled."""
         self.supervisor.tell_unknown_keys(self.key_sets.hurry)
+        tracked = self.propagation.feeding_proxies
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_running, "leaves", self.leaves.run)
-            nursery.start_soon(self._keep_running, "certificates", self.credentials.run)
+            nursery.start_soon(self._keep_running, "leaves", tracked(self.leaves.run))
+            nursery.start_soon(self._keep_running, "certificates", tracked(self.credentials.run))
             nursery.start_soon(self._keep_running, "checks", self.checks.run)
             nursery.start_soon(self._run_synchronizer)
             nursery.start_soon(self._keep_running, "local files", self.state.store_deferred)
             nursery.start_soon(self._keep_running, "proxy owners", self.owners.run)
             nursery.start_soon(self._keep_running, "worker supervisor", self.supervisor.run)
-            nursery.start_soon(self._keep_running, "default intention policy", self.intention_default.run)
-            nursery.start_soon(self._keep_running, "sidecars", self.sidecars.run)
-            nursery.start_soon(self._keep_running, "gateways", self.gateways.run)
+            nursery.start_soon(self._keep_running, "default intention policy", tracked(self.intention_default.run))
+            nursery.start_soon(self._keep_running, "sidecars", tracked(self.sidecars.run))
+            nursery.start_soon(self._keep_running, "gateways", tracked(self.gateways.run))
             nursery.start_soon(self._keep_running, "gateway tokens", self.gateway_tokens.run)
             nursery.start_soon(self._keep_running, "proxy monitor", self.proxies.run)
             nursery.start_soon(self._keep_running, "JWKS fetcher", self.key_sets.run)

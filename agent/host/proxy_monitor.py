@@ -13,7 +13,7 @@ from mesh.errors import MeshError
 from mesh.model.catalog import Service
 from mesh.model.check import ENVOY_DENIED_NAME, CheckDefinition
 from mesh.names import fold
-from mesh.proxy.sync_status import SYNCED, ProxySync, SyncState, service_of
+from mesh.proxy.sync_status import HEALTHY, ProxySync, SyncState, service_of
 
 _LOG = logging.getLogger("mesh.sidecars")
 
@@ -40,7 +40,9 @@ class ProxyMonitor:
     def reports(self) -> tuple[ProxySync, ...]:
         """Return the state of every proxy that this agent configures."""
         found = tuple(filter(None, (self._report(one) for one in self._state.services() if one.kind)))
-        self._behind_since = {one.proxy_id: self._behind_since[one.proxy_id] for one in found if one.state != SYNCED}
+        self._behind_since = {
+            one.proxy_id: self._behind_since[one.proxy_id] for one in found if one.state not in HEALTHY
+        }
         return found
 
     def _report(self, proxy: Service) -> ProxySync | None:
@@ -49,9 +51,9 @@ class ProxyMonitor:
         state = self._external.sync_state(proxy_id) if is_external else self._in_workers(proxy)
         if state is None:
             return None
-        if state == SYNCED:
+        if state in HEALTHY:
             self._behind_since.pop(proxy_id, None)
-        age_s = 0.0 if state == SYNCED else now - self._behind_since.setdefault(proxy_id, now)
+        age_s = 0.0 if state in HEALTHY else now - self._behind_since.setdefault(proxy_id, now)
         versions = self._external.status(proxy_id).envoy_versions
         return ProxySync(proxy_id, service_of(proxy), proxy.kind, state, age_s, is_external, versions)
 

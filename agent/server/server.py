@@ -94,6 +94,7 @@ from agent.server.links import LinkServer
 from agent.server.peering.context import Context
 from agent.server.peering.manager import PeeringManager
 from agent.server.peering.port import PeeringPort
+from agent.server.propagation import PropagationWaits
 from agent.server.proxy_status import ProxyStatuses
 from agent.server.publishing import make_subscription_server
 from agent.server.raft.driver import RaftDriver
@@ -527,6 +528,7 @@ class ServerCluster(Cluster):
         response(LoginStateCall, LoginState(self.store, self.backend.apply, self.runtime.unix_time_s).answer)
         response(ArchiveCall, archives.answer, has=lambda call: call.archive_id in archives)
         self._proxy_statuses = ProxyStatuses(self, self._metrics)
+        self._propagation = PropagationWaits(self, config.node_name, self._pool)
         response(DiagnosticsCall, Diagnostics(self.node_id, self.servers, self._pool, own, streams).answer)
         response(OperatorCall, lambda call: self.voters.operate(call.action))
         response(BootstrapCall, self._bootstrapper.answer)
@@ -690,6 +692,7 @@ class ServerCluster(Cluster):
                 nursery.start_soon(self._auditor.run)
                 nursery.start_soon(self._backups.run)
                 nursery.start_soon(self._proxy_statuses.run)
+                nursery.start_soon(self._propagation.run)
                 nursery.start_soon(self._remote_clusters.run)
                 nursery.start_soon(self.peering.port.run)
                 nursery.start_soon(self._journal.run, self.backend)

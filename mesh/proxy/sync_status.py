@@ -11,10 +11,11 @@ from mesh.model.catalog import Service
 from mesh.model.owners import registered_owner
 from mesh.proxy.sidecar_config import SidecarConfig
 
-SyncState = Literal["synced", "pending", "rejected", "disconnected", "denied"]
+SyncState = Literal["synced", "syncing", "pending", "rejected", "disconnected", "denied"]
 """The state of a proxy relative to its own agent."""
 
 SYNCED: Final = "synced"
+HEALTHY: Final = (SYNCED, "syncing")  # a busy host nearly always has a push in flight
 STALE: Final = "stale"  # the agent is alive, but gets no updates
 AGENT_DOWN: Final = "agent down"
 UNKNOWN: Final = "unknown"  # the agent gets updates or cannot be tracked, and did not report its proxies
@@ -66,14 +67,14 @@ def with_agent(proxy: ProxySync, agent_state: str, agent_age_s: float | None) ->
     `agent_state` is STALE, AGENT_DOWN, or "" for an agent without a known fault.
     """
     ages = [age_s for age_s in (proxy.age_s, agent_age_s) if age_s is not None]
-    state = agent_state if agent_state and proxy.state in (SYNCED, UNKNOWN) else proxy.state
+    state = agent_state if agent_state and proxy.state in (*HEALTHY, UNKNOWN) else proxy.state
     return replace(proxy, state=state, age_s=max(ages, default=None))
 
 
 def with_roots(
     proxy: ProxySync, served: SidecarConfig | None, roots: Iterable[CaRoot], signers: Mapping[str, str]
 ) -> ProxySync:
-    """Add the roots of the configuration that a proxy serves, since it counts as synced while it loads another.
+    """Add the roots of the configuration that a proxy serves, since it counts as healthy while it loads another.
 
     `signers` has the ID of the root that signed each of the agent's current leaf certificates, by their PEM.
     """
@@ -103,7 +104,7 @@ def proxies_lacking_root(nodes: Iterable[NodeProxies], root_id: str, *, signing:
     """Return, by node, why a proxy may not trust a CA root yet or, with `signing`, may have a leaf from another."""
 
     def reason(proxy: ProxySync) -> str:
-        if proxy.state != SYNCED:
+        if proxy.state not in HEALTHY:
             return f"the state of {proxy.proxy_id} is {proxy.state!r}; see `mesh proxy-status`"
         if not proxy.trusted_roots:
             return "its agent does not report its certificates; upgrade it"

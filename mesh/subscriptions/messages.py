@@ -44,12 +44,36 @@ class Subscribe(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes = b""
 
 
+class ProxyFault(msgspec.Struct, frozen=True, kw_only=True):
+    """A proxy that does not serve its current configuration. `reason` reveals nothing of that configuration."""
+
+    proxy_id: str
+    service: str
+    reason: str
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An agent's report that its proxies have processed all updates before `mark`. With 0, the agent has given up.
+
+    `has_other_sources` is true if the proxies also depend on queries that are not subscribed to.
+    """
+
+    mark: int = 0
+    faults: tuple[ProxyFault, ...] = ()
+    has_other_sources: bool = False
+
+
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """A change to the subscriptions of a stream. `unsubscribe` holds topic IDs, and is applied first."""
+    """A change to the subscriptions of a stream. `unsubscribe` holds topic IDs, and is applied first.
+
+    `node` names an agent whose certificate does not. Servers before 0.6.0 ignore it, and never ask for a `report`.
+    """
 
     number: int
     subscribe: tuple[Subscribe, ...] = ()
     unsubscribe: tuple[bytes, ...] = ()
+    node: str = ""
+    report: Report | None = None
 
 
 class Delta(msgspec.Struct, frozen=True, array_like=True):
@@ -89,13 +113,15 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     """Encoded `Update` and `Rejection` events, with the state of the stream. Without events, it is a heartbeat.
 
     `acknowledged` is the number of the last request that is complete. `age_s` is the time since the server was last
-    known to have all committed writes, and `is_current` is false once that exceeds the bound on staleness.
+    known to have all committed writes, and `is_current` is false once that exceeds the bound on staleness. A
+    `mark` asks the agent for a `Report`.
     """
 
     acknowledged: int
     is_current: bool
     age_s: float
     events: tuple[msgspec.Raw, ...] = ()
+    mark: int = 0
 
 
 TOPICS: Final[Codec[Topic]] = Codec(Topic)

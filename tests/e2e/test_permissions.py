@@ -40,6 +40,8 @@ def expected(method: str, pattern: str, resource: str, level: str) -> bool:
     """Whether somebody who has only that right, on every name, passes."""
     permission = PERMISSIONS[method, pattern]
     has = {resource, *STANDS_FOR.get(resource, ())}
+    if pattern == "/v1/mesh/propagation":  # any write that can change traffic
+        return level == "write" and bool(has & {"service", "intention", "node", "mesh", "peering", "acl"})
     if has & EITHER.get((method, pattern), set()):
         return True
     return all(need.resource in has and (level == "write" or need.access != "write") for need in permission.needs)

@@ -7,6 +7,7 @@ import ssl
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -34,6 +35,8 @@ _RESPONSE_TIMEOUT_S = 60.0
 _DATE_ERRORS = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 
 LOCAL_ADDRESS = API_FLAGS["http-addr"].default  # of the installed agent, the only one that gets the stored token
+
+FIRST_CLIENT = "mesh.client"  # in click's `meta`: the first result of `connect`
 
 _TOKEN_HINT = ".\nPass an ACL token with the required permissions in -token, -token-file or MESH_HTTP_TOKEN."
 _LOGIN_HINT = (
@@ -171,6 +174,15 @@ class Api:
     def use_token(self, secret: str) -> None:
         """Send this ACL token with all further requests."""
         self._http.headers[TOKEN_HEADER] = secret
+
+    @contextmanager
+    def timeout(self, timeout_s: float) -> Iterator[None]:
+        """Give the requests of a block another timeout."""
+        former, self._http.timeout = self._http.timeout, httpx.Timeout(timeout_s, connect=_CONNECT_TIMEOUT_S)
+        try:
+            yield
+        finally:
+            self._http.timeout = former
 
     def get(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request and return the decoded JSON response."""
@@ -395,7 +407,9 @@ def _reason(error: Exception) -> str:
 def connect(*, failure_status: int = 1, answer_timeout_s: float = _RESPONSE_TIMEOUT_S) -> Api:
     """Create a client for the agent that the current command's flags and the environment specify."""
     address = agent_address()
-    return Api(http_client(address, answer_timeout_s), address, default_params(), failure_status=failure_status)
+    api = Api(http_client(address, answer_timeout_s), address, default_params(), failure_status=failure_status)
+    click.get_current_context().meta.setdefault(FIRST_CLIENT, api)
+    return api
 
 
 def unverified_gateway(address: str) -> Api:

@@ -1,10 +1,13 @@
 """`mesh maint`."""
 
+from functools import partial
+
 import click
 
 from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, printable
+from agent.cli.common.propagation import waits_for_proxies
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX
 
 
@@ -18,6 +21,7 @@ from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX
 )
 @api_flags
 @format_flag
+@partial(waits_for_proxies, only_with=("enable", "disable"))
 def maint(
     *, enable: bool, drain: bool, disable: bool, reason: str, service_id: str, output_format: str, **_: object
 ) -> None:

@@ -9,6 +9,7 @@ import click
 from agent.cli.common.client import Api, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoGroup, Pair, api_flags
 from agent.cli.common.known_services import warn_unknown
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.exports import export, exported_services, imported_services
 from agent.system.net.addresses import split_address
 
@@ -54,6 +55,7 @@ def _definitions(api: Api, file: str) -> list[dict[str, Json]]:
     help="A stored WorkloadGroup, from which to register an instance with a sidecar. Other flags override its values.",
 )
 @api_flags
+@waits_for_proxies
 def register(
     *,
     files: tuple[str, ...],
@@ -143,6 +145,7 @@ def _field(definition: dict[str, Json], name: str) -> str:
 @click.argument("files", nargs=-1, metavar="[FILE]...")
 @click.option("-id", "service_id", help="The ID of the service to deregister. Use it instead of FILE.")
 @api_flags
+@waits_for_proxies
 def deregister(*, files: tuple[str, ...], service_id: str | None, **_: object) -> None:
     """Deregister the services in each FILE, or the one with -id."""
     api = connect()

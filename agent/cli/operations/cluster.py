@@ -7,6 +7,7 @@ import click
 from agent.cli.common.client import CallFailed, Json, connect, print_warnings, segment
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.security.agent_tls import warn_if_unprotected
 from mesh.errors import MeshError
 
@@ -92,6 +93,7 @@ def leave(**_: object) -> None:
     help="Reload the local agent with this process ID, without the API. Needs root or the agent's user, and no token.",
 )
 @api_flags
+@waits_for_proxies
 def reload(pid: int | None = None, **_: object) -> None:
     """Reload the agent's configuration, and print the changed keys that need a restart."""
     if pid is None:

@@ -12,6 +12,7 @@ import click
 from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import GoCommand, GoGroup, api_flags, format_flag, json_only_flag
 from agent.cli.common.output import print_json, print_table
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.security.agent_tls import ACL_MODE, acl_summary
 
 if TYPE_CHECKING:
@@ -86,6 +87,7 @@ def _filename_parts(api: Api, wanted: Collection[str]) -> Iterator[str]:
 @snapshot.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @api_flags
+@waits_for_proxies
 def restore(*, file: Path, **_: object) -> None:
     """Replace the cluster's entire state with the snapshot in FILE. The snapshot is verified first."""
     api = connect()

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from agent.cli.common.client import Api, CallFailed, ErrorResponse, connect, segment
 from agent.cli.common.flags import Duration, FreeCommand, format_flag, namespaced_api_flags
 from agent.cli.common.output import printable
+from agent.cli.common.propagation import wait_for_proxies, waits_for_proxies
 from agent.cli.common.signals import end_by_signals
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from mesh.model.canary import CanarySpec, Rollout, RolloutState, RolloutStep
@@ -164,6 +165,7 @@ class _Failed(Exception):
 )
 @namespaced_api_flags("The service's namespace. [default: default]")
 @format_flag
+@waits_for_proxies
 def canary(
     *,
     service: str,
@@ -442,6 +444,7 @@ class _Rollout:
         Raise _Failed if the new version exceeds a limit, or if ten intervals bring no evidence.
         """
         analysis, new = self._analysis, self._canary.spec.new
+        wait_for_proxies(self._api)
         began, evaluated_s = time.monotonic(), self._interval_s
         analysis.begin_step(self._percent, began)
         while True:

@@ -9,6 +9,7 @@ from agent.cli.common.flags import GoGroup, api_flags, format_flag, json_only_fl
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_json
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.common.value_file import read_document
 from agent.common.config.documents import Origin
 from agent.common.config.values import RawDefinition
@@ -54,6 +55,7 @@ _cas = click.option(
     help="The ModifyIndex that -cas expects. With 0, the entry must not exist yet.",
 )
 @api_flags
+@waits_for_proxies
 def write(*, file: str, cas: bool, modify_index: int, **_: object) -> None:
     """Write the config entry in FILE (HCL, JSON, YAML or TOML; `-` is standard input)."""
     api = connect()
@@ -114,6 +116,7 @@ def list_(*, kind: str, expression: str, output_format: str, **_: object) -> Non
 @_cas
 @click.option("-modify-index", type=click.IntRange(min=1), help="The ModifyIndex that -cas expects.")
 @api_flags
+@waits_for_proxies
 def delete(*, kind: str, name: str, filename: str, cas: bool, modify_index: int | None, **_: object) -> None:
     """Delete a config entry."""
     if bool(filename) == bool(kind or name) or bool(kind) != bool(name):

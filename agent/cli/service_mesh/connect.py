@@ -9,6 +9,7 @@ from agent.cli.common.client import Api, Json, segment
 from agent.cli.common.flags import GoGroup, api_flags, json_only_flag
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_json
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.common.value_file import read_value
 from agent.cli.forwarding.commands import proxy
 from agent.cli.local.redirect_traffic import redirect_traffic
@@ -75,6 +76,7 @@ def set_config(*, config_file: str, force_without_cross_signing: bool, **_: obje
 @click.option("-protocol", default="tcp", show_default=True, help="The protocol of the gateway's listener.")
 @click.option("-host", "hosts", multiple=True, help="A host name to route to the service. May be repeated.")
 @api_flags
+@waits_for_proxies
 def expose(*, gateway: str, service: str, port: int, protocol: str, hosts: tuple[str, ...], **_: object) -> None:
     """Add a service to an ingress-gateway config entry, and create an intention that allows the gateway to call it.
 

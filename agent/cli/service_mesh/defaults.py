@@ -1,6 +1,7 @@
 """`mesh defaults`: the defaults of this cluster, and the move to those of a new cluster."""
 
 import json
+from functools import partial
 from typing import Any, cast
 
 import click
@@ -9,6 +10,7 @@ from agent.cli.common.client import Api, ErrorResponse, Json, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_json, print_table, printable
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.resources import VALIDATION_S_MAX, print_changes
 from agent.common.definitions.resources import read_resources
 from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS
@@ -21,6 +23,7 @@ _KIND, _NAME = CLUSTER_DEFAULTS
 @click.option("-update", is_flag=True, help="Move the cluster to the defaults of a new cluster.")
 @api_flags
 @format_flag
+@partial(waits_for_proxies, only_with=("update",))
 def defaults(*, update: bool, output_format: str, **_: object) -> None:
     """Show the cluster's defaults, and preview the move to those of a new cluster.
 

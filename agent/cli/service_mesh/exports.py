@@ -5,6 +5,7 @@ import click
 from agent.cli.common.client import Json, connect
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
+from agent.cli.common.propagation import waits_for_proxies
 
 _ENTRY = "/v1/config/exported-services/default"
 
@@ -13,6 +14,7 @@ _ENTRY = "/v1/config/exported-services/default"
 @click.option("-name", required=True, help="The service to export.")
 @click.option("-consumer-peers", required=True, metavar="PEER,...", help="The cluster peers that may call the service.")
 @api_flags
+@waits_for_proxies
 def export(*, name: str, consumer_peers: str, **_: object) -> None:
     """Export a service to cluster peers, by updating the config entry exported-services/default."""
     peers = consumer_peers.split(",")

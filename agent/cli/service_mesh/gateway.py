@@ -11,6 +11,7 @@ from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, Pair, namespaced_api_flags
 from agent.cli.common.gateway_trust import active_fingerprint
 from agent.cli.common.output import printable
+from agent.cli.common.propagation import waits_for_proxies
 from agent.system.net.addresses import join_address, split_address
 from mesh.gateways.default_labels import default_labels
 from mesh.gateways.reports import CERTIFICATE, CHALLENGES, CHECK_NAME, LISTENING, NO_LISTENERS, STARTING
@@ -127,6 +128,7 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
 )
 @click.option("-stop", is_flag=True, help="Deregister the gateway. Its open connections are drained.")
 @namespaced_api_flags("The gateway's namespace. [default: istio-system for Istio's two default names, else default]")
+@waits_for_proxies
 def gateway(
     *,
     name: str,

@@ -12,6 +12,7 @@ from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.not_seen import not_seen
 from agent.cli.common.output import print_columns, print_json, print_table
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.common.value_file import read_document, read_value
 from agent.cli.service_mesh.dry_run_view import DEFAULT_SINCE, changed_edges, print_report
 from mesh.errors import Code, format_count
@@ -66,6 +67,7 @@ def _action(rule: dict[str, Json]) -> str:
 @click.option("-meta", type=Pair(), multiple=True, help="Metadata to store with the intention. May be repeated.")
 @click.option("-file", "from_files", is_flag=True, help="Treat the arguments as JSON files with one intention each.")
 @api_flags
+@waits_for_proxies
 def create(
     *,
     arguments: tuple[str, ...],
@@ -155,6 +157,7 @@ def _identify_intention(names: tuple[str, ...]) -> str:
 @intention.command()
 @_pair
 @api_flags
+@waits_for_proxies
 def delete(*, names: tuple[str, ...], **_: object) -> None:
     """Delete an intention, given its SOURCE and DESTINATION or its ID."""
     shown, api = _identify_intention(names), connect()

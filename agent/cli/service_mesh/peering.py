@@ -8,6 +8,7 @@ import click
 from agent.cli.common.client import Json, connect, segment
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.output import print_columns, print_json, print_table, printable
+from agent.cli.common.propagation import waits_for_proxies
 
 _name_flag = click.option("-name", required=True, help="This cluster's name for the peer.")
 _meta_flag = click.option("-meta", type=Pair(), multiple=True, help="Metadata of the peering. May be repeated.")
@@ -108,6 +109,7 @@ def read(*, name: str, output_format: str, **_: object) -> None:
 @peering.command(cls=GoCommand)
 @_name_flag
 @api_flags
+@waits_for_proxies
 def delete(*, name: str, **_: object) -> None:
     """Delete a peering. The peer's services and its access to this cluster end immediately."""
     connect().delete(f"/v1/peering/{segment(name)}")

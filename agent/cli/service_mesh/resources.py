@@ -16,6 +16,7 @@ from agent.cli.common.folder_id import ID_FILE, folder_id, new_folder_id
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_json, print_table, printable
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.local.services import id_of
 from agent.cli.service_mesh.applied_files import read_applied
 from agent.cli.service_mesh.applied_services import Definition, apply_services, delete_services, unregistered
@@ -94,6 +95,7 @@ _flags_for_files = namespaced_api_flags(
 @click.option("-dry-run", is_flag=True, help="Show the result without changing anything.")
 @click.option("-strict", is_flag=True, help="Exit with status 1 if a route cannot be served, after applying it.")
 @_flags_for_files
+@waits_for_proxies
 def apply(
     *,
     files: tuple[str, ...],
@@ -330,6 +332,7 @@ def _changed_lines(api: Api, reading: Reading) -> Iterator[tuple[str, list[Json]
 @click.option("-dry-run", is_flag=True, help="Show the result without changing anything.")
 @click.option("-owner", default="", help="Delete everything of an owner that is gone, such as kubernetes/NAME.")
 @_flags_for_files
+@waits_for_proxies
 def delete(
     *,
     words: tuple[str, ...],

@@ -7,6 +7,7 @@ import click
 
 from agent.cli.common.client import connect
 from agent.cli.common.flags import FreeCommand, GoGroup, namespaced_api_flags
+from agent.cli.common.propagation import waits_for_proxies
 from agent.common.definitions.resources import read_resources
 from mesh.resources.secret_manifests import TLS_TYPE
 
@@ -29,6 +30,7 @@ def secret() -> None:
 @click.option("-key", type=_FILE, required=True, help="The private key, in PEM and without a passphrase.")
 @click.option("-cacert", "ca", type=_FILE, help="CA certificates that verify the peer, in PEM.")
 @namespaced_api_flags("The Secret's namespace. [default: default]")
+@waits_for_proxies
 def tls(*, name: str, chain: Path, key: Path, ca: Path | None, of_namespace: str, **_: object) -> None:
     """Store a certificate and its key as the Secret NAME, or replace that Secret.
 

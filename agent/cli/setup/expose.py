@@ -13,6 +13,7 @@ from cryptography import x509
 
 from agent.cli.common.client import Api, Json
 from agent.cli.common.flags import FreeCommand, Pair, api_flags
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.gateway import port_map_flag
 from agent.cli.setup import callees, contents, host_checks, intentions, local_agent, owners, published_ui
 from agent.cli.setup.changes import Changes, dry_run_flag, transaction
@@ -82,6 +83,7 @@ def _paths(context: click.Context, parameter: click.Parameter, given: tuple[tupl
 @click.option("-remove", is_flag=True, help="Stop publishing SERVICE at -host. The gateway keeps running.")
 @dry_run_flag
 @api_flags
+@waits_for_proxies
 def expose(
     *,
     name: str,

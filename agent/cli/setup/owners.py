@@ -10,6 +10,7 @@ import click
 from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.setup.changes import Changes, transaction
 from mesh.errors import Refused
 from mesh.model.remotes import SIDECAR_SUFFIX
@@ -70,6 +71,7 @@ def _by_node(_context: click.Context, _parameter: click.Parameter, given: tuple[
 @click.argument("names", nargs=-1, callback=_by_node, metavar="NAME=HOST[,HOST]...")
 @click.option("-running", is_flag=True, help="Grant every host the names that it runs now.")
 @api_flags
+@waits_for_proxies
 def grant(*, names: dict[str, list[Json]], running: bool, **_: object) -> None:
     """Let hosts run a service or a gateway, or publish a host name. Run it on a server.
 
@@ -89,6 +91,7 @@ def grant(*, names: dict[str, list[Json]], running: bool, **_: object) -> None:
 @click.command(cls=FreeCommand)
 @click.argument("names", nargs=-1, required=True, callback=_by_node, metavar="NAME=HOST[,HOST]...")
 @api_flags
+@waits_for_proxies
 def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
     """Take names from hosts, with their instances and ACL tokens there. Run it on a server.
 

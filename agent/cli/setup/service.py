@@ -14,6 +14,7 @@ import click
 from agent.cli.common.client import Api, connect, segment
 from agent.cli.common.flags import FreeCommand, GoCommand, GoGroup, Pair, api_flags
 from agent.cli.common.installation import CONFIG_DIR
+from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.setup import callees, contents, host_checks, intentions, local_agent, owners, units
 from agent.cli.setup.changes import HIDDEN, Changes, dry_run_flag, transaction
 from agent.common.config.documents import read_file
@@ -107,6 +108,7 @@ def service() -> None:
 @click.option("-yes", is_flag=True, help="Do not ask about the intentions for -calls, or about unknown services.")
 @dry_run_flag
 @api_flags
+@waits_for_proxies
 def add(
     *,
     name: str,
@@ -245,6 +247,7 @@ def create_token(*, name: str, callers: list[str], **_: object) -> None:
 @click.option("-unit", default="", help="Remove only this one of its units.")
 @dry_run_flag
 @api_flags
+@waits_for_proxies
 def remove(*, name: str, dry_run: bool, service_id: str = "", unit: str = "", **_: object) -> None:
     """Remove the service NAME from this host, with its sidecar and ACL token.
 

@@ -194,6 +194,11 @@ class LeafManager:
         entry = self._entries.get(LeafKey(service, declaration))
         return entry.refusal if entry is not None else None
 
+    @property
+    def is_loading(self) -> bool:
+        """True while a certificate that `hold` has requested is neither issued nor denied."""
+        return any(one.holders and one.leaf is None and one.refusal is None for one in self._entries.values())
+
     def namespace_problem(self, service: str, declaration: Declaration | None) -> str:
         """Return why the CA does not put the declared namespace in the service's certificate, or "" if it does."""
         entry = self._entries.get(LeafKey(service, declaration))
@@ -279,7 +284,9 @@ class LeafManager:
             if self._files is not None:
                 nursery.start_soon(self._save_roots, self._files)
             task_status.started()
-            await follow_reads(self._read_roots, self._receive_roots, name=GetCaRoots.__name__, rng=self._rng)
+            await follow_reads(
+                self._read_roots, self._receive_roots, name=GetCaRoots.__name__, rng=self._rng, query=GetCaRoots()
+            )
 
     async def _read_roots(self, options: ReadOptions) -> IndexedResult[CaRoots]:
         if self._roots.trust_domain:  # a stale read could bring back a root that was removed

@@ -70,6 +70,7 @@ class Resolver:
         self._entry_changed = trio.Event()
         self.credential: Credential | None = None
         self.warning = ""
+        self.is_loading = True  # the first contents, or those of a changed entry
 
     async def run(self) -> None:
         """Follow the reference until cancelled."""
@@ -89,7 +90,7 @@ class Resolver:
 
     def _receive(self, result: IndexedResult[ConfigEntry | None]) -> None:
         if result.value is None or result.value != self._entry:
-            self._entry = result.value
+            self._entry, self.is_loading = result.value, True
             self._entry_changed.set()
 
     async def _resolve(self, entry: ConfigEntry | None) -> None:
@@ -171,6 +172,7 @@ class Resolver:
             self._set(self.credential, f"{problem}; the previous contents stay in use")
 
     def _set(self, credential: Credential, warning: str = "") -> None:
+        self.is_loading = self._entry_changed.is_set()
         if (credential, warning) != (self.credential, self.warning):
             self.credential, self.warning = credential, warning
             self._on_change()

@@ -73,6 +73,11 @@ class Credentials:
         """Return the contents of a proxy's references, without those that are still loading."""
         return self._proxies.get(proxy_id, _NO_PROXY).credentials
 
+    @property
+    def is_loading(self) -> bool:
+        """True while the current contents of some reference have neither arrived nor failed."""
+        return any(one.is_loading for proxy in self._proxies.values() for one in proxy.resolvers.values())
+
     def loaded_keys(self, proxy_id: str) -> Iterator[Use]:
         """Yield the uses for which `of` has a private key."""
         for use, resolver in self._proxies.get(proxy_id, _NO_PROXY).resolvers.items():

@@ -62,6 +62,11 @@ class KeySets:
         """Return the problems of the sources that `user` follows."""
         return sorted(filter(None, map(self.problem, self._by_user.get(user, ()))))
 
+    @property
+    def is_loading(self) -> bool:
+        """True while the first fetch of some key set is in flight."""
+        return any(source not in self._keys and source not in self._problems for source in self._wanted)
+
     def statistics(self) -> dict[str, str]:
         """Return the number of sources whose last fetch failed, and one of the errors."""
         return {"failing": str(len(self._problems)), "last_error": min(self._problems.values(), default="")}

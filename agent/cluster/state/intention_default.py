@@ -84,7 +84,13 @@ class IntentionDefault:
 
     async def run(self) -> None:
         """Watch the cluster's default intention policy with blocking queries, and save each change, until cancelled."""
-        await follow_reads(self._read_locally, self._receive, name=GetIntentionDefault.__name__, rng=self._rng)
+        await follow_reads(
+            self._read_locally,
+            self._receive,
+            name=GetIntentionDefault.__name__,
+            rng=self._rng,
+            query=GetIntentionDefault(),
+        )
 
     async def _read_locally(self, options: ReadOptions) -> _Result:
         result = await _read(self._backend, options, older="allow")

@@ -14,6 +14,7 @@ from agent.common.rpc.calls import (
     Call,
     ClaimNamesCall,
     ConfigureCaCall,
+    ConfirmCall,
     CreateJoinToken,
     DeleteGatewayTokenCall,
     DeletePeeringCall,
@@ -51,6 +52,7 @@ from agent.common.rpc.calls import (
     OperatorCall,
     PlacesCall,
     PrivateKeyCall,
+    PropagationCall,
     ProxyStatusCall,
     ReadIndexCall,
     RemoveDatacenterCall,
@@ -86,6 +88,7 @@ from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.workload_identity import from_acl_name
 from mesh.names import ServiceRef
 from mesh.state.store import Store
+from mesh.subscriptions.propagation import require_writer
 
 
 def require_call(store: Store, rights: AclAuthorizer, call: Call[Any]) -> None:
@@ -267,6 +270,8 @@ _RULES: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any], None]]
     **dict.fromkeys((DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimesCall), _authorize_peering),
     PlacesCall: _allow_all,
     PrivateKeyCall: _allow_all,  # the handler authorizes both the agent and the token
+    PropagationCall: lambda _store, authorizer, _call: require_writer(authorizer),
+    ConfirmCall: _require_agent,
     ProxyStatusCall: _authorize_diagnostics,  # the handler filters the nodes and services
     ReadIndexCall: _require_agent,
     RemoveDatacenterCall: _operator_write,

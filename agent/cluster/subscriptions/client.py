@@ -8,9 +8,10 @@ import hashlib
 import logging
 import math
 import random
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 
 import trio
+from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import ServerList, ServerMember
 from agent.common.rpc.connection import Connection, leaves_of, open_connection
@@ -23,7 +24,7 @@ from agent.system.slices import run_sliced
 from agent.system.subscribers import Subscribers
 from mesh.errors import InvalidIdentity, MeshError, ProtocolError, Unreachable
 from mesh.model.slices import run_to_end
-from mesh.subscriptions.messages import BATCHES, HEARTBEAT_S, REQUESTS, Batch
+from mesh.subscriptions.messages import BATCHES, HEARTBEAT_S, REQUESTS, Batch, Report
 from mesh.subscriptions.subscriber import Subscriber, View
 
 _LOG = logging.getLogger("mesh.subscriptions")
@@ -36,6 +37,7 @@ RETRY_S_MIN, RETRY_S_MAX = 0.1, 2.0
 STALE_STAY_S_MIN, STALE_STAY_S_MAX = 1.0, 30.0  # grows with each move: without a leader, no server is current
 AVOID_S = 30.0  # how long a server that failed is the last choice
 REBALANCE_S = 60.0  # to twice as long
+REPORT_S = 30.0  # the agent then gives up, and the server asks again if a caller still waits
 _SMALL_BATCH_BYTES = 4096
 
 
@@ -64,8 +66,18 @@ class SubscriptionClient:
         *,
         node_id: str,
         member_count: Callable[[], int],
+        node: str = "",
+        settle: Callable[[], Awaitable[Report]] | None = None,
     ) -> None:
-        """Create the client. `member_count` returns the cluster's size, over which reconnections are spread."""
+        """Create the client. `member_count` returns the cluster's size, over which reconnections are spread.
+
+        `settle` waits until the proxies of this `node` enforce what the views contain.
+        """
+        self._node = node
+        self._settle = settle
+        self._mark = 0
+        self._has_mark = trio.Event()
+        self._report: Report | None = None
         self.subscriber = Subscriber()
         self.progress: Subscribers[[Collection[View]]] = Subscribers()
         """Notified with the changed views after each batch, and whenever the state of the stream changes."""
@@ -174,6 +186,8 @@ class SubscriptionClient:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._send_requests, self._connection.stream)
                     nursery.start_soon(self._receive_batches, self._connection.stream)
+                    if self._settle is not None:
+                        nursery.start_soon(self._report_on_marks, self._settle)
                     await self._wait_for_preferred_server(server)
                     self._end_soon()
         except* ProtocolError as group:
@@ -186,6 +200,7 @@ class SubscriptionClient:
             connection, self._connection, self._server = self._connection, None, None
             was_current, self.is_current, self._is_resumed = self.is_current, False, False
             self._leave_at = self._acknowledge_by = math.inf
+            self._has_mark, self._report = trio.Event(), None  # each server has its own marks
             self.subscriber.disconnected()
             if was_current:
                 self.progress.tell(())
@@ -199,11 +214,22 @@ class SubscriptionClient:
             if best is not None and best.node_id != server.node_id:
                 return
 
+    async def _report_on_marks(self, settle: Callable[[], Awaitable[Report]]) -> None:
+        while True:
+            await self._has_mark.wait()
+            mark, report, self._has_mark = self._mark, Report(), trio.Event()
+            with trio.move_on_after(REPORT_S):
+                report = replace(await settle(), mark=mark)
+            self._report = report
+            self.subscriber.barrier()
+            self.wake()
+
     async def _send_requests(self, stream: trio.abc.Stream) -> None:
         while True:
             self._due = trio.Event()
             if (request := self.subscriber.take_request()) is not None:
                 self._acknowledge_by = trio.current_time() + ACKNOWLEDGE_S
+                request, self._report = replace(request, node=self._node, report=self._report), None
                 await send_all(stream, frame(REQUESTS.encode(request)))
             await self._due.wait()
 
@@ -245,3 +271,6 @@ class SubscriptionClient:
         was_current, self.is_current = self.is_current, batch.is_current and self._is_resumed
         if changed or is_acknowledged or was_current != self.is_current:
             self.progress.tell(changed)
+        if batch.mark:
+            self._mark = batch.mark
+            self._has_mark.set()

@@ -163,6 +163,12 @@ class Views:
             cast(QueryResultT, view.value), ReadMeta(view.index, last_contact_s=age_s, is_less=view.is_filtered)
         )
 
+    def index_of(self, query: ReadQuery[object], options: ReadOptions) -> int | None:
+        """Return the index of the agent's own view of a query, or None if there is no such view."""
+        topic = self._topic(query, options, None)
+        slot = None if topic is None else self._slots.get(encode(topic))
+        return slot.view.index if slot is not None and slot.view.is_subscribed else None
+
     def at_once(
         self, query: ReadQuery[QueryResultT], options: ReadOptions, token: str | None
     ) -> IndexedResult[QueryResultT] | None:

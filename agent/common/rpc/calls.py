@@ -45,6 +45,8 @@ from mesh.proxy.outdated import NodeOutdated, OutdatedRequest
 from mesh.proxy.sync_status import NodeProxies, ProxySync
 from mesh.proxy.tap import Tapped, TapRequest
 from mesh.proxy.target_report import TargetReport
+from mesh.subscriptions.messages import ProxyFault
+from mesh.subscriptions.propagation import WAIT_S_MAX, Propagation
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic_metrics.report import MetricsRequest, TrafficMetrics
 from mesh.wire import Codec, encode
@@ -1269,6 +1271,33 @@ class ProxyStatusCall(LeaderCall[ClusterProxies], frozen=True, tag="proxy_status
     """A request for all proxies, or only for those that are not known to be synced."""
 
     only_unsynced: bool = False
+
+
+class PropagationCall(Call[Propagation], frozen=True, kw_only=True, tag="propagation"):
+    """A wait until the datacenter's proxies enforce every write committed so far."""
+
+    wait_s: ClassVar[float] = WAIT_S_MAX
+
+    timeout_s: float
+
+
+class Confirmations(msgspec.Struct, frozen=True, kw_only=True):
+    """The nodes that have confirmed a server's `mark`, each with the faults of its proxies."""
+
+    mark: int = 0
+    faults: dict[str, tuple[ProxyFault, ...]] = {}
+
+
+class ConfirmCall(Call[Confirmations], frozen=True, kw_only=True, tag="confirm"):
+    """A server's request that another ask its subscribers among `nodes`, or without `nodes` its own proxies.
+
+    A repeated request has the `mark` of the previous response.
+    """
+
+    wait_s: ClassVar[float] = 30.0
+
+    nodes: tuple[str, ...] = ()
+    mark: int = 0
 
 
 # ---- encoding

@@ -4,6 +4,7 @@ from agent.common.rpc.caller import Caller
 from agent.common.rpc.calls import (
     BootstrapCall,
     Call,
+    ConfirmCall,
     ElsewhereCall,
     FederateCall,
     JoinCall,
@@ -37,7 +38,7 @@ def require_role(call: Call[object], caller: Caller, *, datacenter: str, is_clos
             raise Refused(f"{name} must send requests to this datacenter through its own servers")
         return
     is_forwarded = isinstance(call, LeaderCall | ElsewhereCall) and call.forwarded
-    for_servers = is_forwarded or isinstance(call, BootstrapCall | MeetCall)
+    for_servers = is_forwarded or isinstance(call, BootstrapCall | ConfirmCall | MeetCall)
     if caller.role == "client" and for_servers:
         raise Refused(f"{name} is not a server, and {type(call).__name__} is for servers only")
 

@@ -21,6 +21,7 @@ from agent.host.services.entries import truncate_output
 from agent.host.services.local_state import LocalState, unknown_check
 from agent.system.net.addresses import LOOPBACK, Address
 from agent.system.netns.client import BrokerClient
+from agent.system.polling import poll_until
 from agent.system.runtime import Runtime
 from agent.system.ticks import tick_after
 from mesh.acl.ports import in_network_namespace, port_use
@@ -52,6 +53,8 @@ class _Job:
         self.scope = trio.CancelScope()
         self.expires_at = math.inf  # for TTL checks: when the last heartbeat expires, on Trio's clock
         self.renewed = trio.Event()
+        self.hurried = trio.Event()  # ends the pause before a new check's next run
+        self.result_from = -math.inf  # when the run with the latest result began
 
 
 class CheckRunner:
@@ -146,6 +149,14 @@ class CheckRunner:
         except StorageFailed as error:
             # The result is in effect. It would only be lost in a restart within its TTL.
             _LOG.warning("cannot save the result of check %s to disk, so a restart would lose it: %s", check_id, error)
+
+    async def run_new(self) -> None:
+        """Run the new checks that have not passed yet without their usual pause, and wait for the results."""
+        await poll_until(lambda: not self._updates)
+        jobs, now = tuple(self._new), trio.current_time()
+        for job in jobs:
+            job.hurried.set()
+        await poll_until(lambda: not self._updates and all(one.result_from >= now for one in jobs if one in self._new))
 
     def expose(self, services: Collection[str]) -> Mapping[str, tuple[ExposedCheck, ...]]:
         """Make the checks of `services` connect through their sidecars instead of directly to the application.
@@ -269,9 +280,11 @@ class CheckRunner:
         )
         with job.scope:
             new_until = self._runtime.now() + definition.interval_s if definition.type not in _COMMANDS else -math.inf
-            await trio.sleep(self._rng.uniform(0.0, self._first_run_s(definition)))
+            with trio.move_on_after(self._rng.uniform(0.0, self._first_run_s(definition))):
+                await job.hurried.wait()
             pause_s = self._rng.uniform(0.0, definition.interval_s)
             while True:
+                job.hurried, began = trio.Event(), trio.current_time()
                 if self._broker is not None and self._state.tenants.network_namespace(fold(definition.service_id)):
                     await self._broker.wait_until_started()  # until then, a failure is not the application's
                 async with self._limiter:
@@ -297,7 +310,9 @@ class CheckRunner:
                     new_until = -math.inf
                 first_run_s = self._first_run_s(definition)
                 if self._runtime.now() + first_run_s < new_until:
-                    await trio.sleep(first_run_s)
+                    job.result_from = began
+                    with trio.move_on_after(first_run_s):
+                        await job.hurried.wait()
                     continue
                 self._new.discard(job)
                 next_at = tick_after(pause_s) if pause_s >= TICKED_S_MIN else trio.current_time() + pause_s

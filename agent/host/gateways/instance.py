@@ -2,16 +2,17 @@
 
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import trio
 
 from agent.host.gateways.health import ADOPTING, STARTING, GatewayCheck, Report, serving_report, without_token
 from agent.host.gateways.source import GatewayHost, Registration, Source, Waiting, Wanted
-from agent.host.sidecars.delivery import RETRY_S_MAX, Delivery
+from agent.host.sidecars.delivery import INVALID, NO_CERTIFICATE, PORT_UNAVAILABLE, RETRY_S_MAX, Delivery
 from agent.host.sidecars.departures import INBOUND_S
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.isolation import Isolation
+from agent.host.sidecars.progress import Progress
 from agent.host.workers.supervisor import WorkerSupervisor
 from mesh.causes import restate
 from mesh.gateways.acme.challenges import confirmation
@@ -31,7 +32,8 @@ PORT_RETRY_S = 1.0
 class GatewayInstance:
     """The driver of one gateway. `plane` leads to the workers of `supervisor`, or to Envoy.
 
-    `is_stored` is true if an earlier agent may have left the gateway running.
+    `is_stored` is true if an earlier agent may have left the gateway running. `is_loading` is true while an input
+    has not arrived.
     """
 
     def __init__(
@@ -43,6 +45,7 @@ class GatewayInstance:
         host: GatewayHost,
         *,
         is_stored: bool,
+        is_loading: Callable[[], bool] = bool,
     ) -> None:
         self.registration = registration
         self.check = GatewayCheck(host.state, registration.service.service_id)
@@ -61,6 +64,14 @@ class GatewayInstance:
         self._pushed: Mapping[str, SidecarConfig] | None = None  # None while the gateway cannot be rendered
         self._ends_at = math.inf
         self._changed = trio.Event()
+        self._is_delivered = False  # the latest pass did not end in a wait for inputs or for the workers
+        self._wait_for_callers = host.wait_for_callers
+        self._announcing = trio.CancelScope()
+        self.fault = ""  # why the gateway does not serve its whole configuration
+        self.progress = Progress(is_loading, self._is_idle)
+
+    def _is_idle(self) -> bool:
+        return self._ends_at < math.inf or (self._is_delivered and not self._changed.is_set())
 
     @property
     def accepted(self) -> Mapping[str, SidecarConfig]:
@@ -69,7 +80,8 @@ class GatewayInstance:
 
     def sync_state(self) -> SyncState:
         """Return whether the workers serve the gateway's latest configuration."""
-        return "pending" if self._pushed is None else self._delivery.sync_state(self._pushed)
+        state = "pending" if self._pushed is None else self._delivery.sync_state(self._pushed)
+        return "syncing" if state == "synced" and not self._is_idle() else state
 
     def changed(self) -> None:
         """Render the gateway again, because one of its inputs may have changed."""
@@ -83,6 +95,7 @@ class GatewayInstance:
             self.changed()
         elif registration is not None and (is_leaving or registration != self.registration or not self.check.exists):
             self.registration, self._ends_at = registration, math.inf
+            self._announcing.cancel()
             self.changed()
 
     async def run(self) -> None:
@@ -95,7 +108,10 @@ class GatewayInstance:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._supervisor.run)
                 await self.check.publish(ADOPTING if self._is_stored else STARTING)
-                await self._serve()
+                while self._ends_at > trio.current_time():  # it may be registered again meanwhile
+                    await self._serve()
+                    with trio.CancelScope() as self._announcing:
+                        await self._wait_for_callers()
                 self._plane.close()
                 await self._supervisor.dismiss()
         finally:
@@ -117,7 +133,10 @@ class GatewayInstance:
             self._changed = trio.Event()
             started, wake_at, served = trio.current_time(), self._ends_at, self._updates
             if self._ends_at == math.inf:
+                self.progress.begin()
+                self._is_delivered = False
                 wake_at = await self._try_update()
+                self.progress.end(is_delivered=self._is_delivered)
             ended = trio.current_time()
             # A single change is followed by silence, so the pause delays only changes that come in a stream.
             rested_at = ended + (min(COALESCE_S_MAX, ended - started) / 2 if self._updates != served else 0.0)
@@ -131,7 +150,7 @@ class GatewayInstance:
             return await self._update()
         except Exception:
             _LOG.exception("gateway %s cannot be updated", self.registration.service.service_id)
-        self._pushed = None
+        self._pushed, self._is_delivered, self.fault = None, True, INVALID
         status: CheckStatus = "warning" if self._plane.running else "critical"
         await self.check.publish(Report(status, ("the gateway's configuration is out of date; see the agent's log",)))
         return trio.current_time() + RETRY_S_MAX
@@ -142,9 +161,10 @@ class GatewayInstance:
         async with self._rendering:
             registration, needs_all = self.registration, not (delivery.has_told or self._plane.fresh)
             wanted = await self._source.render(registration, delivery.accepted, needs_all=needs_all)
+            self.progress.check_inputs()
         if isinstance(wanted, Waiting):
             if wanted.reason:
-                self._pushed = None
+                self._pushed, self._is_delivered, self.fault = None, True, NO_CERTIFICATE
                 status: CheckStatus = "warning" if self._plane.running else "critical"
                 await self._publish(Report(status, (wanted.reason,)), registration.service)
             return wanted.until
@@ -152,7 +172,11 @@ class GatewayInstance:
         delivery.retry_if_due()
         self._plane.refresh()
         await delivery.push(configs)
-        self._pushed = configs
+        self._pushed, self._is_delivered = configs, not delivery.is_pushing
+        faults = (
+            PORT_UNAVAILABLE if self._isolation.withheld(key) else delivery.fault(key, configs[key]) for key in configs
+        )
+        self.fault = next(filter(None, faults), "")
         self._updates += 1
         if delivery.taken:
             delivery.retry_at = min(delivery.retry_at, trio.current_time() + PORT_RETRY_S)

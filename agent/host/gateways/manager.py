@@ -21,6 +21,7 @@ from agent.host.sidecars.isolation import MODE_CHECK_S
 from agent.host.sidecars.registrations import Registrations
 from agent.host.sidecars.rule_index import RuleIndex
 from agent.host.workers.supervisor import WorkerSupervisor
+from agent.system.polling import poll_until
 from agent.system.ticks import tick_after
 from mesh.errors import ConfigError
 from mesh.gateways.compiler import GatewayCompiler
@@ -66,6 +67,7 @@ class GatewayManager:
         self._unstarted: dict[str, GatewayCheck] = {}  # their checks have the reason
         self._dismissed: set[str] = set()  # groups of an earlier agent that are being stopped
         self._are_acls_enforced = False
+        self._is_reconciling = True
         self._stale = trio.Event()
         host.servers.subscribe(self._servers_changed)
 
@@ -94,6 +96,23 @@ class GatewayManager:
         if group in self._instances:
             return self._instances[group].sync_state()
         return "pending" if group in self._unstarted else None
+
+    async def settle(self) -> None:
+        """Wait until each gateway's data plane has accepted or rejected every change that has arrived."""
+        await poll_until(lambda: not self._is_loading())
+        for instance in tuple(self._instances.values()):
+            await instance.progress.settle()
+
+    def _is_loading(self) -> bool:
+        sources = self._cluster, self._host.leaves, self._host.key_sets, self._host.credentials
+        return self._stale.is_set() or self._is_reconciling or any(one.is_loading for one in sources)
+
+    def fault(self, gateway: Service) -> str:
+        """Return why a gateway does not serve its whole configuration after `settle`, or "" if it does."""
+        group = group_of(gateway)
+        if group in self._instances:
+            return self._instances[group].fault
+        return "it cannot start" if group in self._unstarted else ""
 
     def tokens_changed(self) -> None:
         """Request certificates again for the gateways that declare a namespace and use one of the agent's tokens."""
@@ -145,7 +164,7 @@ class GatewayManager:
 
     async def _reconcile_forever(self, nursery: trio.Nursery, stored: set[str]) -> None:
         while True:
-            self._stale = trio.Event()
+            self._stale, self._is_reconciling = trio.Event(), True
             self._scan_services()
             self._cluster.follow_entries(wanted=bool(self._registered))
             wanted = self._wanted_gateways(stored)
@@ -160,6 +179,7 @@ class GatewayManager:
                 self._dismissed.add(group)
                 nursery.start_soon(self._drain_removed, group)
             stored.clear()
+            self._is_reconciling = False
             # Nothing reports a change of the ACL mode.
             with trio.move_on_at(tick_after(MODE_CHECK_S if wanted else math.inf)):
                 await self._stale.wait()
@@ -218,7 +238,9 @@ class GatewayManager:
             serves=lambda service: group_of(service) == group,
             service_defaults=self._cluster.service_defaults,
         )
-        self._instances[group] = GatewayInstance(registration, source, supervisor, plane, host, is_stored=is_stored)
+        self._instances[group] = GatewayInstance(
+            registration, source, supervisor, plane, host, is_stored=is_stored, is_loading=self._is_loading
+        )
         nursery.start_soon(self._run_instance, group, supervisor)
 
     def _source_for(self, group: str, service: Service) -> Source:

@@ -5,7 +5,7 @@ the cluster state. `chains` caches discovery chains, `scopes` selects the config
 holds the leaves. `render_cache` passes these inputs to `mesh.proxyconfig`, which renders one sidecar's configuration.
 `isolation` removes listeners on other services' ports, and `departures` drains deregistered sidecars. `manager`
 coordinates these modules, holds the valid configurations and detects port conflicts, and `delivery` sends them to a
-`data_plane`. `tracing` and `otel_variables` read the `OTEL_*` environment variables.
+`data_plane`. `progress` lets callers wait for that. `tracing` and `otel_variables` read the `OTEL_*` variables.
 
 Two modules work without a running sidecar: `scoped_chain` compiles one discovery chain, and `connection_policies`
 authorizes connections that no Mesh sidecar receives.

@@ -22,7 +22,10 @@ _LOG = logging.getLogger("mesh.sidecars")
 
 RETRY_S_MIN = 0.5
 RETRY_S_MAX = 30.0
-PUSH_S = 5.0  # sidecars are pending only if a push takes longer, since a busy host nearly always has one in flight
+PUSH_S = 5.0  # a sidecar is syncing during a push, and pending if that takes longer
+INVALID = "its new configuration is invalid"
+PORT_UNAVAILABLE = "it cannot listen on one of its ports"
+NO_CERTIFICATE = "it is denied a certificate"
 
 
 class Delivery:
@@ -42,6 +45,7 @@ class Delivery:
         self._rejections: dict[str, tuple[SidecarConfig, str]] = {}
         self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, rng)
         self._pushing_since = float("inf")  # the start of the first push after the last one that the workers got
+        self._sent: Mapping[str, SidecarConfig] = {}  # in the latest push
         self._directory: dict[str, str] = {}
 
     def set_directory(self, directory: dict[str, str]) -> None:
@@ -66,7 +70,21 @@ class Delivery:
         if any(self.refusal(proxy_id, config) for proxy_id, config in wanted.items()):
             return "rejected"
         is_late = trio.current_time() > self._pushing_since + PUSH_S
-        return "pending" if is_late or not all(proxy_id in self.accepted for proxy_id in wanted) else "synced"
+        if is_late or not all(proxy_id in self.accepted for proxy_id in wanted):
+            return "pending"
+        is_sending = self.is_pushing and any(self._sent.get(one) != self.accepted[one] for one in wanted)
+        return "syncing" if is_sending else "synced"
+
+    @property
+    def is_pushing(self) -> bool:
+        """True from the start of a push until the workers respond to it, or to a later one."""
+        return self._pushing_since < float("inf")
+
+    def fault(self, proxy_id: str, config: SidecarConfig) -> str:
+        """Return why the data plane does not serve all of a configuration after a push, without its details, or ""."""
+        if self.refusal(proxy_id, config):
+            return INVALID
+        return "" if config.sockets.isdisjoint(self.taken) else PORT_UNAVAILABLE
 
     def forget(self, proxy_ids: Iterable[str]) -> None:
         """Forget why these sidecars were rejected."""
@@ -90,7 +108,7 @@ class Delivery:
         self.publish(wanted)
         if not wanted and not self.accepted and not self._data_plane.running:
             return  # do not start a worker when there are no sidecars
-        candidate = self._without_rejected(wanted)
+        candidate = self._sent = self._without_rejected(wanted)
         if self._is_current and candidate == self.accepted:
             self._pushing_since = float("inf")
             return

@@ -1,7 +1,7 @@
 """Draining of deregistered sidecars, which are served a little longer.
 
-Callers learn of a deregistration within about a second, and the stopping application still has work to finish. The
-inbound listener is removed first and the outbound listeners last.
+The inbound listener stays until the callers' proxies have confirmed the deregistration. The outbound listeners are
+removed last, because the stopping application still has work to finish.
 """
 
 from collections.abc import Iterable, Mapping
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from mesh.proxy.resources import bound_keys
 from mesh.proxy.sidecar_config import SidecarConfig
 
-INBOUND_S = 3.0  # time for the catalog change to reach the callers
+INBOUND_S = 3.0  # at least, for callers that cannot confirm: remote clusters, users, and clients of DNS
 OUTBOUND_S = 8.0
 
 
@@ -20,6 +20,7 @@ class Departures:
 
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
+        self.announced_at = float("-inf")  # callers know of the deregistrations up to this time
 
     @property
     def ids(self) -> frozenset[str]:
@@ -42,14 +43,14 @@ class Departures:
     def trim(self, configs: Mapping[str, SidecarConfig], now: float, *, collide: bool) -> dict[str, SidecarConfig]:
         """Return the configurations without the parts that draining sidecars have to give up.
 
-        A draining sidecar loses its inbound listener after INBOUND_S. It is removed entirely if a registered sidecar
+        A draining sidecar loses its inbound listener once callers know. It is removed entirely if a registered sidecar
         needs one of its addresses. `collide` is True if any two sidecars need the same address.
         """
         kept = dict(configs)
         present = [config for proxy_id, config in configs.items() if proxy_id not in self._since] if collide else ()
         taken = bound_keys(*present)
         for proxy_id in self._since.keys() & kept.keys():
-            if now >= self._since[proxy_id] + INBOUND_S:
+            if now >= self._since[proxy_id] + INBOUND_S and self._since[proxy_id] <= self.announced_at:
                 kept[proxy_id] = replace(kept[proxy_id], inbound=None)
             if taken & kept[proxy_id].sockets:
                 del kept[proxy_id]

@@ -76,6 +76,8 @@ class ExternalProxies:
             del self._proxies[proxy_id]
         else:
             self._proxies[proxy_id] = proxy
+            if proxy_id in self._statuses:
+                self._statuses[proxy_id] = self._statuses[proxy_id]._replace(is_synced=False)
         self._subscribers.tell(proxy_id)
 
     def subscribe(self, callback: Callable[[str], None]) -> Callable[[], None]:
@@ -124,6 +126,11 @@ class ExternalProxies:
         if status.has_rejected:
             return "rejected"
         return "synced" if status.is_synced and proxy_id in self._proxies else "pending"
+
+    def awaits_response(self, proxy_id: str) -> bool:
+        """Return whether a connected Envoy has neither accepted nor rejected the proxy's latest configuration."""
+        status = self.status(proxy_id)
+        return proxy_id in self._proxies and status.streams > 0 and not status.is_synced
 
     def subscribe_status(self, callback: Callable[[str], None]) -> Callable[[], None]:
         """Register a callback for the ID of each proxy whose status changes. Return a function that removes it."""

@@ -211,6 +211,12 @@ class ClusterInputs:
         """True if every query has a result."""
         return not self._without_result
 
+    @property
+    def is_loading(self) -> bool:
+        """True while a result is missing, or has not reached `chains` and the callbacks."""
+        has_reads = self._without_result or self._changed or self._first_polls or self._interrupted
+        return bool(self._watches and (has_reads or self._to_read.is_set() or self._is_reading or self._moved))
+
     def waiting(self) -> set[str]:
         """Return the users that follow a query whose first result has not arrived."""
         keys = itertools.chain(self._without_result, filter(self._watches.__contains__, self._moved))
@@ -358,7 +364,10 @@ class ClusterInputs:
             try:
                 with scope:
                     name = type(watch.query).__name__
-                    await follow_reads(read, deliver, name=name, rng=self._rng, contact=contact, for_sidecars=True)
+                    stored = None if isinstance(watch.query, DatacentersQuery) else watch.query
+                    await follow_reads(
+                        read, deliver, name=name, rng=self._rng, contact=contact, for_sidecars=True, query=stored
+                    )
             finally:
                 answered()
 

@@ -10,7 +10,7 @@ import itertools
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Set
 from typing import NamedTuple
 
 import trio
@@ -26,12 +26,13 @@ from agent.cluster.state.intention_default import IntentionDefault
 from agent.host.sidecars.certificates import SidecarCertificates
 from agent.host.sidecars.chains import Outdated
 from agent.host.sidecars.data_plane import DataPlane
-from agent.host.sidecars.delivery import Delivery
+from agent.host.sidecars.delivery import INVALID, NO_CERTIFICATE, PORT_UNAVAILABLE, Delivery
 from agent.host.sidecars.departures import Departures
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.sidecars.inputs import ClusterInputs
 from agent.host.sidecars.isolation import Isolation
+from agent.host.sidecars.progress import Progress
 from agent.host.sidecars.registered import ExposeChecks, Sidecar, exposed_checks, has_users, registered_sidecar
 from agent.host.sidecars.registrations import LocalServices, Registrations
 from agent.host.sidecars.render_cache import CachedRenderer
@@ -104,6 +105,7 @@ class SidecarManager:
         external: ExternalProxies | None = None,
         rule_index: RuleIndex | None = None,
         servers: ServerList | None = None,
+        wait_for_callers: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint,
     ) -> None:
         """Create the manager.
 
@@ -112,7 +114,8 @@ class SidecarManager:
         `host.default_allow`. `isolation` keeps sidecars away from other services' ports. With `usage`, transparent
         sidecars in a large mesh load only the services that they use. With `scoped`, only the config entries that
         sidecars need are watched. `credentials` provides the certificates for TLS origination. `external` has the
-        state of the sidecars that Envoy runs. `servers` knows the releases of the other agents.
+        state of the sidecars that Envoy runs. `servers` knows the releases of the other agents. `wait_for_callers`
+        returns when other proxies know of a deregistration.
         """
         rng = runtime.random_source("sidecars")
         self._services = services
@@ -120,6 +123,10 @@ class SidecarManager:
         self._data_plane = supervisor
         self._host = host
         self._servers = servers
+        self._wait_for_callers = wait_for_callers
+        self._has_departures = trio.Event()
+        self._is_reconciling = True
+        self._progress = Progress(self._is_loading, lambda: not (self._dirty.is_set() or self._delivery.is_pushing))
         self._intention_default = intention_default
         self._expose_checks = expose_checks
         self._usage = usage
@@ -187,6 +194,7 @@ class SidecarManager:
                 self._stale.set()
                 nursery.start_soon(self._follow_services)
                 nursery.start_soon(self._cluster.run)
+                nursery.start_soon(self._announce_departures)
                 task_status.started()
                 await self._push_forever()
         finally:
@@ -268,7 +276,32 @@ class SidecarManager:
 
     def sync_state(self, proxy_id: str) -> SyncState:
         """Return whether the workers serve the sidecar's latest configuration."""
-        return self._delivery.sync_state({proxy_id: self._wanted.configs.get(proxy_id)})
+        state = self._delivery.sync_state({proxy_id: self._wanted.configs.get(proxy_id)})
+        return (
+            "syncing" if state == "synced" and (proxy_id in self._unrendered or proxy_id in self._outdated) else state
+        )
+
+    async def settle(self) -> None:
+        """Wait until the data plane has accepted or rejected every change that has arrived."""
+        await self._progress.settle()
+
+    def _is_loading(self) -> bool:
+        if self._stale.is_set() or self._is_reconciling or self._cluster.is_loading or not self._may_push():
+            return True
+        return any(one is not None and one.is_loading for one in (self._leaves, self._key_sets, self._credentials))
+
+    def fault(self, proxy_id: str) -> str:
+        """Return why a sidecar does not serve its whole configuration after `settle`, or "" if it does."""
+        if proxy_id not in self._sidecars:
+            return ""
+        if self._certificates.leaf(proxy_id) is None and self._certificates.refusal(proxy_id):
+            return NO_CERTIFICATE
+        if proxy_id in self._renderer.partial:
+            return INVALID
+        if proxy_id in self._collisions or self._isolation.withheld(proxy_id):
+            return PORT_UNAVAILABLE
+        config = self._wanted.configs.get(proxy_id)  # None if the sidecar was registered during the wait
+        return "" if config is None else self._delivery.fault(proxy_id, config)
 
     def _is_external(self, proxy_id: str) -> bool:
         return self._external is not None and self._external.owners.is_external(proxy_id)
@@ -381,8 +414,17 @@ class SidecarManager:
             now = trio.current_time()
             with trio.move_on_at(min(self._departures.next_end(now), self._isolation.next_look(now))):
                 await self._stale.wait()
-            self._stale = trio.Event()
+            self._stale, self._is_reconciling = trio.Event(), True
             await self._reconcile()
+            self._is_reconciling = False
+
+    async def _announce_departures(self) -> None:
+        while True:
+            await self._has_departures.wait()
+            self._has_departures, began = trio.Event(), trio.current_time()
+            await self._wait_for_callers()
+            self._departures.announced_at = began
+            self._stale.set()
 
     async def _reconcile(self) -> None:
         """Watch exactly the queries, and hold exactly the leaves, that the sidecars need now."""
@@ -448,6 +490,8 @@ class SidecarManager:
         known = departed | self._departures.ids
         if not known:
             return
+        if departed - self._departures.ids:
+            self._has_departures.set()
         served = {proxy_id for proxy_id in known if self._served_config(proxy_id) is not None}
         registered = {proxy_id for proxy_id in known if proxy_id not in departed and self._is_registered(proxy_id)}
         kept = self._departures.update(served=served, registered=registered, now=trio.current_time())
@@ -490,7 +534,9 @@ class SidecarManager:
             self._delivery.retry_if_due()
             if self._may_push():
                 started = trio.current_time()
+                self._progress.begin()
                 await self._push()
+                self._progress.end(is_delivered=not self._delivery.is_pushing)
                 ended = trio.current_time()
                 rested_at = ended + min(COALESCE_S_MAX, ended - started)
 
@@ -506,6 +552,7 @@ class SidecarManager:
             for proxy_id in tuple(itertools.islice(self._unrendered, RENDERED_AT_ONCE)):
                 self._render(proxy_id)
                 await turn.share()
+            self._progress.check_inputs()
             if in_parts and self._unrendered:
                 await self._deliver()
             await trio.lowlevel.checkpoint()

@@ -83,6 +83,7 @@ class CachedRenderer:
         self.host = host
         self._key_sets = key_sets
         self._rendered: dict[str, Rendered] = {}
+        self.partial: set[str] = set()  # the sidecars that keep a part of their previous configuration
         self._originating: set[str] = set()  # the sidecars that follow certificates
 
     def last(self, proxy_id: str) -> Rendered:
@@ -94,6 +95,7 @@ class CachedRenderer:
         gone = []
         for proxy_id in proxy_ids:
             gone.append(self._rendered.pop(proxy_id, Rendered()))
+            self.partial.discard(proxy_id)
             if self._credentials is not None and proxy_id in self._originating:
                 self._originating.remove(proxy_id)
                 self._credentials.follow(proxy_id)
@@ -138,7 +140,7 @@ class CachedRenderer:
             return former.config
         result = render(self._sidecar_inputs(sidecar, leaf, roots, credentials), accepted, former.virtual)
         problems = ((display_name(name), chains.problem(name, sidecar.namespace)) for name in sidecar.chained)
-        unclear = (
+        unclear = tuple(
             f"upstream {name} keeps its previous configuration: {problem}" for name, problem in problems if problem
         )
         if missing and accepted is not None and self._awaits_instances(sidecar):
@@ -146,6 +148,7 @@ class CachedRenderer:
             warnings, idle = former.warnings, former.unserved
         else:
             config, faults = _servable_part(result.config, accepted)
+            (self.partial.add if faults or unclear else self.partial.discard)(proxy_id)
             warnings, idle = (*result.warnings, *unclear, *faults), upstreams_without_instances(result.config)
         idle -= {
             name for name in sidecar.upstreams if chains.problem(name, sidecar.namespace)

@@ -42,7 +42,7 @@ from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 
 SERVED_S: Final = 20.0  # for a certificate, and for the host's first worker to start
 DRAIN_S_MAX: Final = 8.0  # less than the 10 s after which Docker kills a container
-QUIET_S: Final = 1.0  # callers learn of a change within this time
+QUIET_S: Final = 1.0  # without new calls, if some callers cannot confirm that they have moved
 DRAIN_POLL_S: Final = 0.1
 LOOK_S: Final = 2.0  # not every problem of a sidecar is announced
 FAILURES_MAX: Final = 256
@@ -60,12 +60,14 @@ class Workloads:
         sidecars: SidecarManager,
         views: WorkerViews,
         written: Callable[[], Awaitable[None]],
+        wait_for_callers: Callable[[], Awaitable[bool]],
     ) -> None:
         self._state = state
         self._checks = checks
         self._sidecars = sidecars
         self._views = views
         self._written = written
+        self._wait_for_callers = wait_for_callers
         self._failures: dict[str, WorkloadStatus] = {}  # by folded ID, oldest first
         self._warnings: dict[str, tuple[str, ...]] = {}  # by folded ID
         self._lock = trio.Lock()
@@ -197,17 +199,17 @@ class Workloads:
         )
         await self._state.add_check(check, source="config")  # this source is not persisted
         with trio.move_on_after(DRAIN_S_MAX), suppress(Unreachable):  # without a worker, there are no calls
-            await self._written()
-            await self._wait_until_idle(workload_id + SIDECAR_SUFFIX)
+            quiet_s = DRAIN_POLL_S if await self._wait_for_callers() else QUIET_S
+            await self._wait_until_idle(workload_id + SIDECAR_SUFFIX, quiet_s)
 
-    async def _wait_until_idle(self, proxy_id: str) -> None:
+    async def _wait_until_idle(self, proxy_id: str, quiet_s: float) -> None:
         counted, quiet_at = -1, math.inf
         while True:
             workers = await self._views.describe(proxy_id)
             inbound = [one for worker in workers for one in worker.listeners if one.direction == "inbound"]
             targets = (one for worker in workers for one in worker.targets if one.target == LOCAL_APPLICATION)
             if (calls := sum(one.requests for one in inbound)) != counted:
-                counted, quiet_at = calls, trio.current_time() + QUIET_S
+                counted, quiet_at = calls, trio.current_time() + quiet_s
             is_busy = any(one.requests or one.pending for one in targets)
             is_busy = is_busy or any(one.busy_connections for one in inbound)
             if not inbound or (trio.current_time() >= quiet_at and not is_busy):

@@ -102,6 +102,7 @@ from agent.interfaces.api.service_mesh.gateways import GatewaysApi
 from agent.interfaces.api.service_mesh.intentions import IntentionsApi
 from agent.interfaces.api.service_mesh.owners import OwnersApi
 from agent.interfaces.api.service_mesh.peering import PeeringApi
+from agent.interfaces.api.service_mesh.propagation import PropagationApi
 from agent.interfaces.api.service_mesh.resources import ResourcesApi
 from agent.system.runtime import Runtime
 from mesh.acl.usage import UsageRecord
@@ -311,6 +312,7 @@ class Api:
                 gateways=gateways,
                 older_agents=partial(self._older_agents, datacenter),
             ).routes(),
+            *PropagationApi(backend, self._host.propagation if is_own else None).routes(),
             *CanariesApi(backend, datacenter, runtime).routes(),
             *OwnersApi(backend, datacenter, runtime).routes(),
             *PeeringApi(backend, datacenter).routes(),

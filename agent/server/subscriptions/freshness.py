@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from agent.server.raft.leadership import Leadership
+from agent.system.polling import poll_until
 from mesh.errors import MeshError
 
 RETRY_S = 0.25  # after a failure, unless the leader changes earlier
-_POLL_S_MIN, _POLL_S_MAX = 0.002, 0.05  # a follower learns of a commit within a fifth of a heartbeat interval
 
 
 def stale_after_s(election_timeout_s: float) -> float:
@@ -51,7 +51,7 @@ class Freshness:
 
     async def confirm(self) -> bool:
         """Wait until this server has applied every write committed before this call. Return False if that fails."""
-        started, pause_s = trio.current_time(), _POLL_S_MIN
+        started = trio.current_time()
         with trio.move_on_after(self._bound_s):
             try:
                 index = await self._leader_index()
@@ -59,9 +59,7 @@ class Freshness:
                 with trio.move_on_after(RETRY_S):
                     await self._leadership.changed()
                 return False
-            while self._applied_index() < index:
-                await trio.sleep(pause_s)
-                pause_s = min(1.5 * pause_s, _POLL_S_MAX)
+            await poll_until(lambda: self._applied_index() >= index)  # within a fifth of a heartbeat interval
             self._confirmed_at = started
             return True
         return False

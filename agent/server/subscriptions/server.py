@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -18,6 +18,7 @@ from agent.system.logs.repeats import RepeatedLog
 from agent.system.turn import Turn
 from mesh.errors import LimitExceeded, ProtocolError, Refused
 from mesh.subscriptions.messages import BATCHES, HEARTBEAT_S, REQUESTS, Batch, Request
+from mesh.subscriptions.propagation import Confirmation
 from mesh.subscriptions.publisher import Publisher, Source, Stream
 
 _LOG = logging.getLogger("mesh.subscriptions")
@@ -31,7 +32,7 @@ _AGE_S_MAX = 1e9
 class _Connection:
     """One agent's connection. `requested` is the number of its last request."""
 
-    __slots__ = ("agent", "caller", "outbox", "plain", "requested")
+    __slots__ = ("agent", "caller", "confirmation", "node", "outbox", "plain", "requested")
 
     def __init__(self, caller: Caller, outbox: Outbox, plain: trio.SocketStream) -> None:
         self.agent = caller.node
@@ -42,6 +43,8 @@ class _Connection:
         self.caller = caller
         self.outbox = outbox
         self.requested = 0
+        self.node = ""
+        self.confirmation = Confirmation()
 
 
 class SubscriptionServer:
@@ -68,6 +71,8 @@ class SubscriptionServer:
         self._has_requests = trio.Event()
         self._queued = QueuedBytes()
         self._sent_bytes = 0
+        self.mark = 0
+        self._published: trio.Event | None = None  # set after the next round
         self._repeats = RepeatedLog(_LOG)
         metrics.gauge("mesh.subscriptions.streams", lambda: float(len(self._connections)))
         metrics.gauge("mesh.subscriptions.topics", lambda: float(self._publisher.topic_count))
@@ -88,6 +93,28 @@ class SubscriptionServer:
                 age_s = max(own_s, silence_s(connection.plain))
                 ages_s[connection.agent] = min(age_s, ages_s.get(connection.agent, age_s))
         return ages_s
+
+    async def new_mark(self) -> int:
+        """Wait until every write committed so far has been sent to its subscribers, and return a mark for that."""
+        while not await self._freshness.confirm():
+            pass  # each attempt includes a pause
+        if self._published is None:
+            self._published = trio.Event()
+        self._wake()
+        await self._published.wait()
+        self.mark += 1
+        return self.mark
+
+    async def ask(self, nodes: Container[str], mark: int) -> dict[str, Confirmation]:
+        """Ask the subscribers among these nodes to confirm a mark. Return the record of each one's newest stream."""
+        asked, turn = {}, Turn()
+        for stream, connection in tuple(self._connections.items()):
+            if stream.acknowledged and not stream.is_closed and connection.node in nodes:
+                asked[connection.node] = connection.confirmation
+                if connection.confirmation.ask(mark):
+                    self._send(stream, (), mark)
+                    await turn.share()
+        return asked
 
     async def run(self) -> None:
         """Publish changes, confirm requests and send heartbeats until cancelled."""
@@ -131,6 +158,9 @@ class SubscriptionServer:
         if connection.requested != stream.acknowledged or request.number <= connection.requested:
             raise ProtocolError("the agent sent a subscription request before the previous one was acknowledged")
         connection.requested = request.number
+        connection.node = connection.caller.node if connection.caller.pin else request.node
+        if request.report is not None:
+            connection.confirmation.receive(request.report)
         self._unconfirmed[stream] = request
         self._has_requests.set()
 
@@ -149,15 +179,18 @@ class SubscriptionServer:
 
     async def _publish(self) -> None:
         while True:
-            if not self._publisher.has_work:
+            if not self._publisher.has_work and self._published is None:
                 self._has_work = trio.Event()
                 await self._has_work.wait()
             started, turn = trio.current_time(), Turn()
+            published, self._published = self._published, None
             for delivery in self._publisher.publish(started):
                 if delivery is not None:
                     self._send(*delivery)
                 await turn.share()
             self._count()
+            if published is not None:
+                published.set()
             took_s = trio.current_time() - started
             is_busy = took_s > _SHORT_ROUND_S and not self._publisher.has_requests
             await trio.sleep(min(took_s, PAUSE_S_MAX) if is_busy else 0)
@@ -184,16 +217,17 @@ class SubscriptionServer:
                 await turn.share()
             self._count()
 
-    def _send(self, stream: Stream, events: Sequence[msgspec.Raw]) -> None:
+    def _send(self, stream: Stream, events: Sequence[msgspec.Raw], mark: int = 0) -> None:
         connection = self._connections.get(stream)
         if connection is None:
             return
         if not self._is_authorized(connection.caller):
             connection.outbox.close()
             return
+        connection.confirmation.has_updates |= bool(events)
         age_s = min(self._freshness.age_s, _AGE_S_MAX)
         try:
-            payload = BATCHES.encode(Batch(stream.acknowledged, self._freshness.is_current, age_s, tuple(events)))
+            payload = BATCHES.encode(Batch(stream.acknowledged, self._freshness.is_current, age_s, tuple(events), mark))
         except LimitExceeded:  # the agent resumes, and is told which topics are too large
             connection.outbox.close()
             return

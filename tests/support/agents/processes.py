@@ -246,6 +246,12 @@ class AgentProcess:
 
         wait_until(ready, why=self.log.read_text)
 
+    def wait_for_proxies(self) -> None:
+        """Wait until all proxies enforce the writes so far, as commands do."""
+        status, body = self.request("GET", f"/v1/mesh/propagation?timeout={DEADLINE_S}s", timeout_s=2 * DEADLINE_S)
+        assert status == 200, body
+        assert json.loads(body)["Complete"], body
+
     # -- its services
 
     def register(

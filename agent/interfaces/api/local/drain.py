@@ -7,7 +7,7 @@ from agent.host.host import Host
 from mesh.errors import Unreachable
 from mesh.model.check import CheckDefinition
 
-QUIET_S = 1.0  # callers learn of a change within this time, so a quiet second means they have moved
+QUIET_S = 1.0  # without new calls; it lets the last ones finish, and covers callers that cannot confirm
 WAIT_S_MAX = 10.0  # a third of Kubernetes' default termination grace period
 _HISTORY_S = 3600.0  # with a shorter window, the call count would drop as old calls expire
 _CHECK = CheckDefinition(
@@ -22,16 +22,16 @@ async def take_out(host: Host) -> None:
     """
     if host.state.check(_CHECK.check_id) is None:
         await host.state.add_check(_CHECK, source="config")  # this source is not persisted
-    await host.written()
     await wait_until_idle(host)
 
 
 async def wait_until_idle(host: Host, service: str = "") -> None:
-    """Wait until the service's local sidecars have received no new call for one second, or for at most 10 seconds.
+    """Wait until callers have moved and the service's local sidecars get no new calls, or for at most 10 seconds.
 
     If `service` is empty, wait for all services on this host.
     """
     with trio.move_on_after(WAIT_S_MAX):
+        await host.propagation.wait_for_callers()
         before = await _count_calls(host, service)
         while True:
             await trio.sleep(QUIET_S)

@@ -26,7 +26,7 @@ class ProxyRow(TypedDict):
     ]
     EnvoyVersions: Annotated[tuple[str, ...], "The version of each connected Envoy"]
     State: Annotated[
-        str, "`synced`, `pending`, `rejected`, `disconnected`, `denied`, `stale`, `agent down` or `unknown`"
+        str, "`synced`, `syncing`, `pending`, `rejected`, `disconnected`, `denied`, `stale`, `agent down` or `unknown`"
     ]
     AgeSeconds: Annotated[
         float | None, "The time since the configuration was last known to be current, or null if that is unknown"

@@ -43,6 +43,7 @@ async def test_a_sidecar_is_pending_until_it_is_served_and_again_while_the_worke
     assert delivery.sync_state(first) == "synced"
     errors[:] = [Unreachable("no worker")]
     await delivery.push(second)
+    assert delivery.sync_state(second) == "syncing"
     await trio.sleep(PUSH_S + 1)
     assert delivery.sync_state(second) == "pending"
     errors[:] = [Refused("invalid")]

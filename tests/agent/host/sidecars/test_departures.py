@@ -1,5 +1,7 @@
 """Sidecars whose registration has gone: what they still serve, how long, and who may have their address."""
 
+import trio
+
 from agent.host.sidecars.departures import INBOUND_S, OUTBOUND_S
 from mesh.model.command import IntentionUpsert
 from mesh.model.intention import Intention
@@ -42,6 +44,19 @@ async def test_a_deregistered_sidecar_obeys_policy_while_callers_leave_and_its_o
         await settle(OUTBOUND_S - INBOUND_S)
         assert agent.served() is None
         assert not agent.leaves.ends()
+
+
+async def test_a_deregistered_sidecar_accepts_calls_until_its_callers_have_confirmed(autojump_clock, backend):
+    async with running(Agent(backend, WEB, WEB_PROXY)) as agent:
+        confirmed = trio.Event()
+        agent.manager._wait_for_callers = confirmed.wait
+        await settle()
+        agent.services.put(WEB)
+        await settle(INBOUND_S + 1)
+        assert agent.served().inbound is not None
+        confirmed.set()
+        await settle()
+        assert agent.served().inbound is None
 
 
 async def test_a_sidecar_that_returns_or_reuses_a_departed_ones_address_is_served_immediately(autojump_clock, backend):

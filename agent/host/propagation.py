@@ -1,0 +1,109 @@
+"""A host's part of the wait for proxies (`mesh.subscriptions.propagation`)."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, Protocol
+
+import trio
+
+from agent.cluster.state.backends.server_calls import Datacenter
+from agent.cluster.state.follow import CurrentIndex, Followers
+from agent.common.rpc.calls import PropagationCall
+from agent.host.checks.runner import CheckRunner
+from agent.host.gateways import GatewayManager
+from agent.host.services.local_state import LocalState
+from agent.host.sidecars import SidecarManager
+from agent.host.sidecars.external_proxies import ExternalProxies
+from agent.host.workers.groups import HostWorkers
+from agent.system.polling import poll_until
+from mesh.errors import MeshError
+from mesh.model.catalog import SIDECAR_KIND, Service
+from mesh.proxy.sync_status import service_of
+from mesh.subscriptions.messages import ProxyFault, Report
+from mesh.subscriptions.propagation import FAULTS_MAX, UnconfirmedHost
+
+NEW_CHECKS_S: Final = 1.0  # an application that responds more slowly gets calls when its check passes
+CALLERS_S: Final = 5.0  # leaves time for open calls in the 10 s after which Docker kills a container
+_ENVOY_FAULTS: Final = {
+    "rejected": "Envoy rejected the configuration",
+    "denied": "Envoy's ACL token is denied",
+    "disconnected": "Envoy is not connected",
+}
+
+
+class Host(Protocol):
+    """The public parts of a host that `HostPropagation` uses."""
+
+    state: LocalState
+    checks: CheckRunner
+    sidecars: SidecarManager
+    gateways: GatewayManager
+    external: ExternalProxies
+    workers: HostWorkers
+
+    async def written(self) -> None: ...
+
+
+class HostPropagation:
+    """The waits for this host's proxies, and for the callers of its services."""
+
+    def __init__(self, host: Host, backend: Datacenter) -> None:
+        self._host = host
+        self._backend = backend
+        self._followers = Followers()
+
+    def feeding_proxies(self, run: Callable[[], Awaitable[object]]) -> Callable[[], Awaitable[object]]:
+        """Wrap the task of a component whose queries `settle` must wait for."""
+        return lambda: self._followers.track(run)
+
+    async def settle(self, current_index: CurrentIndex) -> Report:
+        """Wait until the proxies have accepted or rejected the current results of their queries."""
+        await self._followers.catch_up(current_index)
+        faults = await self._settle_proxies()
+        return Report(faults=faults, has_other_sources=self._followers.has_unknown(current_index))
+
+    async def publish(self, timeout_s: float) -> UnconfirmedHost | None:
+        """Wait until this host's registrations are served, checked and in the catalog. Return the host if not."""
+        host = self._host
+        with trio.move_on_after(timeout_s):
+            faults = await self._settle_proxies()
+            with trio.move_on_after(NEW_CHECKS_S):
+                await host.checks.run_new()
+            await host.written()
+            return UnconfirmedHost(node=host.state.node_name, state="rejected", faults=faults) if faults else None
+        return UnconfirmedHost(node=host.state.node_name, state="lagging")
+
+    async def wait_for_callers(self) -> bool:
+        """Wait until other proxies know this host's instances and their health. Return False if some may not."""
+        with trio.move_on_after(CALLERS_S), suppress(MeshError):
+            await self._host.written()
+            result = await self._backend.ask(PropagationCall(timeout_s=CALLERS_S))
+            return result.is_complete and not result.has_remote_clusters
+        return False
+
+    async def _settle_proxies(self) -> tuple[ProxyFault, ...]:
+        host = self._host
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(host.sidecars.settle)
+            nursery.start_soon(host.gateways.settle)
+        envoys = set(host.external.ids)
+
+        def have_envoys_responded() -> bool:
+            envoys.intersection_update([one for one in envoys if host.external.awaits_response(one)])
+            return not envoys
+
+        await poll_until(have_envoys_responded)
+        await poll_until(lambda: host.workers.is_complete)  # a worker that hangs may resume with the old rules
+        return tuple(
+            ProxyFault(proxy_id=one.service_id, service=service_of(one), reason=reason)
+            for one in host.state.services()
+            if one.kind and (reason := self._fault_of(one))
+        )[:FAULTS_MAX]
+
+    def _fault_of(self, proxy: Service) -> str:
+        host, proxy_id = self._host, proxy.service_id
+        fault = host.sidecars.fault(proxy_id) if proxy.kind == SIDECAR_KIND else host.gateways.fault(proxy)
+        owners = host.external.owners
+        if not fault and owners.is_external(proxy_id) and owners.was_served(proxy_id):
+            return _ENVOY_FAULTS.get(host.external.sync_state(proxy_id), "")
+        return fault

@@ -1,0 +1,182 @@
+"""The servers' part of the wait for proxies (`mesh.subscriptions.propagation`).
+
+The server that receives a wait collects the confirmations from all servers, so a wait outlasts an election. Each server
+responds for its own proxies and for its subscribers.
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol
+
+import trio
+
+from agent.cluster.gossip.servers import PIN_TAG, ServerMember, agent_level
+from agent.cluster.state.follow import Settle
+from agent.common.rpc import RpcPool
+from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, Confirmations, ConfirmCall, PropagationCall, decode_result
+from agent.server import proxy_status
+from agent.server.ca.node_names import is_revoked
+from agent.server.subscriptions.server import SubscriptionServer
+from agent.system.polling import poll_until
+from agent.system.turn import Turn
+from mesh.agent_levels import LEVEL_0_6
+from mesh.errors import LimitExceeded, MeshError, NoLeader
+from mesh.gossip.members import Member
+from mesh.model.query import ListRemoteClusters
+from mesh.names import fold
+from mesh.state import queries
+from mesh.subscriptions.propagation import WAIT_S_MAX, HostState, Propagation, UnconfirmedHost
+
+WAITS_MAX: Final = 1024  # on one server
+HOLD_S: Final = 0.25  # a server then returns the confirmations that it has, and is asked again for the rest
+MEMBERS_PER_S: Final = 10_000  # that new rounds may scan; in a large cluster, waits that begin together share a round
+
+
+class Server(proxy_status.Server, Protocol):
+    """The public parts of a server that `PropagationWaits` uses."""
+
+    subscriptions: SubscriptionServer
+    settle: Settle
+
+
+class _Round:
+    """The collection of confirmations for the waits that began before it."""
+
+    def __init__(self) -> None:
+        self.waits = 0
+        self.scope = trio.CancelScope()
+        self.done = trio.Event()
+        self.has_hosts = False
+        self.awaited: set[str] = set()
+        self.unconfirmed: list[UnconfirmedHost] = []
+
+    def close(self, node: str, host: UnconfirmedHost | None) -> None:
+        """Stop waiting for a node. `host` is None if its proxies enforce the writes."""
+        if node in self.awaited:
+            self.awaited.remove(node)
+            self.unconfirmed += [host] if host else []
+            if not self.awaited:
+                self.done.set()
+
+
+class PropagationWaits:
+    """The handlers of PropagationCall and ConfirmCall."""
+
+    def __init__(self, server: Server, node: str, pool: RpcPool) -> None:
+        self._server = server
+        self._node = node
+        self._pool = pool
+        self._waits = 0
+        self._next = _Round()
+        self._is_wanted = trio.Event()
+        server.backend.answer(PropagationCall, self._wait)
+        server.backend.answer(ConfirmCall, self._confirm)
+
+    async def run(self) -> None:
+        """Start a round whenever callers wait for one, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                await self._is_wanted.wait()
+                if self._next.waits:
+                    nursery.start_soon(self._collect, self._next)
+                self._next, self._is_wanted = _Round(), trio.Event()
+                await trio.sleep(len(self._server.store.catalog.nodes) / MEMBERS_PER_S)
+
+    async def _wait(self, call: PropagationCall) -> Propagation:
+        if self._waits >= WAITS_MAX:
+            raise LimitExceeded(f"this server already has {WAITS_MAX} waits for proxies; try again in a moment")
+        work = self._next
+        self._waits += 1
+        work.waits += 1
+        self._is_wanted.set()
+        try:
+            with trio.move_on_after(min(WAIT_S_MAX, max(0.0, call.timeout_s))):
+                await work.done.wait()
+        finally:
+            self._waits -= 1
+            work.waits -= 1
+            if not work.waits and work is not self._next:
+                work.scope.cancel()
+        if not work.has_hosts:
+            raise NoLeader(f"the server {self._node} did not catch up with a leader in time")
+        hosts = [*work.unconfirmed, *(UnconfirmedHost(node=node, state="lagging") for node in work.awaited)]
+        result = Propagation(
+            is_complete=all(one.state == "down" for one in hosts),
+            hosts=tuple(sorted(hosts, key=lambda one: one.node)),
+            has_remote_clusters=bool(queries.run(self._server.store, ListRemoteClusters()).value),
+        )
+        return result.visible_to(await self._server.guard.rights(call.asker, call))
+
+    async def _collect(self, work: _Round) -> None:
+        with work.scope:
+            await self._server.subscriptions.new_mark()  # the catalog now has the new proxies
+            await self._find_hosts(work)
+            work.has_hosts = True
+            if not work.awaited:
+                work.done.set()
+            asked: set[str] = set()
+            async with trio.open_nursery() as nursery:
+                while work.awaited:
+                    for server in self._server.servers.all():
+                        if server.alive and server.node_id not in asked:
+                            asked.add(server.node_id)
+                            nursery.start_soon(partial(self._ask, work, server, is_own=True))
+                            nursery.start_soon(partial(self._ask, work, server, is_own=False))
+                    await trio.sleep(HOLD_S)
+                    for member in self._server.members():
+                        if member.name in work.awaited and (state := _known_state(member)):
+                            work.close(member.name, UnconfirmedHost(node=member.name, state=state))
+
+    async def _find_hosts(self, work: _Round) -> None:
+        """List the members with proxies. While a server is too old to ask its subscribers, list only such servers."""
+        store, members, turn = self._server.store, self._server.members(), Turn()
+        servers = {one.name for one in self._server.servers.all()}
+        older = [one.name for one in members if one.name in servers and _known_state(one) == "too old"]
+        work.unconfirmed += (UnconfirmedHost(node=node, state="too old") for node in older)
+        for member in () if older else members:
+            await turn.share()
+            node, key = member.name, fold(member.name)
+            has_proxies = any(store.catalog.services[key, one].kind for one in store.catalog.service_keys_on(key))
+            if not has_proxies or member.status == "left" or is_revoked(store, node, member.tags.get(PIN_TAG, "")):
+                continue
+            if state := _known_state(member):
+                work.unconfirmed.append(UnconfirmedHost(node=node, state=state))
+            else:
+                work.awaited.add(node)
+
+    async def _ask(self, work: _Round, server: ServerMember, *, is_own: bool) -> None:
+        """Collect the confirmation of a server's own proxies, or else those of its subscribers, until cancelled."""
+        mark = 0
+        while server.name in work.awaited if is_own else work.awaited:
+            call, started = ConfirmCall(nodes=() if is_own else tuple(work.awaited), mark=mark), trio.current_time()
+            with suppress(MeshError):
+                if server.name == self._node:
+                    found = await self._confirm(call)
+                else:
+                    body, timeout_s = CALLS.encode(call), RPC_TIMEOUT_S + call.wait_s
+                    found = decode_result(call, await self._pool.call(server.address, body, timeout_s=timeout_s))
+                mark = found.mark
+                for node, faults in found.faults.items():
+                    work.close(node, UnconfirmedHost(node=node, state="rejected", faults=faults) if faults else None)
+            await trio.sleep_until(started + HOLD_S)
+
+    async def _confirm(self, call: ConfirmCall) -> Confirmations:
+        subscriptions, store = self._server.subscriptions, self._server.store
+        with trio.move_on_after(call.wait_s):
+            mark = call.mark if 0 < call.mark <= subscriptions.mark else await subscriptions.new_mark()
+            if not call.nodes:
+                report = await self._server.settle(lambda query, _: max(1, queries.position(store, query).index))
+                return Confirmations(faults={self._node: report.faults})
+            asked = await subscriptions.ask(frozenset(call.nodes), mark)
+            with trio.move_on_after(HOLD_S):
+                await poll_until(lambda: all(one.confirmed >= mark for one in asked.values()))
+            faults = {node: one.faults for node, one in asked.items() if one.confirmed >= mark}
+            return Confirmations(mark=mark, faults=faults)
+        return Confirmations()
+
+
+def _known_state(member: Member) -> HostState | None:
+    """Return why a member cannot confirm, or None if it can."""
+    if member.status != "alive":
+        return "down"
+    return "too old" if (agent_level(member.tags) or 0) < LEVEL_0_6 else None
