@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.manual.pages import DEFAULT_HOST, Command, File, all_examples
+from tests.manual.pages import DEFAULT_HOST, Command, all_examples
 from tests.manual.setups import nomad
 from tests.support.agents.processes import wait_until
 from tests.support.host.needs import needs
@@ -24,10 +24,7 @@ def shell(tmp_path_factory):
         host = shells[DEFAULT_HOST]
         try:
             for step in example.steps:
-                if isinstance(step, File):
-                    host.save(step)
-                else:
-                    host.follow(step, retry_s=RETRY_S)
+                host.perform(step, retry_s=RETRY_S)
         except AssertionError as error:
             error.add_note(host.run("tail -n 40 *.log /var/lib/nomad/alloc/*/alloc/logs/*.stderr.0")[1])
             raise

@@ -4,7 +4,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -31,6 +30,7 @@ class Shell:
         (folder / "tmp").mkdir()
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"PATH": path, "HOME": str(self.home), "TMPDIR": str(folder / "tmp"), "LANG": "C.UTF-8"}
+        environment["MESH_WAIT"] = f"{RETRY_S}s"  # a loaded machine may need more than the default
         # When bash ends, the kernel ends every process of its PID namespace, including detached workers.
         command = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "--uts", "bash", "--norc"]
         with host.entered():
@@ -72,16 +72,15 @@ class Shell:
         self.require(f"install -D -m 644 {source} {file.name}")
 
     def follow(self, command: Command, *, retry_s: float = RETRY_S) -> None:
-        """Run the command until it prints what the page shows: a change takes a moment to reach the sidecars."""
-        deadline = time.monotonic() + retry_s
-        first = last = self.run(command.text)
-        while not command.is_satisfied_by(*last):
-            assert time.monotonic() < deadline, (
-                f"{self.name}$ {command.text}\nThe page shows: {command.expected}\n"
-                f"First run (status {first[0]}):\n{first[1]}\nLast run (status {last[0]}):\n{last[1]}"
-            )
-            time.sleep(0.3)
-            last = self.run(command.text)
+        """Repeat the command until it prints what is expected."""
+        command.check(lambda: self.run(command.text), retry_s)
+
+    def perform(self, step: File | Command, *, retry_s: float = RETRY_S) -> None:
+        """Take a step of a page. A command runs once, as in a script, unless the page says to repeat it."""
+        if isinstance(step, File):
+            self.save(step)
+        else:
+            self.follow(step, retry_s=retry_s if step.is_repeated else 0)
 
     def close(self) -> None:
         self._process.stdin.close()

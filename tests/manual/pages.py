@@ -2,9 +2,12 @@
 
 import re
 import textwrap
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from tests.support.agents.processes import wait_until
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_HOST = "local"
@@ -40,11 +43,31 @@ class Command:
     tolerance: int = 0
     expected: list[str] = field(default_factory=list)
 
+    @property
+    def is_repeated(self) -> bool:
+        """True if the page tells its reader to repeat the command, because it waits for more than an earlier write."""
+        return "# repeat until " in self.text
+
     def is_satisfied_by(self, status: int, output: str) -> bool:
         """Return True if the shown lines occur in the output in order. A command that shows none must succeed."""
         lines = iter(output.splitlines())
         shown = [line for line in self.expected if line.strip() not in ("", "...")]
         return all(any(self._matches(one, line) for line in lines) for one in shown) if shown else status == 0
+
+    def check(self, run: Callable[[], tuple[int, str]], retry_s: float) -> None:
+        """Assert that `run` returns the status and the output that the page shows, repeating it for `retry_s`."""
+        results = []
+
+        def is_satisfied() -> bool:
+            time.sleep(0.3 if results else 0)
+            results[1:] = [run()]
+            return self.is_satisfied_by(*results[-1])
+
+        def why() -> str:
+            runs = "".join(f"\nA run (status {status}):\n{output}" for status, output in results)
+            return f"{self.host}$ {self.text}\nThe page shows: {self.expected}{runs}"
+
+        wait_until(is_satisfied, timeout_s=retry_s, why=why)
 
     def _matches(self, shown: str, line: str) -> bool:
         shown, line = " ".join(shown.split()), " ".join(line.split())

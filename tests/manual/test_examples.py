@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.manual.pages import PACKAGE_SETUP, File, all_examples
+from tests.manual.pages import PACKAGE_SETUP, all_examples
 from tests.manual.setups import SETUPS
 from tests.migrate.consul import needs_consul
 from tests.support.host.namespaces import needs_namespaces
@@ -25,7 +25,4 @@ EXAMPLES = [
 def test_the_example_runs_as_shown(example, tmp_path_factory):
     with SETUPS[example.setup](tmp_path_factory.mktemp("m")) as shells:  # a short path, for Unix sockets
         for step in example.steps:
-            if isinstance(step, File):
-                shells[step.host].save(step)
-            else:
-                shells[step.host].follow(step)
+            shells[step.host].perform(step)

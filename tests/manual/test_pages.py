@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.manual.pages import Command, File, examples_of
+from tests.manual.pages import Command, File, all_examples, examples_of
 
 PAGE = """\
 <!-- setup: sample -->
@@ -62,3 +62,15 @@ def test_a_console_block_that_would_not_run_is_an_error(tmp_path):
 )
 def test_output_is_compared_line_by_line_and_in_order(expected, status, output, is_satisfied):
     assert Command("local", "", 5, expected).is_satisfied_by(status, output) is is_satisfied
+
+
+def test_a_command_that_fails_runs_only_once_without_a_time_for_retries():
+    results = [(0, ""), (1, "not yet")]
+    with pytest.raises(AssertionError, match="not yet"):
+        Command("local", "curl").check(results.pop, 0)
+    assert results == [(0, "")]
+
+
+def test_fewer_than_a_tenth_of_the_manuals_commands_are_repeated():
+    commands = {id(step): step for one in all_examples() for step in one.steps if isinstance(step, Command)}.values()
+    assert 0 < sum(one.is_repeated for one in commands) < len(commands) / 10

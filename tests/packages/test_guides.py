@@ -1,6 +1,6 @@
 """The examples of the manual that need the package, systemd and Docker have the effect that the pages show."""
 
-import time
+from functools import partial
 
 import pytest
 
@@ -34,7 +34,4 @@ def test_the_example_runs_as_shown(host, example):
             continue
         command = step.text.replace("docker compose exec", "docker compose exec -T")  # there is no terminal
         command = command.replace("docker compose", "docker-compose")  # Debian 12 has version 1
-        deadline = time.monotonic() + RETRY_S
-        while not step.is_satisfied_by(*(result := host.run(command))):
-            assert time.monotonic() < deadline, f"$ {command}\nThe page shows: {step.expected}\n{result[1]}"
-            time.sleep(0.5)
+        step.check(partial(host.run, command), RETRY_S if step.is_repeated else 0)
