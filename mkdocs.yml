@@ -67,6 +67,7 @@ nav:
           - how-to/header-manipulation.md
           - how-to/fault-injection.md
           - how-to/mirroring.md
+          - how-to/wait-for-changes.md
           - how-to/open-connections.md
           - how-to/istio-and-gateway-api.md
       - Gateways and egress:

@@ -3,7 +3,8 @@
 Three servers and two clients, an instance of `api` with a sidecar on each. A prober per sidecar asks without pause, as
 `web`, over one kept-alive mTLS connection. A flip counts from just before its PUT is sent until the last of the five
 gives the new answer. Run: `python -m benchmarks.intention_flips [--flips 50] [--resources]`; the latter applies an
-AuthorizationPolicy each time, where the former writes an intention.
+AuthorizationPolicy each time, where the former writes an intention. The row `wait` is the time that a command adds to
+its write until all sidecars have confirmed, without the probers.
 """
 
 import argparse
@@ -100,11 +101,19 @@ def main(arguments=()):
             time.sleep(PAUSE_S)
         for prober in probers:
             prober.end()
+        waits = []
+        for number in range(flips):
+            writer = mesh.cluster.agents[number % 5]
+            writer.intend("web", "api", ("deny", "allow")[number % 2])
+            started = time.monotonic()
+            writer.wait_for_proxies()
+            waits.append((time.monotonic() - started) * 1000)
+            time.sleep(PAUSE_S)
     written, enforced = (sorted(column) for column in zip(*results, strict=True))
     what = "policies" if options.resources else "intentions"
     print(f"{what} flipped, {flips} of them, written at each of five agents in turn, enforced at five sidecars")
     print(f"{'':10}{'p50 ms':>10}{'p90 ms':>10}{'p99 ms':>10}{'worst ms':>10}")
-    for label, values in (("written", written), ("enforced", enforced)):
+    for label, values in (("written", written), ("enforced", enforced), ("wait", sorted(waits))):
         p90, p99 = (values[min(len(values) - 1, int(len(values) * share))] for share in (0.90, 0.99))
         print(f"{label:10}{statistics.median(values):>10.1f}{p90:>10.1f}{p99:>10.1f}{values[-1]:>10.1f}")
     met = enforced[min(len(enforced) - 1, int(len(enforced) * 0.99))] <= BAR_MS

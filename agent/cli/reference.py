@@ -8,7 +8,7 @@ from inspect import cleandoc
 
 import click
 
-from agent.cli.common.flags import ApiOption
+from agent.cli.common.flags import ApiOption, WaitOption
 from agent.cli.main import cli
 from agent.cli.registry import COMMANDS, SECTIONS
 from agent.common.config import FLAGS
@@ -25,6 +25,7 @@ command. In a pipe, tables are plain columns without colours. Every read takes `
 | 0 | Success. |
 | 1 | Failure or invalid usage. Standard error has the reason and the next step. |
 | 2 | No match (`members`, `intention list`), findings (`diff`, `analyze`), or no result (`check`, `intention check`). |
+| 3 | With `-strict-wait`: the change is stored, but a host has not confirmed it. |
 | 127 | The command is missing or unknown. |
 | 130 | Interrupted by Ctrl-C. `lock`, `monitor`, `traffic -watch` and `watch` run until stopped, and exit with 0. |
 | 141 | The reader of the output has exited, as with `head`. |
@@ -76,12 +77,14 @@ def _command(command: click.Command, context: click.Context, summary: str) -> It
         param
         for param in command.params
         if isinstance(param, click.Option)
-        and not isinstance(param, ApiOption)
+        and not isinstance(param, ApiOption | WaitOption)
         and documented_elsewhere.isdisjoint(name.lstrip("-") for name in param.opts)
     ]
     if any(not option.hidden for option in own):
         yield ""
         yield from _flags(own, context)
+    if any(isinstance(param, WaitOption) for param in command.params):
+        yield from ("", "It also takes [`-wait` and `-strict-wait`](../how-to/wait-for-changes.md).")
     if documented_elsewhere:
         yield from (
             "",

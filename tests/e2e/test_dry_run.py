@@ -77,12 +77,14 @@ def test_observed_traffic_determines_what_a_proposal_would_deny(running):
 def test_a_dry_run_shows_denied_traffic_that_would_be_allowed(running):
     web = running.web
     web.intend("web", "api", "deny")
-    wait_until(lambda: get(web.address, TO_API, path="/wanted")[0] == 403)
+    web.wait_for_proxies()
+    assert get(web.address, TO_API, path="/wanted")[0] == 403
     result = dry_run(running, entry("api"), "-format=json")
     assert judged(result)["web", "api", "/wanted"] == "opened"
     assert result.exit_code == 0
     web.intend("web", "api", "allow")
-    wait_until(lambda: get(web.address, TO_API)[0] == 200)
+    web.wait_for_proxies()
+    assert get(web.address, TO_API)[0] == 200
 
 
 def test_an_agent_that_does_not_respond_is_named(running):

@@ -167,7 +167,8 @@ def test_a_ca_rotation_fails_no_request_even_if_agents_are_down(world, load, str
 def test_every_change_of_an_intention_takes_effect(world):
     for action, status in (("deny", 403), ("allow", 200)) * 4:
         world.cluster.servers[0].intend("web", "api", action)
-        wait_until(lambda status=status: {world.ask()[0] for _ in range(10)} == {status})
+        world.cluster.servers[0].wait_for_proxies()
+        assert {world.ask()[0] for _ in range(10)} == {status}
     assert world.web.request("DELETE", "/v1/connect/intentions/exact?source=web&destination=api")[0] == 200
 
 
@@ -357,7 +358,8 @@ def test_a_killed_agents_worker_serves_on_and_the_next_agent_takes_it_over(world
     assert load.failures == []
     world.register()
     world.cluster.servers[0].intend("*", "api", "deny")
-    wait_until(lambda: {world.ask()[0] for _ in range(10)} == {403})
+    world.cluster.servers[0].wait_for_proxies()
+    assert {world.ask()[0] for _ in range(10)} == {403}
     assert world.web.request("DELETE", "/v1/connect/intentions/exact?source=*&destination=api")[0] == 200
     world.wait_instances("c1", "c2")
     assert world.proxies.pid(agent, "web") == worker

@@ -128,8 +128,9 @@ def test_destinations_outside_the_mesh_stay_reachable(world: World) -> None:
 def test_an_intention_denies_and_allows_traffic_again(world: World) -> None:
     for action, status in (("deny", 0), ("allow", 200)):
         world.agents[world.web].intend("web", "api", action)
-        wait_until(lambda status=status: world.ask(world.virtual_address("api"), 80)[0] == status)
-        wait_until(lambda status=status: world.ask(world.api.address, 8080)[0] == status)
+        world.agents[world.web].wait_for_proxies()
+        assert world.ask(world.virtual_address("api"), 80)[0] == status
+        assert world.ask(world.api.address, 8080)[0] == status
 
 
 def test_services_of_one_host_keep_their_identities_by_their_users(world: World) -> None:
@@ -140,7 +141,8 @@ def test_services_of_one_host_keep_their_identities_by_their_users(world: World)
     wait_until(lambda: world.redirect(world.web, "-service=till", f"-only-uid={TILL_USER}").exit_code == 0)
     wait_until(lambda: world.ask(address, 80, user_id=TILL_USER)[0] == 200)
     agent.intend("till", "api", "deny")
-    wait_until(lambda: world.ask(address, 80, user_id=TILL_USER)[0] == 0)
+    agent.wait_for_proxies()
+    assert world.ask(address, 80, user_id=TILL_USER)[0] == 0
     assert world.ask(address, 80) == (200, b"api")
     assert world.redirect(world.web, "-remove", "-service=till").exit_code == 0
     agent.put("/v1/agent/service/deregister/till", None)

@@ -208,6 +208,10 @@ class ApiOption(click.Option):
     """An option shared by all commands that call an agent's HTTP API."""
 
 
+class WaitOption(click.Option):
+    """An option shared by all commands that wait for proxies."""
+
+
 class ApiFlag(NamedTuple):
     """The help text, environment variables and default of a common HTTP API flag."""
 

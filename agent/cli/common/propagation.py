@@ -7,7 +7,7 @@ from typing import Any, Final, cast
 import click
 
 from agent.cli.common.client import FIRST_CLIENT, Api, CallFailed
-from agent.cli.common.flags import Duration, F
+from agent.cli.common.flags import Duration, F, WaitOption
 from agent.cli.common.output import printable
 from mesh.errors import Code
 
@@ -32,6 +32,7 @@ def waits_for_proxies(command: F, only_with: tuple[str, ...] = ()) -> F:
     @click.option(
         "-wait",
         "wait_s",
+        cls=WaitOption,
         type=Duration(),
         default="10s",
         envvar="MESH_WAIT",
@@ -39,6 +40,7 @@ def waits_for_proxies(command: F, only_with: tuple[str, ...] = ()) -> F:
     )
     @click.option(
         "-strict-wait",
+        cls=WaitOption,
         is_flag=True,
         envvar="MESH_STRICT_WAIT",
         help="Exit with status 3 if a live host does not confirm the change.",
