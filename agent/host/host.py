@@ -138,7 +138,6 @@ class Host:
         self._runtime = runtime
         self._servers = servers
         self.node = node
-        self.propagation: HostPropagation = HostPropagation(self, backend)
         self.data_dir = data_dir = Path(config.data_dir) if config.data_dir else None
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
         self.state = LocalState(
@@ -178,6 +177,7 @@ class Host:
             cluster_size=cluster_size,
             check_update_interval_s=config.check_update_interval_s,
         )
+        self.propagation: HostPropagation = HostPropagation(self, self._synchronizer, backend)
         self._rule_index = RuleIndex(data_dir and data_dir / "rule-index")
         self.workers = self._make_workers(data_dir, time)
         self.supervisor = self.workers.sidecars
@@ -290,7 +290,6 @@ class Host:
             rng=self._runtime.random_source("gateways"),
             acls_enforced=acls_enforced,
             servers=servers,
-            wait_for_callers=self.propagation.wait_for_callers,
             external=self.external,
         )
         return GatewayManager(shared, backend, scoped=not self._config.server, rule_index=self._rule_index)

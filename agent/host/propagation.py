@@ -6,12 +6,14 @@ from typing import Final, Protocol
 
 import trio
 
+from agent.cluster.credentials.store import Credentials
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.follow import CurrentIndex, Followers
 from agent.common.rpc.calls import PropagationCall
 from agent.host.checks.runner import CheckRunner
 from agent.host.gateways import GatewayManager
 from agent.host.services.local_state import LocalState
+from agent.host.services.synchronizer import Synchronizer
 from agent.host.sidecars import SidecarManager
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.workers.groups import HostWorkers
@@ -40,15 +42,15 @@ class Host(Protocol):
     gateways: GatewayManager
     external: ExternalProxies
     workers: HostWorkers
-
-    async def written(self) -> None: ...
+    credentials: Credentials
 
 
 class HostPropagation:
     """The waits for this host's proxies, and for the callers of its services."""
 
-    def __init__(self, host: Host, backend: Datacenter) -> None:
+    def __init__(self, host: Host, synchronizer: Synchronizer, backend: Datacenter) -> None:
         self._host = host
+        self._synchronizer = synchronizer
         self._backend = backend
         self._followers = Followers()
 
@@ -59,29 +61,30 @@ class HostPropagation:
     async def settle(self, current_index: CurrentIndex) -> Report:
         """Wait until the proxies have accepted or rejected the current results of their queries."""
         await self._followers.catch_up(current_index)
-        faults = await self._settle_proxies()
-        return Report(faults=faults, has_other_sources=self._followers.has_unknown(current_index))
+        await self._settle_proxies()
+        return Report(faults=self._faults(), has_other_sources=self._followers.has_unknown(current_index))
 
     async def publish(self, timeout_s: float) -> UnconfirmedHost | None:
         """Wait until this host's registrations are served, checked and in the catalog. Return the host if not."""
         host = self._host
         with trio.move_on_after(timeout_s):
-            faults = await self._settle_proxies()
+            await self._settle_proxies()
             with trio.move_on_after(NEW_CHECKS_S):
                 await host.checks.run_new()
-            await host.written()
+            await self._synchronizer.synced()
+            faults = self._faults()
             return UnconfirmedHost(node=host.state.node_name, state="rejected", faults=faults) if faults else None
         return UnconfirmedHost(node=host.state.node_name, state="lagging")
 
     async def wait_for_callers(self) -> bool:
         """Wait until other proxies know this host's instances and their health. Return False if some may not."""
         with trio.move_on_after(CALLERS_S), suppress(MeshError):
-            await self._host.written()
+            await self._synchronizer.synced()
             result = await self._backend.ask(PropagationCall(timeout_s=CALLERS_S))
-            return result.is_complete and not result.has_remote_clusters
+            return not (result.hosts or result.has_other_callers)
         return False
 
-    async def _settle_proxies(self) -> tuple[ProxyFault, ...]:
+    async def _settle_proxies(self) -> None:
         host = self._host
         async with trio.open_nursery() as nursery:
             nursery.start_soon(host.sidecars.settle)
@@ -94,14 +97,20 @@ class HostPropagation:
 
         await poll_until(have_envoys_responded)
         await poll_until(lambda: host.workers.is_complete)  # a worker that hangs may resume with the old rules
+
+    def _faults(self) -> tuple[ProxyFault, ...]:
         return tuple(
             ProxyFault(proxy_id=one.service_id, service=service_of(one), reason=reason)
-            for one in host.state.services()
+            for one in self._host.state.services()
             if one.kind and (reason := self._fault_of(one))
         )[:FAULTS_MAX]
 
     def _fault_of(self, proxy: Service) -> str:
         host, proxy_id = self._host, proxy.service_id
+        if self._synchronizer.is_denied(proxy_id):
+            return "the servers deny its registration"
+        if host.credentials.is_outdated(proxy_id):
+            return "it cannot load a new certificate or CA bundle, and keeps the previous one"
         fault = host.sidecars.fault(proxy_id) if proxy.kind == SIDECAR_KIND else host.gateways.fault(proxy)
         owners = host.external.owners
         if not fault and owners.is_external(proxy_id) and owners.was_served(proxy_id):

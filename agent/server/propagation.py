@@ -22,6 +22,7 @@ from agent.system.turn import Turn
 from mesh.agent_levels import LEVEL_0_6
 from mesh.errors import LimitExceeded, MeshError, NoLeader
 from mesh.gossip.members import Member
+from mesh.model.check import SERF_HEALTH_ID
 from mesh.model.query import ListRemoteClusters
 from mesh.names import fold
 from mesh.state import queries
@@ -29,6 +30,7 @@ from mesh.subscriptions.propagation import WAIT_S_MAX, HostState, Propagation, U
 
 WAITS_MAX: Final = 1024  # on one server
 HOLD_S: Final = 0.25  # a server then returns the confirmations that it has, and is asked again for the rest
+MEMBERS_S: Final = 1.0  # how often a round looks for new servers, and for hosts that have failed meanwhile
 MEMBERS_PER_S: Final = 10_000  # that new rounds may scan; in a large cluster, waits that begin together share a round
 
 
@@ -100,10 +102,10 @@ class PropagationWaits:
         if not work.has_hosts:
             raise NoLeader(f"the server {self._node} did not catch up with a leader in time")
         hosts = [*work.unconfirmed, *(UnconfirmedHost(node=node, state="lagging") for node in work.awaited)]
+        store = self._server.store
         result = Propagation(
-            is_complete=all(one.state == "down" for one in hosts),
             hosts=tuple(sorted(hosts, key=lambda one: one.node)),
-            has_remote_clusters=bool(queries.run(self._server.store, ListRemoteClusters()).value),
+            has_other_callers=bool(store.acl.user_logins or queries.run(store, ListRemoteClusters()).value),
         )
         return result.visible_to(await self._server.guard.rights(call.asker, call))
 
@@ -122,27 +124,32 @@ class PropagationWaits:
                             asked.add(server.node_id)
                             nursery.start_soon(partial(self._ask, work, server, is_own=True))
                             nursery.start_soon(partial(self._ask, work, server, is_own=False))
-                    await trio.sleep(HOLD_S)
+                    await trio.sleep(MEMBERS_S)
                     for member in self._server.members():
                         if member.name in work.awaited and (state := _known_state(member)):
                             work.close(member.name, UnconfirmedHost(node=member.name, state=state))
 
     async def _find_hosts(self, work: _Round) -> None:
-        """List the members with proxies. While a server is too old to ask its subscribers, list only such servers."""
+        """List the hosts with proxies. While a server is too old to ask its subscribers, list only such servers."""
         store, members, turn = self._server.store, self._server.members(), Turn()
         servers = {one.name for one in self._server.servers.all()}
         older = [one.name for one in members if one.name in servers and _known_state(one) == "too old"]
         work.unconfirmed += (UnconfirmedHost(node=node, state="too old") for node in older)
-        for member in () if older else members:
+        by_key = {fold(one.name): one for one in members}
+        for key, row in () if older else tuple(store.catalog.nodes.items()):
             await turn.share()
-            node, key = member.name, fold(member.name)
-            has_proxies = any(store.catalog.services[key, one].kind for one in store.catalog.service_keys_on(key))
-            if not has_proxies or member.status == "left" or is_revoked(store, node, member.tags.get(PIN_TAG, "")):
+            catalog, member = store.catalog, by_key.get(key)
+            if not any(catalog.services[key, one].kind for one in catalog.service_keys_on(key)):
                 continue
-            if state := _known_state(member):
-                work.unconfirmed.append(UnconfirmedHost(node=node, state=state))
-            else:
-                work.awaited.add(node)
+            if member is None:  # an external node, unless this server has missed a join that the leader has seen
+                check = catalog.checks.get((key, fold(SERF_HEALTH_ID)))
+                if check is not None and check.status == "passing":
+                    work.awaited.add(row.node)
+            elif member.status != "left" and not is_revoked(store, member.name, member.tags.get(PIN_TAG, "")):
+                if state := _known_state(member):
+                    work.unconfirmed.append(UnconfirmedHost(node=member.name, state=state))
+                else:
+                    work.awaited.add(member.name)
 
     async def _ask(self, work: _Round, server: ServerMember, *, is_own: bool) -> None:
         """Collect the confirmation of a server's own proxies, or else those of its subscribers, until cancelled."""
@@ -167,7 +174,7 @@ class PropagationWaits:
             if not call.nodes:
                 report = await self._server.settle(lambda query, _: max(1, queries.position(store, query).index))
                 return Confirmations(faults={self._node: report.faults})
-            asked = await subscriptions.ask(frozenset(call.nodes), mark)
+            asked = await subscriptions.ask(call.nodes, mark)
             with trio.move_on_after(HOLD_S):
                 await poll_until(lambda: all(one.confirmed >= mark for one in asked.values()))
             faults = {node: one.faults for node, one in asked.items() if one.confirmed >= mark}

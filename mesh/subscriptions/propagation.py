@@ -38,18 +38,24 @@ class UnconfirmedHost(msgspec.Struct, frozen=True, kw_only=True):
 class Propagation(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a wait. It `is_complete` if all hosts have confirmed, apart from those that are down."""
 
-    is_complete: bool
+    is_complete: bool = False  # set by `visible_to`
     hosts: tuple[UnconfirmedHost, ...] = ()
-    has_remote_clusters: bool = False  # whose proxies were not asked
+    has_other_callers: bool = False  # remote clusters or users, which are not asked
 
     def visible_to(self, authorizer: AclAuthorizer) -> "Propagation":
-        """Return the result without the nodes and the services that the caller may not read."""
-        hosts = tuple(
-            replace(host, faults=tuple(one for one in host.faults if authorizer.allows("service", "read", one.service)))
-            for host in self.hosts
-            if authorizer.allows("node", "read", host.node)
-        )
-        return replace(self, hosts=hosts)
+        """Return the result without the nodes and the services that the caller may not read.
+
+        The faults of such services do not count, unless the caller may write settings that apply to all services.
+        """
+        hosts, is_complete = [], True
+        for host in self.hosts:
+            faults = tuple(one for one in host.faults if authorizer.allows("service", "read", one.service))
+            is_hidden = bool(host.faults) and not faults
+            if host.state != "down" and (not is_hidden or authorizer.actual.allows("mesh", "write")):
+                is_complete = False
+            if not is_hidden and authorizer.allows("node", "read", host.node):
+                hosts.append(replace(host, faults=faults))
+        return replace(self, is_complete=is_complete, hosts=tuple(hosts))
 
 
 def require_writer(authorizer: AclAuthorizer) -> None:

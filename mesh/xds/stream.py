@@ -87,6 +87,11 @@ class DeltaStream:
         )
         return bool(self._subscriptions) and not any(pending)
 
+    @property
+    def has_listeners(self) -> bool:
+        """False while a new client warms its first clusters, before it subscribes to listeners."""
+        return LISTENER in self._subscriptions
+
     def receive_snapshot(self, snapshot: Snapshot) -> None:
         """Replace the resources that the client should have."""
         for type_url, subscription in self._subscriptions.items():

@@ -148,3 +148,16 @@ def test_a_host_that_cannot_apply_the_change_is_named_with_its_proxy(world):
         result = run_mesh(world.web, "config", "write", "-", stdin=json.dumps(entry), status=3)
     assert f"edge on {world.edge.name}: it cannot listen on one of its ports" in result.stderr
     write(world.web, ingress("test"))
+
+
+@run_on(WORKERS)
+def test_a_deregistered_gateway_has_closed_its_ports(world):
+    entry = ingress("test") | {"Name": "brief"}
+    write(world.web, entry)
+    gateway = {"Kind": "ingress-gateway", "Name": "brief", "Address": world.web.address, "Port": EDGE_PORT + 2}
+    world.web.put("/v1/agent/service/register", gateway)
+    world.web.wait_for_proxies()
+    assert is_served("api", world.web.address, EDGE_PORT)
+    run_mesh(world.web, "services", "deregister", "-id=brief")
+    with pytest.raises(ConnectionRefusedError):
+        get(world.web.address, EDGE_PORT)

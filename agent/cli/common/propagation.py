@@ -88,4 +88,4 @@ def _describe(nodes: list[dict[str, Any]], *, is_complete: bool) -> Iterator[str
             yield message.format(", ".join(one["Node"] for one in named) + (f" and {more} more" if more > 0 else ""))
             yield from (f"  {it['ProxyId']} on {one['Node']}: {it['Reason']}" for one in named for it in one["Proxies"])
     if not is_complete and all(one["State"] == "down" for one in nodes):
-        yield "Warning: the change is not confirmed on all hosts. Naming them needs an ACL token with node:read."
+        yield "Warning: the change is not confirmed on all hosts. Naming them needs node:read and service:read."

@@ -90,7 +90,8 @@ def leave(**_: object) -> None:
 @click.option(
     "-pid",
     type=click.IntRange(1),
-    help="Reload the local agent with this process ID, without the API. Needs root or the agent's user, and no token.",
+    help="Reload the local agent with this process ID, without the API. Needs root or the agent's user, and no token."
+    " It does not wait for proxies.",
 )
 @api_flags
 @waits_for_proxies
@@ -98,6 +99,8 @@ def reload(pid: int | None = None, **_: object) -> None:
     """Reload the agent's configuration, and print the changed keys that need a restart."""
     if pid is None:
         print_warnings(connect().call("PUT", "/v1/agent/reload"))
+    elif click.get_current_context().params.get("strict_wait"):
+        raise click.UsageError("-strict-wait needs the API, so leave out -pid")
     else:
         from agent.system.reload_requests import request_reload  # imports Trio, which the other commands do not need
 

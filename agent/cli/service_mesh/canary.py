@@ -215,6 +215,7 @@ def canary(
         api.fail(str(error))
     except _Failed as error:
         rollout.go_back(str(error))
+        wait_for_proxies(api)
         raise SystemExit(1) from None
 
 

@@ -55,6 +55,7 @@ def get_config(**_: object) -> None:
     help="Rotate without cross-signing the new root certificate with the old one.",
 )
 @api_flags
+@waits_for_proxies
 def set_config(*, config_file: str, force_without_cross_signing: bool, **_: object) -> None:
     """Update the CA configuration. A new key or certificate rotates the root without failing requests."""
     api = client.connect()

@@ -16,7 +16,7 @@ from agent.cli.common.folder_id import ID_FILE, folder_id, new_folder_id
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
 from agent.cli.common.output import print_json, print_table, printable
-from agent.cli.common.propagation import waits_for_proxies
+from agent.cli.common.propagation import wait_for_proxies, waits_for_proxies
 from agent.cli.local.services import id_of
 from agent.cli.service_mesh.applied_files import read_applied
 from agent.cli.service_mesh.applied_services import Definition, apply_services, delete_services, unregistered
@@ -129,7 +129,12 @@ def apply(
         result = _apply_resources(api, reading, flags, needs_folder=prune or adopt)
     if services or (prune and not setting("datacenter")):
         apply_services(api, services, folder=folder, prune=prune, adopt=adopt, dry_run=dry_run)
-    _print_unserved(api, reading, result, strict=strict)
+    try:
+        _print_unserved(api, reading, result, strict=strict)
+    except SystemExit:  # -strict fails after the write
+        if not dry_run:
+            wait_for_proxies(api)
+        raise
 
 
 def _print_unserved(api: Api, reading: Reading, result: Json, *, strict: bool = False) -> None:

@@ -48,6 +48,7 @@ from mesh.names import SpiffeId, service_spiffe_id
 
 _LOG = logging.getLogger("mesh.leaves")
 
+LOADING_ATTEMPTS = 3  # after these failures, a wait for proxies reports a missing certificate and goes on
 LEAVES_MAX = 4096  # services with a certificate on one host; each needs a file
 FIRST_LEAF_TIMEOUT_S = 15.0  # about twice the RPC hold time, to allow for a leader election
 CLOCK_CHECK_S = 30.0  # bounds how late a renewal is noticed if the wall clock jumps
@@ -196,8 +197,9 @@ class LeafManager:
 
     @property
     def is_loading(self) -> bool:
-        """True while a certificate that `hold` has requested is neither issued nor denied."""
-        return any(one.holders and one.leaf is None and one.refusal is None for one in self._entries.values())
+        """True while a certificate that `hold` has requested is neither issued nor denied, nor keeps failing."""
+        missing = (one for one in self._entries.values() if one.holders and one.leaf is None)
+        return any(one.refusal is None and one.failures < LOADING_ATTEMPTS for one in missing)
 
     def namespace_problem(self, service: str, declaration: Declaration | None) -> str:
         """Return why the CA does not put the declared namespace in the service's certificate, or "" if it does."""

@@ -78,6 +78,10 @@ class Credentials:
         """True while the current contents of some reference have neither arrived nor failed."""
         return any(one.is_loading for proxy in self._proxies.values() for one in proxy.resolvers.values())
 
+    def is_outdated(self, proxy_id: str) -> bool:
+        """Return whether a proxy keeps the previous contents of a reference, because the new ones have failed."""
+        return any(one.warning for one in self._proxies.get(proxy_id, _NO_PROXY).resolvers.values())
+
     def loaded_keys(self, proxy_id: str) -> Iterator[Use]:
         """Yield the uses for which `of` has a private key."""
         for use, resolver in self._proxies.get(proxy_id, _NO_PROXY).resolvers.items():

@@ -65,13 +65,14 @@ class GatewayInstance:
         self._ends_at = math.inf
         self._changed = trio.Event()
         self._is_delivered = False  # the latest pass did not end in a wait for inputs or for the workers
-        self._wait_for_callers = host.wait_for_callers
-        self._announcing = trio.CancelScope()
+        self._has_ended = False
         self.fault = ""  # why the gateway does not serve its whole configuration
         self.progress = Progress(is_loading, self._is_idle)
 
     def _is_idle(self) -> bool:
-        return self._ends_at < math.inf or (self._is_delivered and not self._changed.is_set())
+        if self._has_ended or self._ends_at < math.inf:
+            return self._has_ended  # a gateway that is stopping gets no new rules
+        return self._is_delivered and not self._changed.is_set()
 
     @property
     def accepted(self) -> Mapping[str, SidecarConfig]:
@@ -95,7 +96,6 @@ class GatewayInstance:
             self.changed()
         elif registration is not None and (is_leaving or registration != self.registration or not self.check.exists):
             self.registration, self._ends_at = registration, math.inf
-            self._announcing.cancel()
             self.changed()
 
     async def run(self) -> None:
@@ -108,13 +108,11 @@ class GatewayInstance:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._supervisor.run)
                 await self.check.publish(ADOPTING if self._is_stored else STARTING)
-                while self._ends_at > trio.current_time():  # it may be registered again meanwhile
-                    await self._serve()
-                    with trio.CancelScope() as self._announcing:
-                        await self._wait_for_callers()
+                await self._serve()
                 self._plane.close()
                 await self._supervisor.dismiss()
         finally:
+            self._has_ended = True
             for unsubscribe in unsubscribes:
                 unsubscribe()
             self._confine({})

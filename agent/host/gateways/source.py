@@ -1,7 +1,7 @@
 """The source of a gateway's configuration, which follows the cluster state that it depends on and renders it."""
 
 import random
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from dataclasses import replace as with_fields
 from functools import partial
@@ -87,7 +87,6 @@ class GatewayHost:
     rendering: trio.Lock = field(default_factory=trio.Lock)  # the gateways share a compiler, which threads use
     tokens: GatewayTokens | None = None
     user_api: UserApiServers | None = None
-    wait_for_callers: Callable[[], Awaitable[object]] = field(default=trio.lowlevel.checkpoint, kw_only=True)
 
 
 class Registration(NamedTuple):

@@ -126,6 +126,19 @@ class Synchronizer:
         with trio.move_on_after(WRITTEN_S_UNREACHABLE if self.failures else WRITTEN_S_MAX):
             await over.wait()
 
+    async def synced(self) -> None:
+        """Wait as `written` does, but also through failures and without a deadline."""
+        while True:
+            over = self._next_round_over if self._updates else self._round_over
+            await self.written()
+            if over.is_set() and not (self.failures or self.rival_address):
+                return
+            await trio.sleep(RETRY_S_MIN)
+
+    def is_denied(self, service_id: str) -> bool:
+        """Return True if the servers have denied the service's latest registration."""
+        return fold(service_id) in self._denied
+
     def is_announced(self, service_id: str) -> bool:
         """Return True if the service was in the catalog at the last sync, with no critical check."""
         known, key = self._last_known, fold(service_id)

@@ -25,7 +25,7 @@ RETRY_S_MAX = 30.0
 PUSH_S = 5.0  # a sidecar is syncing during a push, and pending if that takes longer
 INVALID = "its new configuration is invalid"
 PORT_UNAVAILABLE = "it cannot listen on one of its ports"
-NO_CERTIFICATE = "it is denied a certificate"
+NO_CERTIFICATE = "it cannot get a certificate"
 
 
 class Delivery:
@@ -107,6 +107,7 @@ class Delivery:
         """Send these sidecars to the workers. If some cannot be served, set `retry_at` to the time of the retry."""
         self.publish(wanted)
         if not wanted and not self.accepted and not self._data_plane.running:
+            self._pushing_since = float("inf")
             return  # do not start a worker when there are no sidecars
         candidate = self._sent = self._without_rejected(wanted)
         if self._is_current and candidate == self.accepted:

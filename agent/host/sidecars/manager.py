@@ -294,7 +294,7 @@ class SidecarManager:
         """Return why a sidecar does not serve its whole configuration after `settle`, or "" if it does."""
         if proxy_id not in self._sidecars:
             return ""
-        if self._certificates.leaf(proxy_id) is None and self._certificates.refusal(proxy_id):
+        if self._certificates.leaf(proxy_id) is None and not self._leaves.is_loading:
             return NO_CERTIFICATE
         if proxy_id in self._renderer.partial:
             return INVALID

@@ -116,7 +116,7 @@ class ServedProxy:
             approximations=approximations,
             envoy_versions=tuple(client.version for client in self.clients),
             is_synced=self._source is self._external.get(self._id)
-            and all(client.stream.is_synced for client in self.clients),
+            and all(client.stream.is_synced and client.stream.has_listeners for client in self.clients),
             has_rejected=bool(self._encoder.problems) or any(client.stream.rejections for client in self.clients),
         )
         self._external.set_status(self._id, status)

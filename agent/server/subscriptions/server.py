@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -67,6 +67,7 @@ class SubscriptionServer:
         self.note_changes = self._publisher.note_changes
         self.watchers = self._publisher.watchers
         self._connections: dict[Stream, _Connection] = {}
+        self._streams: dict[str, Stream] = {}  # the newest of each node
         self._unconfirmed: dict[Stream, Request] = {}
         self._has_requests = trio.Event()
         self._queued = QueuedBytes()
@@ -105,13 +106,13 @@ class SubscriptionServer:
         self.mark += 1
         return self.mark
 
-    async def ask(self, nodes: Container[str], mark: int) -> dict[str, Confirmation]:
+    async def ask(self, nodes: Iterable[str], mark: int) -> dict[str, Confirmation]:
         """Ask the subscribers among these nodes to confirm a mark. Return the record of each one's newest stream."""
         asked, turn = {}, Turn()
-        for stream, connection in tuple(self._connections.items()):
-            if stream.acknowledged and not stream.is_closed and connection.node in nodes:
-                asked[connection.node] = connection.confirmation
-                if connection.confirmation.ask(mark):
+        for node in nodes:
+            if (stream := self._streams.get(node)) is not None and stream.acknowledged:
+                asked[node] = self._connections[stream].confirmation
+                if asked[node].ask(mark):
                     self._send(stream, (), mark)
                     await turn.share()
         return asked
@@ -138,6 +139,8 @@ class SubscriptionServer:
                         self._queue_request(subscriber, connection, REQUESTS.decode(data, bytes_max=CALL_BYTES_MAX))
             finally:
                 del self._connections[subscriber]
+                if self._streams.get(connection.node) is subscriber:
+                    del self._streams[connection.node]
                 self._unconfirmed.pop(subscriber, None)
                 self._publisher.close(subscriber)
                 connection.outbox.close()
@@ -157,8 +160,10 @@ class SubscriptionServer:
     def _queue_request(self, stream: Stream, connection: _Connection, request: Request) -> None:
         if connection.requested != stream.acknowledged or request.number <= connection.requested:
             raise ProtocolError("the agent sent a subscription request before the previous one was acknowledged")
+        if not connection.requested:
+            connection.node = connection.caller.node if connection.caller.pin else request.node
+            self._streams[connection.node] = stream
         connection.requested = request.number
-        connection.node = connection.caller.node if connection.caller.pin else request.node
         if request.report is not None:
             connection.confirmation.receive(request.report)
         self._unconfirmed[stream] = request

@@ -5,8 +5,10 @@ from collections import deque
 
 import pytest
 
-from mesh.subscriptions.messages import Report
-from mesh.subscriptions.propagation import Confirmation
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.model.acl import Rule
+from mesh.subscriptions.messages import ProxyFault, Report
+from mesh.subscriptions.propagation import Confirmation, Propagation, UnconfirmedHost
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -33,3 +35,10 @@ def test_a_mark_is_never_confirmed_early_and_always_in_the_end(seed):
         stream.receive(Report(mark=mark))
     assert stream.confirmed == last
     assert not stream.ask(last + 1)
+
+
+@pytest.mark.parametrize(("level", "is_complete"), [("read", True), ("write", False)])
+def test_the_fault_of_a_hidden_service_counts_only_for_a_token_that_could_have_caused_it(level, is_complete):
+    host = UnconfirmedHost(node="n", state="rejected", faults=(ProxyFault(proxy_id="p", service="pay", reason="r"),))
+    rules = Rule("node", "", is_prefix=True, level="read"), Rule("mesh", "", is_prefix=True, level=level)
+    assert Propagation(hosts=(host,)).visible_to(AclAuthorizer(rules)) == Propagation(is_complete=is_complete)

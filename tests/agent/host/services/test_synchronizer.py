@@ -292,6 +292,16 @@ async def test_a_flush_waits_until_earlier_writes_are_in_the_catalog(agent: Agen
     assert trio.current_time() == 0.0
 
 
+async def test_a_wait_for_the_catalog_lasts_through_failed_syncs(agent, autojump_clock):
+    agent.backend.failure = NoLeader("no leader")
+    await agent.state.add_service(service_definition(WEB))
+    with pytest.raises(trio.TooSlowError), trio.fail_after(60):
+        await agent.synchronizer.synced()
+    agent.backend.failure = None
+    await agent.synchronizer.synced()
+    assert set(await agent.services()) == {"web-1"}
+
+
 async def test_a_flush_does_not_wait_long_for_unreachable_servers_and_notices_their_return(
     agent: Agent, autojump_clock: Clock
 ) -> None:
