@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.acl.authorizer import AclAuthorizer
+from mesh.errors import PermissionDenied
 from mesh.model.acl import Resource
 from mesh.subscriptions.messages import ProxyFault, Report
 
@@ -40,6 +41,7 @@ class Propagation(msgspec.Struct, frozen=True, kw_only=True):
 
     is_complete: bool = False  # set by `visible_to`
     hosts: tuple[UnconfirmedHost, ...] = ()
+    is_filtered: bool = False  # a host that counts, or that is down, is hidden from the caller
     has_other_callers: bool = False  # remote clusters or users, which are not asked
 
     def visible_to(self, authorizer: AclAuthorizer) -> "Propagation":
@@ -47,21 +49,25 @@ class Propagation(msgspec.Struct, frozen=True, kw_only=True):
 
         The faults of such services do not count, unless the caller may write settings that apply to all services.
         """
-        hosts, is_complete = [], True
+        hosts, counted = [], []
         for host in self.hosts:
             faults = tuple(one for one in host.faults if authorizer.allows("service", "read", one.service))
             is_hidden = bool(host.faults) and not faults
-            if host.state != "down" and (not is_hidden or authorizer.actual.allows("mesh", "write")):
-                is_complete = False
+            if not is_hidden or authorizer.actual.allows("mesh", "write"):
+                counted.append(host.state)
             if not is_hidden and authorizer.allows("node", "read", host.node):
                 hosts.append(replace(host, faults=faults))
-        return replace(self, is_complete=is_complete, hosts=tuple(hosts))
+        return replace(
+            self, is_complete={*counted} <= {"down"}, hosts=tuple(hosts), is_filtered=len(hosts) < len(counted)
+        )
 
 
 def require_writer(authorizer: AclAuthorizer) -> None:
     """Raise PermissionDenied unless the caller could have changed traffic, since a wait causes work on other hosts."""
     if not any(authorizer.allows_any(resource, "write") for resource in _WRITES_TO_TRAFFIC):
-        raise authorizer.denial("service", "write", suggests=False)
+        raise PermissionDenied(
+            "Permission denied: waiting for proxies needs a write permission, such as 'service:write' on any service"
+        )
 
 
 class Confirmation:

@@ -126,11 +126,11 @@ def test_an_instance_in_maintenance_gets_no_further_call(world):
 
 @run_on(WORKERS)
 def test_a_frozen_host_is_named_and_fails_only_a_strict_wait(world, monkeypatch):
-    monkeypatch.delenv("MESH_STRICT_WAIT")
     frozen, command = world.cluster.clients[1], ("intention", "create", "-replace")
     frozen.freeze()
     try:
         assert run_mesh(world.web, *command, "-wait=0", "other", "echo").stderr.count("in effect") == 0
+        monkeypatch.delenv("MESH_STRICT_WAIT")
         wait_until(
             lambda: "not yet in effect on c2." in run_mesh(world.web, *command, "-wait=1s", "other", "echo").stderr
         )

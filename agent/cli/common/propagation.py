@@ -5,10 +5,12 @@ from functools import wraps
 from typing import Any, Final, cast
 
 import click
+from click.core import ParameterSource
 
 from agent.cli.common.client import FIRST_CLIENT, Api, CallFailed
 from agent.cli.common.flags import Duration, F, WaitOption
 from agent.cli.common.output import printable
+from agent.common.http.api_client import is_filtered
 from mesh.errors import Code
 
 UNCONFIRMED_STATUS: Final = 3  # some commands use 2 to report a result
@@ -17,9 +19,9 @@ _RESPONSE_S: Final = 5.0  # for the agent to respond after the wait
 _NAMED_MAX: Final = 10
 _MESSAGES: Final = {
     "lagging": "Warning: the change is not yet in effect on {}. See `mesh proxy-status`.",
-    "rejected": "Warning: the current configuration is not in effect on {}. Run `mesh check` there.",
-    "too old": "Note: the change is not confirmed, because an earlier release runs on {}.",
-    "down": "Note: the agent is down on {}. Proxies there get the change when it returns.",
+    "rejected": "Warning: this change or an earlier one is not in effect on {}. Run `mesh check` there.",
+    "too old": "Note: the change is not confirmed, because an earlier release runs on {}. Upgrade it.",
+    "down": "Warning: the agent is down on {}. Proxies that still run there keep the old rules until it returns.",
 }
 
 
@@ -36,25 +38,34 @@ def waits_for_proxies(command: F, only_with: tuple[str, ...] = ()) -> F:
         type=Duration(),
         default="10s",
         envvar="MESH_WAIT",
-        help="How long to wait until proxies enforce the change; 0 for no wait. [default: $MESH_WAIT or 10s]",
+        show_envvar=True,
+        show_default=True,
+        help="How long to wait until proxies enforce the change; 0 for no wait.",
     )
     @click.option(
         "-strict-wait",
         cls=WaitOption,
         is_flag=True,
         envvar="MESH_STRICT_WAIT",
+        show_envvar=True,
         help="Exit with status 3 if a live host does not confirm the change.",
     )
     @wraps(command)
     def waiting(*args: object, wait_s: float = 0.0, strict_wait: bool = False, **kwargs: object) -> object:
         if wait_s > _WAIT_S_MAX:
             raise click.UsageError("-wait can be at most 5m")
-        if strict_wait and not wait_s:
+        context = click.get_current_context()
+        if strict_wait and not wait_s and context.get_parameter_source("strict_wait") == ParameterSource.COMMANDLINE:
             raise click.UsageError("-strict-wait needs a -wait above 0")
         result = command(*args, **kwargs)
-        context = click.get_current_context()
         is_write = not kwargs.get("dry_run") and (not only_with or any(map(kwargs.get, only_with)))
-        if is_write and (api := context.meta.get(FIRST_CLIENT)) and not wait_for_proxies(api) and strict_wait:
+        if (
+            wait_s
+            and is_write
+            and (api := context.meta.get(FIRST_CLIENT))
+            and not wait_for_proxies(api)
+            and strict_wait
+        ):
             context.exit(UNCONFIRMED_STATUS)
         return result
 
@@ -68,7 +79,7 @@ def wait_for_proxies(api: Api) -> bool:
         return False
     try:
         with api.timeout(wait_s + _RESPONSE_S):
-            result = api.attempt("GET", "/v1/mesh/propagation", {"timeout": f"{wait_s:f}s"}).json()
+            response = api.attempt("GET", "/v1/mesh/propagation", {"timeout": f"{wait_s:f}s"})
     except CallFailed as error:
         older = {Code.UNKNOWN_ENDPOINT: f"the agent at {api.given_address}", Code.SERVER_TOO_OLD: "a server"}
         if error.code in older:
@@ -76,16 +87,19 @@ def wait_for_proxies(api: Api) -> bool:
         else:
             click.echo(f"Warning: the change is stored, but not confirmed: {error}", err=True)
         return False
-    for line in _describe(result["Nodes"], is_complete=result["Complete"]):
+    result = response.json()
+    for line in _describe(
+        result["Nodes"], has_more=is_filtered(response) or not (result["Complete"] or result["Nodes"])
+    ):
         click.echo(printable(line), err=True)
     return bool(result["Complete"])
 
 
-def _describe(nodes: list[dict[str, Any]], *, is_complete: bool) -> Iterator[str]:
+def _describe(nodes: list[dict[str, Any]], *, has_more: bool) -> Iterator[str]:
     for state, message in _MESSAGES.items():
         if found := [one for one in nodes if one["State"] == state]:
             named, more = found[:_NAMED_MAX], len(found) - _NAMED_MAX
             yield message.format(", ".join(one["Node"] for one in named) + (f" and {more} more" if more > 0 else ""))
             yield from (f"  {it['ProxyId']} on {one['Node']}: {it['Reason']}" for one in named for it in one["Proxies"])
-    if not is_complete and all(one["State"] == "down" for one in nodes):
+    if has_more:
         yield "Warning: the change is not confirmed on all hosts. Naming them needs node:read and service:read."

@@ -99,7 +99,7 @@ def reload(pid: int | None = None, **_: object) -> None:
     """Reload the agent's configuration, and print the changed keys that need a restart."""
     if pid is None:
         print_warnings(connect().call("PUT", "/v1/agent/reload"))
-    elif click.get_current_context().params.get("strict_wait"):
+    elif click.get_current_context().get_parameter_source("strict_wait") == click.core.ParameterSource.COMMANDLINE:
         raise click.UsageError("-strict-wait needs the API, so leave out -pid")
     else:
         from agent.system.reload_requests import request_reload  # imports Trio, which the other commands do not need

@@ -41,4 +41,11 @@ def test_a_mark_is_never_confirmed_early_and_always_in_the_end(seed):
 def test_the_fault_of_a_hidden_service_counts_only_for_a_token_that_could_have_caused_it(level, is_complete):
     host = UnconfirmedHost(node="n", state="rejected", faults=(ProxyFault(proxy_id="p", service="pay", reason="r"),))
     rules = Rule("node", "", is_prefix=True, level="read"), Rule("mesh", "", is_prefix=True, level=level)
-    assert Propagation(hosts=(host,)).visible_to(AclAuthorizer(rules)) == Propagation(is_complete=is_complete)
+    assert Propagation(hosts=(host,)).visible_to(AclAuthorizer(rules)) == Propagation(
+        is_complete=is_complete, is_filtered=not is_complete
+    )
+
+
+def test_a_token_that_may_not_read_a_failed_node_learns_that_the_result_is_filtered():
+    result = Propagation(hosts=(UnconfirmedHost(node="n", state="down"),))
+    assert result.visible_to(AclAuthorizer(())) == Propagation(is_complete=True, is_filtered=True)

@@ -6,10 +6,11 @@ import trio
 
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.common.http.permission import Need, Permission
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
+from agent.common.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import PropagationCall
 from agent.host.propagation import HostPropagation
 from agent.interfaces.api.common.endpoints import Endpoints, route
+from agent.interfaces.api.common.family import filtered_header
 from agent.interfaces.api.query_descriptions import DURATION
 from mesh.errors import InvalidRequest, Unreachable
 from mesh.subscriptions.propagation import WAIT_S, WAIT_S_MAX, HostState, Propagation, UnconfirmedHost, require_writer
@@ -54,6 +55,7 @@ class PropagationApi(Endpoints):
         Permission((Need("service", "write"),), "local handler"),  # or any other write that can change traffic
         query=("dc", "timeout"),
         parameters={"timeout": (DURATION, "The longest wait: 10s by default, and at most 5m")},
+        headers=(FILTERED_HEADER,),
         answer=PropagationResult,
     )
     async def _wait(self, request: ApiRequest) -> ApiResponse:
@@ -75,7 +77,9 @@ class PropagationApi(Endpoints):
             "Complete": all(one.is_complete for one in results),
             "Nodes": [_row(hosts[node]) for node in sorted(hosts)],
         }
-        return json_response(json_form)
+        return json_response(
+            json_form, headers=filtered_header(request, is_filtered=any(one.is_filtered for one in results))
+        )
 
 
 def _row(host: UnconfirmedHost) -> UnconfirmedNode:
