@@ -1165,9 +1165,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.proxy.hashing": {"compile_hash": "mesh.compat.proxy:compile_hash"},
     "mesh.proxy.http_exchange": {
         "FirstAttempt": "mesh.compat.base_classes:RequestRecord",
-        "FurtherTries": "mesh.proxy.http_exchange:RetryAttempts",
-        "HedgedTry": "mesh.proxy.http_exchange:HedgedAttempt",
+        "FurtherTries": "mesh.proxy.attempts:RetryAttempts",
+        "HedgedAttempt": "mesh.proxy.attempts:HedgedAttempt",
+        "HedgedTry": "mesh.proxy.attempts:HedgedAttempt",
         "OwnTry": "mesh.compat.base_classes:RequestRecord",
+        "RetryAttempts": "mesh.proxy.attempts:RetryAttempts",
+        "STATUS_WAIT_S": "mesh.proxy.attempts:STATUS_WAIT_S",
     },
     "mesh.proxy.interfaces": {
         "Account": "mesh.compat.base_classes:RequestRecord",

@@ -1,18 +1,28 @@
-"""The marker by which a sidecar reports that a request never reached the application and can be retried elsewhere.
+"""How a sidecar reports that it cannot reach its application, so that the caller tries another instance.
 
-The sidecar's own 503 carries its SPIFFE ID in a header. An application that relays other responses may relay this
-header too. The header then names an identity that the next sidecar did not call, and is ignored.
+For HTTP, the sidecar's own 503 carries its SPIFFE ID in a header. An application that relays other responses may relay
+this header too. The header then names an identity that the next sidecar did not call, and is ignored.
+
+The plain marker means that no attempt delivered the request. If the application closed a connection that carried the
+request, and then accepted no other, the request may have crashed it. The marker then ends with `LOST`, and the caller
+may only use the request's one resend. Envoy and older sidecars take that form for another identity.
 """
 
 from typing import Final
 
-from mesh.http.head import ResponseHead
+from mesh.http.head import Headers, ResponseHead
 
 UNREACHED: Final = b"mesh-unreached"
+LOST: Final = " lost"
+
+
+def as_lost(mark: Headers) -> Headers:
+    """Return the marker for a request that the application may have received."""
+    return tuple([(name, value + LOST.encode()) for name, value in mark])
 
 
 def take_mark(head: ResponseHead) -> tuple[str, ResponseHead]:
-    """Return the SPIFFE ID in the marker ("" if there is none) and the head without the marker."""
+    """Return the marker's value ("" if there is none) and the head without the marker."""
     mark = head.header(UNREACHED)
     if mark is None:
         return "", head

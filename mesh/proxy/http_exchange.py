@@ -3,7 +3,9 @@
 The module is pure. It uses connections through `Caller` and `Channel`, endpoints through `Target`, and statistics
 through `Dispatcher`. An exchange ends exactly once, with `Dispatcher.finished`, in any order of events (an early
 response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer, or the
-part that a filter awaits, plus one read. `RetryAttempts` handles a failed first attempt, `mesh.filters.mirror` handles
+part that a filter awaits, plus one read.
+
+`mesh.proxy.exchange_states` has its states, and `mesh.proxy.attempts` its upstream half. `mesh.filters.mirror` handles
 mirrored requests, and `mesh.filters.forwarding` buffers whole bodies.
 """
 
@@ -19,48 +21,43 @@ from mesh.filters.error_pages import ErrorPages
 from mesh.filters.error_pages.filter import public_reply, sidecar_reply
 from mesh.http.fields import response_has_body
 from mesh.http.head import Headers, RequestHead, ResponseHead
-from mesh.http.receive_response import IN_HTTP2
-from mesh.http2.receiver import IN_HTTP1
-from mesh.proxy.app_unreachable import take_mark
+from mesh.proxy.app_unreachable import as_lost
+from mesh.proxy.attempts import AttemptTarget, UpstreamRequest
+from mesh.proxy.exchange_states import (
+    AWAITING_BODY,
+    AWAITING_ERROR_PAGE,
+    BUFFERING,
+    DELAYED,
+    DONE,
+    EXCHANGE_TRANSITIONS,
+    FILTERING,
+    FORWARDING,
+    RELAYING,
+    RESPONDING,
+    ROUTED,
+    UPLOADING,
+)
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, EXPECTED_TIMEOUT, deadline_s, read_timeout_ms, with_time_left
-from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED, ends_with_status
+from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED
 from mesh.proxy.interfaces import Attempt, Caller, Channel, Clock, Timer
 from mesh.proxy.relay import Relay
 from mesh.proxy.replies import (
     BODY_OVERDUE,
     BODY_TOO_LARGE,
-    CONNECT_FAILED,
     CONNECT_TIMED_OUT,
     DENIED,
-    NO_GRPC,
-    NOT_HTTP1,
-    NOT_HTTP2,
     OUTDATED_DETAILS,
     REQUEST_IDLE,
     RESPONSE_IDLE,
     REVOKED_DETAILS,
     TERMINATED,
     TIMED_OUT,
-    TRY_TIMED_OUT,
-    UNSENDABLE,
     UNSENDABLE_RESPONSE,
-    UPSTREAM_PROTOCOL_ERROR,
     Reply,
     grpc_response,
     is_grpc,
-    response_too_large,
 )
-from mesh.proxy.retry import (
-    NOT_SENT,
-    SAFE_RULES,
-    FailureKind,
-    HedgeVerdict,
-    RetryRules,
-    RetryVerdict,
-    hedge_verdict,
-    lost_keepalive_race,
-    retry_verdict,
-)
+from mesh.proxy.retry import SAFE_RULES, FailureKind, RetryRules
 from mesh.proxy.route_matching import Route, RouteTarget
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, TargetConfig
 
@@ -68,9 +65,6 @@ _NEVER: Final = float("inf")
 HALF_CLOSE_S: Final = 0.05  # after a request; a client that gives up waits longer before it closes
 LATE: Final = 0.99  # forward a reduced deadline once less than this fraction of a call's time is left
 RELAY_IDLE_TIMEOUT_S: Final = 3600.0  # the default idle timeout after an upgrade
-# How long gRPC response headers are held back, in case trailers with a retriable status follow immediately. The wait
-# must be short, because a caller may need the headers before it does what makes the server continue.
-STATUS_WAIT_S: Final = 0.05
 
 # The details of requests without a target.
 _NOWHERE: Final = frozenset(
@@ -83,58 +77,15 @@ _NOWHERE: Final = frozenset(
         "acme_challenge",
     )
 )
-_FAILED: Final[dict[FailureKind, Reply]] = {
-    "connect": CONNECT_FAILED,
-    "connect-timeout": CONNECT_TIMED_OUT,
-    "reset": TERMINATED,
-    "reset-before-request": TERMINATED,
-    "protocol": UPSTREAM_PROTOCOL_ERROR,
-    "too-large": UPSTREAM_PROTOCOL_ERROR,
-    "per-try-timeout": TRY_TIMED_OUT,
-}
 
 
-class Target(Protocol):
+class Target(AttemptTarget, Protocol):
     """The destination of a request. It provides channels and admits retries."""
 
     @property
     def name(self) -> str: ...
-    @property
-    def watched(self) -> bool:
-        """Return whether outcomes must be reported through `responded` and `failed`."""
-
     def acquire(self, attempt: Attempt, exchange: "Exchange") -> None:
         """Find a channel. Call `channel_ready`, `connect_failed` or `refused` on the attempt, now or later."""
-
-    def release(self, attempt: Attempt, channel: Channel, *, reusable: bool) -> None:
-        """Take back a channel that the attempt no longer uses."""
-
-    def give_up(self, attempt: Attempt) -> None:
-        """Cancel the attempt's pending `acquire`."""
-
-    def responded(self, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
-        """Record that the attempt's endpoint responded."""
-
-    def undelivered(self, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
-        """Record, in place of `responded`, that the endpoint's sidecar could not reach its application."""
-
-    def trailed(self, attempt: Attempt, head: ResponseHead, trailers: Headers) -> None:
-        """Record the trailers of the response that began with `head`."""
-
-    def failed(self, attempt: Attempt, kind: FailureKind, sent_at: float) -> None:
-        """Record that the attempt's endpoint failed to respond."""
-
-    def is_peer(self, spiffe_id: str) -> bool:
-        """Return whether `spiffe_id` is an identity of the target's endpoints."""
-
-    def take_retry(self) -> bool:
-        """Return whether another retry is admitted. If so, call `retry_ended` later."""
-
-    def retry_ended(self) -> None:
-        """Release an admitted retry."""
-
-    def retrying(self, *, hedged: bool) -> None:
-        """Count a retry or a hedged attempt in the statistics."""
 
 
 class Dispatcher(Protocol):
@@ -286,22 +237,18 @@ def plan_of_call(plan: Plan, request: RequestHead) -> Plan:
     return plan
 
 
-class Exchange(Attempt):
+class Exchange(UpstreamRequest):
     """The state machine of one request and its response. `begin` starts it. Targets, metrics and logs read its fields.
 
-    `request` is the head as received, and `forwarded` is the head sent to the endpoint. Times are on the dispatcher's
-    clock, and are 0.0 until the event occurs. `hosts_tried` lists the `address:port` of every endpoint tried, in order.
-    `upstream_failure` describes how the last attempt failed.
+    Times are on the dispatcher's clock, and are 0.0 until the event occurs.
     """
 
     __slots__ = (
-        "_again", "_buffered", "_details", "_early_head", "_gave_up", "_held", "_may_send_body", "_relay",
-        "_request_trailers", "_retained", "_retained_bytes", "_timer", "_waiting", "attempts", "awaited_bytes",
-        "awaited_s", "bytes_received", "bytes_sent", "channel", "context", "decision", "delayed_until", "dispatcher",
-        "far", "flags", "forwarded", "half_closed", "hosts_tried", "idle_s", "mirrors", "near", "plan", "progressed_at",
-        "replayable", "reply_body", "request", "request_deadline", "request_ended", "request_ended_at", "request_hash",
-        "response_at", "response_ended", "response_head", "response_started", "sent_at", "spare_attempts", "started_at",
-        "status", "trailers", "tried", "upstream_failure", "wait",
+        "_buffered", "_details", "_gave_up", "_held", "_may_send_body", "_relay", "_request_trailers", "_retained",
+        "_retained_bytes", "_work", "awaited_bytes", "awaited_s", "bytes_received", "bytes_sent", "context", "decision",
+        "delayed_until", "dispatcher", "flags", "forwarded", "idle_s", "mirrors", "near", "plan", "progressed_at",
+        "reply_body", "request_deadline", "request_ended_at", "request_hash", "response_at", "started_at", "state",
+        "status", "wait",
     )  # fmt: skip
 
     def __init__(
@@ -318,59 +265,52 @@ class Exchange(Attempt):
         request_hash: int | None = None,
     ) -> None:
         """Create an exchange. If `forwarded` is None, the request is forwarded unchanged."""
-        super().__init__()
+        super().__init__(request)
+        self.state = ROUTED
         self.near = caller
         self.dispatcher = dispatcher
+        self._work: Timer | None = None  # what ends a state before FORWARDING, or AWAITING_ERROR_PAGE
+        self._relay: Relay | None = None  # from RELAYING on
+
+        # The result of routes and filters.
         self.plan = plan
-        self.request = request
-        self.forwarded = forwarded or request
-        self.started_at = started_at
+        self.forwarded = forwarded or request  # the head for the endpoint
         self.decision = decision  # the policy's reason
         self.context = context  # the dispatcher's trace span
         self.request_hash = request_hash
-        self.far: Channel | None = None  # the last attempt's channel, kept after it ends
-        self.hosts_tried: tuple[str, ...] = ()
-        self.tried: tuple[object, ...] = ()  # endpoints that retries must skip
-        self.attempts = 0
-        self.spare_attempts = 0  # failed connections that do not count as retries; the target sets it
-        self.delayed_until = 0.0  # end of a delay or a filter's wait; the request timeout and service time start there
-        self.request_ended = False
-        self.request_ended_at = 0.0
-        self.half_closed = False  # by the caller
-        self._gave_up = False  # it probably closed its connection, before the response began
-        self.sent_at = 0.0
-        self.response_at = 0.0
-        self.progressed_at = 0.0  # when a part of an unfinished response was last forwarded
-        self.response_head: ResponseHead | None = None
-        self.trailers: Headers = ()
-        self.reply_body = b""  # of a local reply
-        self.status = 0
-        self.flags = ""
-        self.upstream_failure = ""
-        self.bytes_received = 0
-        self.bytes_sent = 0
-        self._details = ""
-        self.channel: Channel | None = None
-        self.replayable = True  # all of the body so far is in `_retained`
-        self.response_started = False
-        self._may_send_body = not request.expects_continue
-        self.response_ended = False  # while the request's body is still being forwarded
-        self._timer: Timer | None = None  # the delay before an attempt
-        self._waiting = False  # for a channel
-        self._request_trailers: Headers = ()
-        self._retained: list[bytes] = []
-        self._retained_bytes = 0
-        self._buffered: BufferedBody | None = None  # replaces `_retained`
         self.mirrors: tuple[Exchange, ...] = ()
-        self.request_deadline = _NEVER
-        self.idle_s = plan.idle_s
         self.wait: Callable[[Exchange], Timer] | None = None  # starts the work of a filter, which ends with `resume`
         self.awaited_bytes = 0  # of the body, before `wait` is called
         self.awaited_s = 0.0  # the time limit for those bytes, unless 0
-        self._again: RetryAttempts | None = None
+        self.request_deadline = _NEVER
+        self.idle_s = plan.idle_s
+
+        # The request's body.
+        self._retained: list[bytes] = []  # for the next attempt
+        self._retained_bytes = 0
+        self._buffered: BufferedBody | None = None  # replaces `_retained`
+        self._request_trailers: Headers = ()
+        self._may_send_body = not request.expects_continue
         self._held = False  # reading from the caller is paused
-        self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
-        self._relay: Relay | None = None  # after an upgrade
+
+        # The record for metrics and logs.
+        self.started_at = started_at
+        self.delayed_until = 0.0  # end of a delay or a filter's wait; the request timeout and service time start there
+        self.request_ended_at = 0.0
+        self.response_at = 0.0
+        self.progressed_at = 0.0  # when a part of an unfinished response was last forwarded
+        self.status = 0
+        self.flags = ""
+        self.reply_body = b""  # of a local reply
+        self.bytes_received = 0
+        self.bytes_sent = 0
+        self._details = ""
+        self._gave_up = False  # the caller probably closed its connection, before the response began
+
+    def _set_state(self, state: int) -> None:
+        if self.state != DONE:  # any call to a connection may have ended the exchange
+            assert EXCHANGE_TRANSITIONS[self.state] & state, f"an exchange went from {self.state} to {state}"
+            self.state = state
 
     @property
     def caller(self) -> object:
@@ -419,7 +359,8 @@ class Exchange(Attempt):
 
     def resume(self, decided: "Exchange") -> None:
         """Continue after a filter has waited. `decided` has not begun, and has the result of the remaining filters."""
-        self._timer = None
+        self._work = None
+        self._set_state(ROUTED)
         self.plan, self.request, self.forwarded = decided.plan, decided.request, decided.forwarded
         self.decision, self.context, self.request_hash = decided.decision, decided.context, decided.request_hash
         self.idle_s, self.wait, self.awaited_bytes = decided.idle_s, decided.wait, decided.awaited_bytes
@@ -449,11 +390,13 @@ class Exchange(Attempt):
             self.request_deadline = self.started_at + self.plan.call_s
         self.near.set_deadline(min(self.request_deadline, now + self.idle_s))
         if self.wait is not None:
+            self._set_state(AWAITING_BODY)
             if self.awaited_s:
-                self.pause(self.awaited_s, self._body_overdue)
+                self._work = self.clock.call_at(self.clock.now + self.awaited_s, self._body_overdue)
             self._await_filter()
         elif delay_s > 0.0:
-            self.pause(delay_s, self._start)
+            self._set_state(DELAYED)
+            self._work = self.clock.call_at(self.clock.now + delay_s, self._start)
         else:
             self._start()
 
@@ -462,9 +405,9 @@ class Exchange(Attempt):
         if self.request_ended or self._retained_bytes >= self.awaited_bytes:
             assert self.wait is not None
             self.awaited_bytes = 0
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self.wait(self)
+            self._cancel_work()
+            self._set_state(FILTERING)
+            self._work = self.wait(self)
         elif self._held:
             self._held = False
             self.near.resume_reading()
@@ -472,9 +415,11 @@ class Exchange(Attempt):
             self.informational(ResponseHead(100))
 
     def _body_overdue(self) -> None:
+        self._work = None
         self.fail(BODY_OVERDUE)
 
     def _start(self) -> None:
+        self._work = None
         response = self.plan.answer
         if response is not None:
             self.fail(response)
@@ -490,6 +435,7 @@ class Exchange(Attempt):
         """Pass the request's body, from its start, to a buffer."""
         data, self._retained, self._retained_bytes = self.replay, [], 0
         self.channel_drained()
+        self._set_state(BUFFERING)
         self._buffered = body
         body.add(data)
         if self.request_ended and self._buffered is body:
@@ -498,7 +444,8 @@ class Exchange(Attempt):
     def await_reply(self, fallback: Reply, pending: Timer, seconds: float) -> None:
         """Stop forwarding, and wait for work that ends with `fail`. The exchange must have a plan of its own."""
         self._drop_buffered()
-        self.plan.answer, self._timer, self.awaited_bytes = fallback, pending, 0
+        self._set_state(AWAITING_ERROR_PAGE)
+        self.plan.answer, self._work, self.awaited_bytes = fallback, pending, 0
         self.request_deadline, self.idle_s = _NEVER, seconds
         self.near.set_deadline(self.dispatcher.reactor.now + seconds)
 
@@ -531,7 +478,7 @@ class Exchange(Attempt):
                 self._buffered.add(data)
                 return
             self._retain(data)
-            if self.awaited_bytes:
+            if self.state == AWAITING_BODY:
                 self._await_filter()
             return
         if self.replayable:
@@ -565,7 +512,7 @@ class Exchange(Attempt):
             data = channel.codec.end(self._request_trailers)
             if data:
                 channel.write(data)
-            if self.response_ended:
+            if self.state == UPLOADING:
                 self.complete()
                 return
             self.start_try_timeout(channel)
@@ -573,7 +520,7 @@ class Exchange(Attempt):
                 channel.shutdown_write()
         elif self._buffered is not None:
             self._buffered.end()
-        elif self.awaited_bytes and not self.done:
+        elif self.state == AWAITING_BODY:
             self._await_filter()
 
     def half_close(self) -> None:
@@ -588,7 +535,7 @@ class Exchange(Attempt):
             if self.dispatcher.reactor.now - self.request_ended_at > HALF_CLOSE_S:
                 self.flag("DC")
                 self._gave_up = not self.response_started
-            if self.channel is not None and (self._buffered is None or self._buffered.is_sent):
+            if self.channel is not None and self.is_body_sent:
                 self.channel.shutdown_write()
 
     def caller_drained(self) -> None:
@@ -638,12 +585,12 @@ class Exchange(Attempt):
         if not (is_silent and self.plan.retry.after_idle_timeout):
             return False
         self.near.set_deadline(min(self.request_deadline, self.dispatcher.reactor.now + self.idle_s))
-        self._try_failed("per-try-timeout", "idle timeout")
+        self._failed("per-try-timeout", "idle timeout")
         return True
 
     def timed_out(self, reply: Reply) -> None:
         """Send the reply for a timeout or another limit, or reset the caller if the response has begun."""
-        if self.response_ended:
+        if self.state == UPLOADING:
             self.complete()
             return
         if self.response_started:
@@ -655,20 +602,49 @@ class Exchange(Attempt):
             self.further_tries().time_is_up()
         self.fail(reply)
 
-    # ---- from the target
+    # ---- for the attempts
 
-    def channel_ready(self, channel: Channel) -> None:
-        """Send the part of the request that has arrived on the newly acquired channel."""
-        self._waiting = False
-        self.channel = self.far = channel
-        self.attempts += 1
-        self.sent_at = self.dispatcher.reactor.now
-        codec = channel.codec
-        try:
-            data = codec.send_request(self._with_time_left() if self.plan.call_s else self.forwarded)
-        except ProtocolError:
-            self.fail(UNSENDABLE)
-            return
+    @property
+    def target(self) -> AttemptTarget:
+        return self.plan.target
+
+    @property
+    def rules(self) -> RetryRules:
+        return self.plan.retry
+
+    @property
+    def clock(self) -> Clock:
+        return self.dispatcher.reactor
+
+    @property
+    def is_body_sent(self) -> bool:
+        """Return whether the channel has all of the body that has arrived."""
+        return self._buffered is None or self._buffered.is_sent
+
+    @property
+    def may_hedge(self) -> bool:
+        """Return whether the policy hedges. A buffered body can serve only one attempt at a time."""
+        return self.plan.retry.hedge and self._buffered is None
+
+    def backoff_s(self, retry_number: int, head: ResponseHead | None) -> float:
+        """Return the seconds to wait before a retry. `head` is the response that caused it."""
+        rules = self.plan.retry
+        unix_now = self.dispatcher.unix_time() if head is not None and rules.honor_retry_after else 0.0
+        return rules.pause_s(retry_number, self.dispatcher.rng, head, unix_now)
+
+    def request_channel(self, attempt: Attempt) -> None:
+        self._set_state(FORWARDING)
+        self.plan.target.acquire(attempt, self)
+
+    def head_to_send(self) -> RequestHead:
+        """Return the request headers, with a call's deadline reduced to the time that is left."""
+        if not self.plan.call_s:
+            return self.forwarded
+        return with_time_left(self.forwarded, self.request_deadline - self.clock.now, LATE)
+
+    def send(self, channel: Channel, head: bytes) -> None:
+        """Write the encoded headers, and the part of the body that has arrived."""
+        codec, data = channel.codec, head
         if self._buffered is not None:
             self._buffered.send(channel, data)
             return
@@ -689,20 +665,12 @@ class Exchange(Attempt):
             self._held = False
             self.near.resume_reading()
 
-    def _with_time_left(self) -> RequestHead:
-        """Return the request headers, with the call's deadline reduced to the time that is left."""
-        return with_time_left(self.forwarded, self.request_deadline - self.dispatcher.reactor.now, LATE)
-
-    def connect_failed(self, kind: FailureKind, reason: str) -> None:
-        """Handle a failed connection to the endpoint: retry, or report the failure to the caller."""
-        self.attempts += 1
-        self._try_failed(kind, reason)
-
-    def refused(self, reply: Reply) -> None:
-        """Handle a rejection by the target, which is overloaded or has no endpoint."""
-        self._waiting = False
-        if self._again is None or not self._again.racing:
-            self.fail(reply)
+    def start_try_timeout(self, channel: Channel) -> None:
+        """Start the per-try timeout, which runs from the end of the request to the response headers."""
+        if self.plan.retry.per_try_timeout_s and not self.response_started:
+            seconds = self.plan.retry.try_timeout_s(self.plan.request_timeout_s)
+            if seconds:
+                channel.set_deadline(self.dispatcher.reactor.now + seconds)
 
     def fail(self, reply: Reply) -> None:
         """Send a local reply in place of the endpoint's response. No response may have begun."""
@@ -722,19 +690,17 @@ class Exchange(Attempt):
         self.status = reply.status
         self.flag(reply.flags)
         self._details = reply.details
-        self.response_started = True
         codec = self.near.codec
         if not self.request_ended:
             codec.must_close = True
+        mark = self.dispatcher.unreached if reply.unreached else ()
+        if self.retry_state is not None and self.retry_state.is_delivered:
+            mark = as_lost(mark)
         if is_grpc(self.request):
-            headers = reply.headers + self.dispatcher.unreached if reply.unreached else reply.headers
-            head = grpc_response(reply.status, body, headers, reply.grpc_status)
+            head = grpc_response(reply.status, body, reply.headers + mark, reply.grpc_status)
             body = b""
         else:
-            headers = reply.typed_headers if body else reply.headers
-            if reply.unreached:
-                headers += self.dispatcher.unreached
-            head = ResponseHead(reply.status, headers, len(body))
+            head = ResponseHead(reply.status, (reply.typed_headers if body else reply.headers) + mark, len(body))
         if self.plan.dress is not None:
             head = self.plan.dress(self, head)
         self.response_head = head
@@ -768,47 +734,16 @@ class Exchange(Attempt):
 
     def response(self, head: ResponseHead | None, body: bytes, *, ended: bool, trailers: Headers = ()) -> None:
         """Handle the result of one read from the channel: any of head, body bytes, trailers and end."""
-        if head is None:
-            if self._early_head is None:
-                if self.plan.filter_body is not None:
-                    body = self.plan.filter_body(body, ended=ended)
-                data = self.near.codec.send_body(body) if body else b""
-                self._write_response(data, len(body), ended=ended, trailers=trailers)
-                return
-            head, self._early_head = self._early_head, None
-            if not self._retries_call(head, ended=ended, trailers=() if body else trailers):
-                self.pass_on(head, body, ended=ended, trailers=trailers)
+        if self.response_head is None:
+            super().response(head, body, ended=ended, trailers=trailers)
             return
-        target = self.plan.target
-        unreached = False
-        if head.status == 503 or (ended and self.request.http2):
-            peer, head = take_mark(head)
-            unreached = peer != "" and target.is_peer(peer)
-        if target.watched:
-            if unreached:
-                target.undelivered(self, head, self.sent_at)
-            else:
-                target.responded(self, head, self.sent_at)
-        if unreached and self._retries_unreachable_app(head, ended=ended):
-            return
-        retries = self._again is not None or self.plan.retry is not SAFE_RULES
-        if retries:
-            if self.plan.retry.asks_grpc and not body and ends_with_status(head):
-                if not ended and self.request_ended and self.channel is not None:
-                    self._early_head = head
-                    self.channel.set_deadline(self.dispatcher.reactor.now + STATUS_WAIT_S)
-                    return
-                if self._retries_call(head, ended=ended, trailers=trailers):
-                    return
-            elif self._retries_after(head, ended=ended):
-                return
-        self.pass_on(head, body, ended=ended, trailers=trailers)
+        if self.plan.filter_body is not None:
+            body = self.plan.filter_body(body, ended=ended)
+        data = self.near.codec.send_body(body) if body else b""
+        self._write_response(data, len(body), ended=ended, trailers=trailers)
 
     def pass_on(self, head: ResponseHead, body: bytes, *, ended: bool, trailers: Headers) -> None:
         """Forward this response to the caller as the final one."""
-        if head.status == 503:
-            _, head = take_mark(head)
-        self._early_head = None
         forwarder = self.plan.forwarder
         if forwarder is not None and head.status >= 300 and forwarder.replaces_response(self, head, body, ended=ended):
             return
@@ -819,7 +754,6 @@ class Exchange(Attempt):
             return
         self.response_head = head
         self.status = head.status
-        self.response_started = True
         if self._retained:
             self.drop_retained()
         if self.plan.until_head:
@@ -832,13 +766,13 @@ class Exchange(Attempt):
         try:
             data = codec.send_response(head, self.request)
         except ProtocolError:
-            self.response_started = False
             self.response_head = None
             self.fail(UNSENDABLE_RESPONSE)
             return
         if head.status == 101 or head.upgrade:
             self._start_relay(data)
             return
+        self._set_state(RESPONDING)
         if self.plan.filter_body is not None:
             body = self.plan.filter_body(body, ended=ended)
         if body:
@@ -869,7 +803,7 @@ class Exchange(Attempt):
         if data:
             downstream.write(data)
         if not self.request_ended and self._outlasts_response():
-            self.response_ended = True
+            self._set_state(UPLOADING)
         else:
             self.complete()
 
@@ -890,48 +824,22 @@ class Exchange(Attempt):
 
     def channel_lost(self, kind: FailureKind = "reset", reason: str = "") -> None:
         """Handle a broken channel, or an invalid response if `kind` is in `INVALID_RESPONSE`."""
-        if self.done:
-            return
-        channel = self.channel
-        assert channel is not None
-        self._early_head = None
-        if self.response_ended:
+        if self.state == UPLOADING:
             self.complete()
-            return
-        if self.half_closed and kind == "reset":
-            self._follow_close()
-            return
-        if self.response_started:
+        elif self.done or not self.response_started:
+            super().channel_lost(kind, reason)
+        elif self.half_closed and kind == "reset":
+            self.follow_close()
+        else:
             if kind == "too-large":
                 self.cut_status = RESOURCE_EXHAUSTED
             self.flag("UPE")  # HTTP/1.1 frames its responses, so Envoy treats a truncated one as malformed
             self._details = "upstream_reset_after_response_started{protocol_error}"
             self.upstream_failure = reason
-            if self.plan.target.watched:
-                self.plan.target.failed(self, kind, self.sent_at)
+            self.report_failure(kind)
             self._reset_caller()
-            return
-        # On a connection of its own, the request would not have been refused, so the retry policy does not apply.
-        was_refused = kind == "refused-stream" and self.multiplexes and self.replayable
-        if was_refused or (self.replayable and self.resends(self, channel, kind, self.sent_at)):
-            self.resets += 1
-            self.leave_channel(reusable=False)
-            self.acquire()
-            return
-        self._try_failed(kind, reason)
 
-    def resends(self, attempt: Attempt, channel: Channel, kind: FailureKind, sent_at: float) -> bool:
-        """Return whether to resend what the channel has lost. A new channel's loss still counts for ejection."""
-        if not lost_keepalive_race(
-            method=self.request.method, reused=channel.reused, resets=attempt.resets, replayable=True, kind=kind,
-            safe_only=attempt.resends_safe_only, to_sidecar=attempt.to_sidecar,
-        ):  # fmt: skip
-            return False
-        if not channel.reused and self.plan.target.watched:
-            self.plan.target.failed(attempt, kind, sent_at)
-        return True
-
-    def _follow_close(self) -> None:
+    def follow_close(self) -> None:
         """End the exchange of an application that took the half-close for a disconnect. It has not failed."""
         has_started = self.response_started
         self.caller_gone()
@@ -940,71 +848,7 @@ class Exchange(Attempt):
         else:
             self.near.close()
 
-    def try_timed_out(self) -> None:
-        """Handle the channel's deadline: the per-try timeout, or the end of the wait for a gRPC status."""
-        if self.done or self.response_started:
-            return
-        if self._early_head is not None:
-            self.response(None, b"", ended=False)
-        elif self.plan.retry.hedge and self._buffered is None:
-            if self.plan.target.watched:
-                self.plan.target.failed(self, "per-try-timeout", self.sent_at)
-            self.further_tries().hedge()
-        else:
-            self._try_failed("per-try-timeout", "per-try timeout")
-
-    # ---- the exchange's own attempt, and the body that is buffered for retries
-
-    def acquire(self) -> None:
-        """Request a channel from the target."""
-        self._waiting = True
-        self.plan.target.acquire(self, self)
-
-    def pause(self, seconds: float, then: Callable[[], None]) -> None:
-        """Call `then` after `seconds`, unless the attempt has ended by then."""
-
-        def resume() -> None:
-            self._timer = None
-            then()
-
-        clock = self.dispatcher.reactor
-        self._timer = clock.call_at(clock.now + seconds, resume)
-
-    def start_try_timeout(self, channel: Channel) -> None:
-        """Start the per-try timeout, which runs from the end of the request to the response headers."""
-        if self.plan.retry.per_try_timeout_s and not self.response_started:
-            seconds = self.plan.retry.try_timeout_s(self.plan.request_timeout_s)
-            if seconds:
-                channel.set_deadline(self.dispatcher.reactor.now + seconds)
-
-    def skip_endpoint(self, attempt: Attempt) -> None:
-        """Exclude the attempt's endpoint from retries, if the retry policy says so."""
-        if attempt.endpoint is not None and self.plan.retry.policy.skip_tried:
-            self.tried += (attempt.endpoint,)
-
-    @property
-    def counts_retries(self) -> bool:
-        """Return whether exhausted retries are reported. They are not if no retries were configured."""
-        return self.plan.retry is not SAFE_RULES
-
-    @staticmethod
-    def reply_to(kind: FailureKind) -> Reply:
-        """Return the local reply for a last attempt that failed with `kind`."""
-        return _FAILED.get(kind, TERMINATED)
-
-    @property
-    def trying(self) -> bool:
-        """Return whether the exchange's own attempt is in flight or scheduled."""
-        return self.channel is not None or self._waiting or self._timer is not None
-
-    def take_over(self, channel: Channel, attempt: Attempt) -> None:
-        """Adopt the channel of a hedged attempt that won, and abandon the exchange's own attempt."""
-        self.leave_channel(reusable=False)
-        self.channel = self.far = channel
-        self.endpoint, self.endpoint_host, self.probe = attempt.endpoint, attempt.endpoint_host, attempt.probe
-        self.imported = attempt.imported
-        attempt.endpoint = None
-        channel.handed_to(self)
+    # ---- the body that is retained for retries
 
     @property
     def replay(self) -> bytes:
@@ -1021,77 +865,16 @@ class Exchange(Attempt):
         self._retained_bytes = 0
         self.replayable = False
 
-    def leave_channel(self, *, reusable: bool) -> None:
-        """End the exchange's own attempt."""
-        channel = self.channel
-        if channel is not None:
-            self.channel = None
-            is_sent = self._buffered is None or self._buffered.is_sent
-            self.plan.target.release(self, channel, reusable=reusable and is_sent)
-        elif self._waiting:
-            self._waiting = False
-            self.plan.target.give_up(self)
-        elif self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+    # ---- the end
 
-    # ---- retries
-
-    def further_tries(self) -> "RetryAttempts":
-        """Return the retry state, creating it on first use."""
-        if self._again is None:
-            self._again = RetryAttempts(self)
-        return self._again
-
-    def _retries_after(self, head: ResponseHead, *, ended: bool) -> bool:
-        """Return whether this response is discarded in favor of a new or running attempt."""
-        if self.plan.retry.after_response(head):
-            return self.further_tries().after_response(head, complete=ended and self.request_ended)
-        if self.channel is not None:
-            self.channel.set_deadline(_NEVER)  # the per-try timeout ends here
-        if self._again is not None:
-            self._again.cancel()
-        return False
-
-    def _retries_call(self, head: ResponseHead, *, ended: bool, trailers: Headers) -> bool:
-        """Decide like `_retries_after` for a gRPC response whose status is in the trailers.
-
-        `trailers` is empty if a message arrived before them.
-        """
-        target = self.plan.target
-        if trailers and target.watched:
-            target.trailed(self, head, trailers)
-            self.trailers = trailers
-        if not self._retries_after(head.with_headers(head.headers + trailers), ended=ended):
-            return False
-        self.trailers = ()
-        return True
-
-    def _retries_unreachable_app(self, head: ResponseHead, *, ended: bool) -> bool:
-        """Return whether a request that reached a sidecar but not its application is retried on another instance."""
-        return self.plan.retry.after_failure("connect") and self.further_tries().after_response(
-            head, complete=ended and self.request_ended, kind="connect"
-        )
-
-    def _try_failed(self, kind: FailureKind, reason: str) -> None:
-        self.upstream_failure = reason
-        if self.plan.target.watched:
-            self.plan.target.failed(self, kind, self.sent_at)
-        retries = self._again is not None or self.plan.retry.after_failure(kind)
-        if retries and self.further_tries().after_failure(kind):
-            return
-        if kind == "protocol" and reason in (IN_HTTP1, IN_HTTP2):
-            self.fail(NOT_HTTP1 if reason == IN_HTTP2 else NO_GRPC if is_grpc(self.request) else NOT_HTTP2)
-            return
-        reply = response_too_large(reason) if kind == "too-large" else self.reply_to(kind)
-        self.fail(replace(reply, grpc_status=self.cut_status) if kind == "reset" and self.cut_status else reply)
-
-    # ---- internals
+    def _cancel_work(self) -> None:
+        work, self._work = self._work, None
+        if work is not None:
+            work.cancel()
 
     def _leave(self, *, reusable: bool) -> None:
-        self.leave_channel(reusable=reusable)
-        if self._again is not None:
-            self._again.cancel()
+        self._cancel_work()
+        self._end_attempts(reusable=reusable)
 
     def _reset_caller(self) -> None:
         """Reset the caller, so that it does not mistake a truncated response for a complete one."""
@@ -1101,7 +884,9 @@ class Exchange(Attempt):
 
     def _finish(self) -> None:
         if not self.done:
+            self._set_state(DONE)
             self.done = True
+            self.retry_state = None  # it refers to the exchange
             self._retained = []
             if self._buffered is not None:
                 self._drop_buffered()
@@ -1141,6 +926,7 @@ class Exchange(Attempt):
         """Send `data`, the encoded response that accepts an upgrade, and start relaying bytes."""
         caller, channel = self.near, self.channel
         assert channel is not None
+        self._set_state(RELAYING)
         caller.write(data)
         self.request_deadline = _NEVER
         if not self.plan.idle_is_set:
@@ -1162,317 +948,3 @@ class Exchange(Attempt):
 
 
 ResponseFilter = Callable[[Exchange, ResponseHead], ResponseHead]
-
-
-def _always() -> bool:
-    return True
-
-
-class RetryAttempts:
-    """The attempts of one exchange after its first: retries after a backoff, and hedged attempts.
-
-    An exchange creates this state only when it needs it. A retry runs as the exchange's own attempt if that has ended.
-    Otherwise it runs alongside as a `HedgedAttempt`. The exchange takes over the channel of a `HedgedAttempt` that is
-    the first to get an acceptable response.
-    """
-
-    __slots__ = ("_admitted", "_exchange", "_hedged", "_hedges", "_unsent", "retries")
-
-    def __init__(self, exchange: Exchange) -> None:
-        self._exchange = exchange
-        self._admitted = False  # the target admitted a retry; as in Envoy, it counts one per request
-        self._hedged = False  # the exchange's own attempt timed out and may have been hedged
-        self._hedges: list[HedgedAttempt] = []
-        self._unsent = 0  # retries after attempts that reached no application
-        self.retries = 0
-
-    @property
-    def racing(self) -> bool:
-        """Return whether hedged attempts are in flight or scheduled."""
-        return bool(self._hedges)
-
-    # ---- the exchange's own attempt
-
-    def after_response(self, head: ResponseHead, *, complete: bool, kind: FailureKind | None = None) -> bool:
-        """Handle a retriable response on the exchange's own channel. Return False if it must be forwarded.
-
-        `complete` is false if only the head has arrived. `kind` is the failure that the response represents, if any.
-        """
-        again = self._hedge_verdict(kind, wanted=True, hedged=self._hedged, others=len(self._hedges))
-        if again == "answer":
-            self.cancel()
-            return False
-        self._leave_own(again, head, reusable=complete)
-        return True
-
-    def after_failure(self, kind: FailureKind) -> bool:
-        """Handle a failure of the exchange's own attempt. Return False if it must be reported to the caller."""
-        wanted = self._exchange.plan.retry.after_failure(kind)
-        again = self._hedge_verdict(kind, wanted=wanted, hedged=self._hedged, others=len(self._hedges))
-        if again == "answer" and not self._hedges:
-            return False
-        self._leave_own(again, None, reusable=False)
-        return True
-
-    def _leave_own(self, again: HedgeVerdict, head: ResponseHead | None, *, reusable: bool) -> None:
-        exchange = self._exchange
-        exchange.skip_endpoint(exchange)
-        exchange.leave_channel(reusable=reusable)
-        if again == "retry":
-            self._begin(head)
-
-    def hedge(self) -> None:
-        """Start a hedged attempt alongside the exchange's own, which has timed out but continues."""
-        self._hedged = True
-        self._start_hedge_anyway(self._exchange)
-
-    # ---- hedged attempts
-
-    def hedge_timed_out(self, hedged_try: "HedgedAttempt") -> None:
-        """Start another hedged attempt alongside one that has timed out."""
-        hedged_try.hedged = True
-        self._start_hedge_anyway(hedged_try)
-
-    def _start_hedge_anyway(self, attempt: Attempt) -> None:
-        """Hedge regardless of the retry conditions, which do not apply while the attempt is still running."""
-        self._exchange.skip_endpoint(attempt)
-        if self._verdict() == "retry":
-            self._begin(None)
-
-    def hedge_answered(
-        self, hedged_try: "HedgedAttempt", head: ResponseHead, body: bytes, *, ended: bool, trailers: Headers
-    ) -> None:
-        """Handle the response head of a hedged attempt, which either wins or is dropped in favor of another."""
-        exchange = self._exchange
-        status = trailers if exchange.plan.retry.asks_grpc and not body and ends_with_status(head) else ()
-        with_status = head.with_headers(head.headers + status) if status else head
-        wanted = exchange.plan.retry.after_response(with_status)
-        others = len(self._hedges) - 1 + exchange.trying
-        again = self._hedge_verdict(wanted=wanted, hedged=hedged_try.hedged, others=others)
-        if again == "answer":
-            channel = hedged_try.channel
-            assert channel is not None
-            self._hedges.remove(hedged_try)
-            hedged_try.done = True
-            hedged_try.channel = None
-            exchange.take_over(channel, hedged_try)
-            self.cancel()
-            exchange.pass_on(head, body, ended=ended, trailers=trailers)
-            return
-        if status and exchange.plan.target.watched:
-            exchange.plan.target.trailed(hedged_try, head, status)
-        self._drop(hedged_try, reusable=ended)
-        if again == "retry":
-            self._begin(with_status)
-
-    def hedge_failed(self, hedged_try: "HedgedAttempt", kind: FailureKind, reply: Reply) -> None:
-        """Handle a hedged attempt that ended without a response."""
-        exchange = self._exchange
-        others = len(self._hedges) - 1 + exchange.trying
-        wanted = exchange.plan.retry.after_failure(kind)
-        again = self._hedge_verdict(kind, wanted=wanted, hedged=hedged_try.hedged, others=others)
-        self._drop(hedged_try, reusable=False)
-        if again == "retry":
-            self._begin(None)
-        elif not others:
-            exchange.fail(reply)
-
-    def _drop(self, hedged_try: "HedgedAttempt", *, reusable: bool) -> None:
-        self._exchange.skip_endpoint(hedged_try)
-        self._hedges.remove(hedged_try)
-        hedged_try.cancel(reusable=reusable)
-
-    # ---- both
-
-    def time_is_up(self) -> None:
-        """Count the request timeout once against each endpoint that has not responded."""
-        exchange = self._exchange
-        if exchange.channel is not None and not self._hedged:
-            exchange.plan.target.failed(exchange, "per-try-timeout", exchange.sent_at)
-        for hedged_try in self._hedges:
-            if hedged_try.channel is not None and not hedged_try.hedged:
-                exchange.plan.target.failed(hedged_try, "per-try-timeout", hedged_try.sent_at)
-
-    def _hedge_verdict(
-        self, kind: FailureKind | None = None, *, wanted: bool, hedged: bool, others: int
-    ) -> HedgeVerdict:
-        verdict: RetryVerdict = "no"
-        if wanted and not hedged:
-            verdict = self._verdict(kind)
-        return hedge_verdict(wanted=wanted, hedged=hedged, verdict=verdict, others=others)
-
-    def _verdict(self, kind: FailureKind | None = None) -> RetryVerdict:
-        exchange = self._exchange
-        if 0.0 < exchange.plan.retry.window_s <= exchange.dispatcher.reactor.now - exchange.asked_at:
-            return "no"
-        # An unsent request added no load, so its retry bypasses the budget. Otherwise a dead host would exhaust the
-        # budget and fail requests that other hosts could serve.
-        admitted = _always if kind in NOT_SENT else self._admit
-        counted = self.retries - min(self._unsent, exchange.spare_attempts)
-        verdict = retry_verdict(exchange.plan.retry, retries=counted, replayable=exchange.replayable, admitted=admitted)
-        if verdict == "retry" and kind in NOT_SENT:
-            self._unsent += 1
-        if verdict == "limit_exceeded" and exchange.counts_retries:
-            exchange.flag("URX")
-        elif verdict == "overflow":
-            exchange.flag("UO")
-        return verdict
-
-    def _admit(self) -> bool:
-        self._release()
-        self._admitted = self._exchange.plan.target.take_retry()
-        return self._admitted
-
-    def _release(self) -> None:
-        if self._admitted:
-            self._admitted = False
-            self._exchange.plan.target.retry_ended()
-
-    def _begin(self, head: ResponseHead | None) -> None:
-        """Start another attempt after the backoff. `head` is the response that caused the retry."""
-        exchange = self._exchange
-        self.retries += 1
-        own = not exchange.trying
-        exchange.plan.target.retrying(hedged=not own)
-        dispatcher = exchange.dispatcher
-        unix_now = dispatcher.unix_time() if head is not None and exchange.plan.retry.honor_retry_after else 0.0
-        pause_s = exchange.plan.retry.pause_s(self.retries, dispatcher.rng, head, unix_now)
-        if own:
-            self._hedged = False
-            if pause_s > 0.0:
-                exchange.pause(pause_s, exchange.acquire)
-            else:
-                exchange.acquire()
-            return
-        hedged_try = HedgedAttempt(exchange, self)
-        self._hedges.append(hedged_try)
-        hedged_try.begin(pause_s)
-
-    def cancel(self) -> None:
-        """Cancel all hedged attempts and release the retry, because the exchange has its response or has ended."""
-        while self._hedges:
-            self._hedges.pop().cancel()
-        self._release()
-
-
-class HedgedAttempt(Attempt):
-    """An attempt that runs alongside the exchange's own. The request must be complete and fully buffered."""
-
-    __slots__ = ("_attempts", "_early_head", "_exchange", "_timer", "_waiting", "channel", "hedged", "sent_at")
-
-    def __init__(self, exchange: Exchange, tries: RetryAttempts) -> None:
-        super().__init__()
-        self._exchange = exchange
-        self._attempts = tries
-        self._early_head: ResponseHead | None = None  # gRPC headers held back until a status may arrive
-        self._timer: Timer | None = None
-        self._waiting = False
-        self.channel: Channel | None = None
-        self.hedged = False  # this attempt has itself been hedged
-        self.sent_at = 0.0
-
-    def begin(self, pause_s: float) -> None:
-        """Request a channel after `pause_s` seconds."""
-        clock = self._exchange.dispatcher.reactor
-        if pause_s > 0.0:
-            self._timer = clock.call_at(clock.now + pause_s, self._acquire)
-        else:
-            self._acquire()
-
-    def _acquire(self) -> None:
-        self._timer = None
-        self._waiting = True
-        self._exchange.plan.target.acquire(self, self._exchange)
-
-    def channel_ready(self, channel: Channel) -> None:
-        """Send the buffered request on the channel."""
-        exchange = self._exchange
-        self._waiting = False
-        self.channel = channel
-        exchange.attempts += 1
-        self.sent_at = exchange.dispatcher.reactor.now
-        codec = channel.codec
-        try:
-            head = codec.send_request(exchange.forwarded)
-        except ProtocolError:
-            self._fail("overflow", "")
-            return
-        body = exchange.replay
-        channel.write(head + (codec.send_body(body) if body else b"") + codec.end(exchange.request_trailers))
-        exchange.start_try_timeout(channel)
-
-    def channel_drained(self) -> None:
-        """Do nothing, because the whole request has already been written."""
-
-    def informational(self, head: ResponseHead) -> None:
-        """Ignore a 1xx response, because this attempt may not win."""
-
-    def response(self, head: ResponseHead | None, body: bytes, *, ended: bool, trailers: Headers = ()) -> None:
-        """Handle the start of the response. The exchange owns the channel by the time that later parts arrive."""
-        plan = self._exchange.plan
-        if head is None:
-            head, self._early_head = self._early_head, None
-            assert head is not None
-        else:
-            if plan.target.watched:
-                plan.target.responded(self, head, self.sent_at)
-            if plan.retry.asks_grpc and not (body or ended) and ends_with_status(head) and self.channel is not None:
-                self._early_head = head
-                self.channel.set_deadline(self._exchange.dispatcher.reactor.now + STATUS_WAIT_S)
-                return
-        self._attempts.hedge_answered(self, head, body, ended=ended, trailers=trailers)
-
-    def channel_lost(self, kind: FailureKind = "reset", reason: str = "") -> None:
-        """Resend the request after a lost keep-alive race, and otherwise fail the attempt."""
-        if self.done:
-            return
-        channel, self._early_head = self.channel, None
-        if channel is not None and self._exchange.resends(self, channel, kind, self.sent_at):
-            self.resets += 1
-            self.channel = None
-            self._exchange.plan.target.release(self, channel, reusable=False)
-            self._acquire()
-            return
-        self._fail(kind, reason)
-
-    def connect_failed(self, kind: FailureKind, reason: str) -> None:
-        """Count the attempt and fail it."""
-        self._exchange.attempts += 1
-        self._fail(kind, reason)
-
-    def refused(self, reply: Reply) -> None:
-        """Fail the attempt as an overflow."""
-        self._waiting = False
-        self._attempts.hedge_failed(self, "overflow", reply)
-
-    def try_timed_out(self) -> None:
-        """End the wait for a gRPC status, or else report the per-try timeout and hedge again."""
-        if self.done:
-            return
-        if self._early_head is not None:
-            self.response(None, b"", ended=False)
-        else:
-            if self._exchange.plan.target.watched:
-                self._exchange.plan.target.failed(self, "per-try-timeout", self.sent_at)
-            self._attempts.hedge_timed_out(self)
-
-    def _fail(self, kind: FailureKind, reason: str) -> None:
-        exchange = self._exchange
-        exchange.upstream_failure = reason
-        if exchange.plan.target.watched:
-            exchange.plan.target.failed(self, kind, self.sent_at)
-        self._attempts.hedge_failed(self, kind, exchange.reply_to(kind))
-
-    def cancel(self, *, reusable: bool = False) -> None:
-        """End an attempt that is no longer needed. Its channel is `reusable` if the whole response was read."""
-        self.done = True
-        target = self._exchange.plan.target
-        if self.channel is not None:
-            channel, self.channel = self.channel, None
-            target.release(self, channel, reusable=reusable)
-        elif self._waiting:
-            self._waiting = False
-            target.give_up(self)
-        elif self._timer is not None:
-            self._timer.cancel()
-            self._timer = None

@@ -27,7 +27,7 @@ class Reply(msgspec.Struct, frozen=True):
     headers: Headers = ()
     details: str = ""
     reset_reason: str = ""
-    unreached: bool = False  # no part of the request was sent
+    unreached: bool = False  # the last attempt sent no part of the request
     grpc_status: bytes = b""  # set if gRPC has a more specific status than the one mapped from `status`
 
     def text(self, attempts: int) -> bytes:

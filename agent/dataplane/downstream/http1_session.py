@@ -8,6 +8,7 @@ from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S, HttpA
 from mesh.http.h1 import END, Rejected, RequestEvent, ServerConnection, Trailers
 from mesh.http.head import TUNNEL, RequestHead
 from mesh.http.path import PathPolicy
+from mesh.proxy.exchange_states import UPLOADING
 from mesh.proxy.http_exchange import HALF_CLOSE_S, Exchange
 from mesh.proxy.interfaces import Caller
 from mesh.proxy.relay import Relay
@@ -173,7 +174,7 @@ class Http1Session(Session, Caller):
             self._relay.ended(self)
         elif exchange is None:
             accepted.close()
-        elif exchange.response_ended:
+        elif exchange.state == UPLOADING:
             exchange.complete()
         elif not (exchange.request.verbatim and exchange.request_ended):
             accepted.abort()
