@@ -6,6 +6,10 @@ this header too. The header then names an identity that the next sidecar did not
 The plain marker means that no attempt delivered the request. If the application closed a connection that carried the
 request, and then accepted no other, the request may have crashed it. The marker then ends with `LOST`, and the caller
 may only use the request's one resend. Envoy and older sidecars take that form for another identity.
+
+For TCP, two sidecars agree on `port_selection.relay_protocol`. The destination's first byte is then a status. The
+caller does not wait for it, which would cost a round trip, but retains what it sends until the status arrives. Only
+`RELAY_UNREACHED` lets it send those bytes elsewhere: a connection that ends without a status may have delivered them.
 """
 
 from typing import Final
@@ -14,6 +18,9 @@ from mesh.http.head import Headers, ResponseHead
 
 UNREACHED: Final = b"mesh-unreached"
 LOST: Final = " lost"
+
+RELAY_ACCEPTED: Final = b"\x01"  # the application's bytes follow
+RELAY_UNREACHED: Final = b"\x02"  # the application has received nothing, and will receive nothing
 
 
 def as_lost(mark: Headers) -> Headers:

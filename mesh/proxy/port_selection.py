@@ -8,6 +8,7 @@ A handshake selects only one protocol, so `h2~<port>` stands for the port togeth
 announces HTTP/1 to a sidecar that detects protocols, which then does not connect to its application for an idle caller.
 `mesh-mux` and `mesh-mux~<port>` announce HTTP/1 too, and allow the caller to multiplex it. `mesh-bound` and
 `mesh-bound~<port>` announce HTTP/1 on a connection that belongs to one client (`mesh.proxy.connection_auth`).
+`mesh-tcp` and `mesh-tcp~<port>` ask whether the application has accepted a relay (`mesh.proxy.app_unreachable`).
 """
 
 from collections.abc import Iterable
@@ -20,6 +21,7 @@ _PORT_WITH_HTTP2: Final = "h2~"
 _PORT_WITH_HTTP1: Final = "h1~"
 _MULTIPLEXING: Final = "mesh-mux"
 _BINDING: Final = "mesh-bound"
+_RELAY: Final = "mesh-tcp"
 _HTTP: Final = ("h2", "http/1.1")
 
 
@@ -46,6 +48,11 @@ def multiplexing_protocol(port_name: str) -> str:
 def binding_protocol(port_name: str) -> str:
     """Return the protocol with which sidecars agree that a connection is bound to one client's connection."""
     return f"{_BINDING}~{port_label(port_name)}" if port_name else _BINDING
+
+
+def relay_protocol(port_name: str) -> str:
+    """Return the protocol with which sidecars agree that the callee's first byte is the status of a TCP relay."""
+    return f"{_RELAY}~{port_label(port_name)}" if port_name else _RELAY
 
 
 def announcing_protocols(port_name: str, *, http2: bool) -> tuple[str, ...]:
@@ -76,6 +83,11 @@ def selects_multiplexing(protocol: str | None) -> bool:
 def selects_binding(protocol: str | None) -> bool:
     """Return True if the protocol that a handshake selected is a `binding_protocol`."""
     return protocol is not None and protocol.startswith(_BINDING)
+
+
+def selects_relay(protocol: str | None) -> bool:
+    """Return True if the protocol that a handshake selected is a `relay_protocol`."""
+    return protocol is not None and protocol.startswith(_RELAY)
 
 
 def selects_http2(protocol: str | None) -> bool:

@@ -22,6 +22,7 @@ from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.io.connection import NEVER
 from agent.dataplane.tls.identity import SidecarIdentity
 from mesh.authz.observed import ObservedCall
+from mesh.proxy.app_unreachable import RELAY_ACCEPTED
 from mesh.proxy.detection import client_protocol, is_from_http_server
 from mesh.proxy.port_selection import selects_http
 from mesh.proxy.relay_guard import RATE_LIMIT_DETAILS, RelayGuard
@@ -315,7 +316,7 @@ class Undecided(TcpAccepted):
             self.set_deadline(self.reactor.now + wait_s)
 
     def _give_up(self, flags: str) -> None:
-        if self._is_relay:
+        if self._is_relay or self._owes_status:
             super()._give_up(flags)
         else:
             self.flags = flags
@@ -323,10 +324,11 @@ class Undecided(TcpAccepted):
 
     def far_ready(self, far: TcpDialed) -> None:
         """Start the relay with what has arrived so far, or wait for either side to speak."""
+        self._send_status(RELAY_ACCEPTED)
         if self.closed:
             _hang_up(far)
         elif self._is_relay:
-            super().far_ready(far)
+            self._start_relay(far)
             first, self._first = self._first, b""
             if first and not self._forward(first):
                 return
@@ -381,6 +383,7 @@ class Undecided(TcpAccepted):
         self._listener.saw_http()
         self._listener.undecided.remove(self)
         self._hang_up()
+        self._send_status(RELAY_ACCEPTED)
         self._listener.http.take_over(self, self._first)
 
     def finished(self) -> None:

@@ -20,7 +20,13 @@ from mesh.proxy.client_cert import ClientCertField, element
 from mesh.proxy.handshake_failures import CLIENT_CERTIFICATE
 from mesh.proxy.permissive import is_mesh_tls
 from mesh.proxy.pool import may_multiplex
-from mesh.proxy.port_selection import alpn_protocols, binding_protocol, http1_protocols, multiplexing_protocol
+from mesh.proxy.port_selection import (
+    alpn_protocols,
+    binding_protocol,
+    http1_protocols,
+    multiplexing_protocol,
+    relay_protocol,
+)
 from mesh.proxyconfig.listener import ListenerConfig
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -121,6 +127,8 @@ class MeshTls(DownstreamTls):
             if not config.is_chain and may_multiplex(config.connections_max):
                 others = (*dict.fromkeys(map(multiplexing_protocol, (name, ""))), *others)
             self._port_protocols = (*dict.fromkeys(map(binding_protocol, (name, ""))), *others)
+        if self._port_protocols and not config.is_chain and (self._detects or not http):
+            self._port_protocols = (*dict.fromkeys(map(relay_protocol, (name, ""))), *self._port_protocols)
         self._fields = config.tls.client_cert_fields
 
     def update_policy(self, config: ListenerConfig) -> bool:

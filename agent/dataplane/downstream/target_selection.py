@@ -24,6 +24,7 @@ from mesh.proxy.port_selection import (
     binding_protocol,
     http1_protocols,
     multiplexing_protocol,
+    relay_protocol,
 )
 from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.replies import Reply
@@ -346,6 +347,7 @@ def _mutual_tls(config: TargetConfig, identity: SidecarIdentity) -> MutualTls:
     binding = (
         binding_protocol(config.port_name), multiplexing_protocol(config.port_name), *http1_protocols(config.port_name),
     )  # fmt: skip
+    relay = (relay_protocol(config.port_name), *alpn_protocols(config.port_name, http2=False))
     return MutualTls(
         context,
         server_name=config.sni,
@@ -356,4 +358,5 @@ def _mutual_tls(config: TargetConfig, identity: SidecarIdentity) -> MutualTls:
         port_name=config.port_name,
         http1_context=http1_context if config.detects or not config.pool.no_multiplexing else None,
         binding_context=lambda all_groups: identity.port_context("hosts_client" if all_groups else "client", binding),
+        relay_context=lambda all_groups: identity.port_context("hosts_client" if all_groups else "client", relay),
     )

@@ -1,4 +1,7 @@
-"""The TCP proxy: connects upstream first, then relays in both directions with half-close and backpressure."""
+"""The TCP proxy: connects upstream first, then relays in both directions with half-close and backpressure.
+
+Between sidecars, a connection that reaches no application moves to another instance (`mesh.proxy.app_unreachable`).
+"""
 
 import socket
 from collections.abc import Callable
@@ -12,21 +15,24 @@ from agent.dataplane.tls.records import RECORDS_BYTES_MAX
 from agent.dataplane.tls.sniffer import TLS_RECORD
 from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed, dial_socket
 from agent.dataplane.upstream.dynamic_endpoints import Rejected, Unresolved
-from agent.dataplane.upstream.endpoint import Endpoint
+from agent.dataplane.upstream.endpoint import FAILURE_EWMA_S, Endpoint
 from agent.dataplane.upstream.target import PooledTarget
+from agent.dataplane.upstream.transport import MutualTls
 from mesh.proxy.access_log.connection import LoggedConnection
+from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_UNREACHED
 from mesh.proxy.capacity import STREAMS_LOAD
 from mesh.proxy.detection import client_protocol
 from mesh.proxy.failover import MOVES_MAX
 from mesh.proxy.hashing import xxh64
 from mesh.proxy.liveness import Keepalive
+from mesh.proxy.port_selection import selects_relay
 from mesh.proxy.relay import Relay
 from mesh.proxy.relay_drain import Http1Drain, Http2Drain, RelayDrain, is_http2_server
 from mesh.proxy.replies import OUTDATED_DETAILS, Reply
-from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, FailureKind
+from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, REPLAY_BYTES_MAX, FailureKind
 from mesh.proxy.unusual_requests import is_unusual
 from mesh.traffic.policy import PoolPolicy
-from mesh.traffic_metrics.instances import RESET
+from mesh.traffic_metrics.instances import RESET, UNREACHABLE
 
 IDLE_TIMEOUT_S = 3600.0  # no byte either way: Envoy's TCP proxy default
 BUSY_S = 1.0  # covers the pauses within a transaction
@@ -64,9 +70,10 @@ class TcpAccepted(Accepted):
 
     __slots__ = (
         "_awaits_first_bytes", "_counted_in", "_counted_out", "_ends_at", "_failure", "_idle_s", "_is_counted",
-        "_moves", "_protocol", "_relay", "_started_at", "_tried", "_upstream", "acceptor", "decision", "drain",
-        "first_service", "flags", "has_finished", "has_given_up", "has_stalled", "hello_random", "imported",
-        "named_endpoint", "on_response", "progressed_at", "server_name", "target", "termination",
+        "_moves", "_owes_status", "_protocol", "_relay", "_retained", "_started_at", "_tried", "_upstream", "acceptor",
+        "decision", "drain", "first_service", "flags", "has_finished", "has_given_up", "has_stalled", "hello_random",
+        "imported", "is_returned", "named_endpoint", "on_response", "progressed_at", "server_name", "target",
+        "termination",
     )  # fmt: skip
 
     def __init__(
@@ -82,6 +89,9 @@ class TcpAccepted(Accepted):
         self._upstream: TcpDialed | None = None
         self._tried: tuple[Endpoint, ...] = ()
         self._moves = 0
+        self._retained = b""  # what the client has sent, until the next sidecar's status arrives
+        self._owes_status = False  # to the calling sidecar
+        self.is_returned = False  # that status was RELAY_UNREACHED
         self.on_response: Callable[[TcpAccepted, float], None] | None = None  # for the server's first bytes
         self._awaits_first_bytes = True
         self._failure = ""  # of the last attempt
@@ -111,6 +121,7 @@ class TcpAccepted(Accepted):
 
     def opened(self) -> None:
         """Identify and authorize the caller after the TLS handshake, and start or close."""
+        self._owes_status = self.tls is not None and selects_relay(self.tls.selected_alpn_protocol())
         if self.acceptor.identify(self):
             self.start()
         else:
@@ -267,7 +278,15 @@ class TcpAccepted(Accepted):
 
     def _give_up(self, flags: str) -> None:
         self.flags = flags
-        self.close()
+        if self._owes_status:
+            self.is_returned, self._held = True, b""
+            self._send_status(RELAY_UNREACHED)
+        self.close(linger=self.is_returned)  # unread bytes would cause a reset, which can destroy the status
+
+    def _send_status(self, status: bytes) -> None:
+        if self._owes_status:
+            self._owes_status = False
+            self.write(status)
 
     def choose(self) -> Endpoint | None:
         """Return the endpoint for the next attempt, or None if no attempt is left."""
@@ -286,7 +305,14 @@ class TcpAccepted(Accepted):
 
     def far_ready(self, far: "TcpDialed") -> None:
         """Start to relay, because the upstream side is connected and verified."""
-        self.count_relay()
+        relay = self._start_relay(far)
+        if self.saw_eof:
+            relay.ended(self)
+
+    def _start_relay(self, far: "TcpDialed") -> Relay:
+        self._send_status(RELAY_ACCEPTED)
+        if not far.awaits_status:
+            self.count_relay()
         self.target.metrics.endpoint(far.endpoint.place).relays += 1
         relay = Relay(self, far)
         self._relay = relay
@@ -295,6 +321,35 @@ class TcpAccepted(Accepted):
         self._set_timeouts()
         self.flush_timeout_s = far.flush_timeout_s = self._idle_s
         self.resume_reading()
+        retained, self._retained = self._retained, b""
+        if retained:
+            self._relay_bytes(relay, retained)
+        return relay
+
+    def _relay_bytes(self, relay: Relay, data: bytes) -> None:
+        if self._upstream is not None and self._upstream.awaits_status:
+            self._retained += data
+            if len(self._retained) > REPLAY_BYTES_MAX:
+                self.pause_reading()
+        relay.received(self, data)
+
+    def far_accepted(self, far: "TcpDialed") -> None:
+        """Handle the next sidecar's report that its application has accepted the connection."""
+        self._retained = b""
+        if self._relay is not None:
+            self.count_relay()
+            if not far.write_blocked:
+                self.resume_reading()
+
+    def far_unreached(self, far: "TcpDialed") -> None:
+        """Try another endpoint, because the next sidecar has delivered nothing."""
+        counted = self.target.metrics.endpoint(far.endpoint.place)
+        counted.failed(UNREACHABLE)
+        if self._relay is not None:
+            counted.relays -= 1
+            self._relay = None
+            self.pause_reading()
+        self.far_failed("the instance's sidecar cannot reach its application")
 
     def far_spoke(self, data: bytes) -> None:
         """Handle the server's bytes before the relay has started, which only protocol detection delays."""
@@ -333,11 +388,13 @@ class TcpAccepted(Accepted):
         if self.drain is not None:
             self.drain.from_client(data)
         assert self._relay is not None
-        self._relay.received(self, data)
+        self._relay_bytes(self._relay, data)
 
     def reader_of(self, count: int) -> "TcpDialed | None":
         """Return the upstream side for splicing, but only after the first bytes have shown the protocol."""
-        return None if self._awaits_first_bytes or isinstance(self.drain, Http1Drain) else self._upstream
+        return (
+            None if self._awaits_first_bytes or self._retained or isinstance(self.drain, Http1Drain) else self._upstream
+        )
 
     def data_passed(self, count: int) -> None:
         self.acceptor.metrics.bytes_received += count
@@ -401,7 +458,16 @@ class TcpAccepted(Accepted):
 class TcpDialed(Dialed):
     """The upstream side of a relay."""
 
-    __slots__ = ("_downstream", "_has_outcome", "_has_spoken", "_pinned", "_probe", "is_abandoned", "relay")
+    __slots__ = (
+        "_downstream",
+        "_has_outcome",
+        "_has_spoken",
+        "_pinned",
+        "_probe",
+        "awaits_status",
+        "is_abandoned",
+        "relay",
+    )
 
     def __init__(self, reactor: Reactor, sock: socket.socket, endpoint: Endpoint, downstream: TcpAccepted) -> None:
         super().__init__(reactor, sock, endpoint)
@@ -411,6 +477,7 @@ class TcpDialed(Dialed):
         self._pinned = downstream.named_endpoint is not None
         self._probe = endpoint.health.began(self, reactor.now, pinned=self._pinned)
         self.is_abandoned = False  # the client's connection has moved to another endpoint
+        self.awaits_status = False  # of the next sidecar
         self.relay: Relay | None = None
         endpoint.active += 1
 
@@ -418,13 +485,33 @@ class TcpDialed(Dialed):
         if not self.is_abandoned:
             self._downstream.far_connecting(self.sock)
 
+    def connected(self) -> None:
+        """Continue the setup, asking a sidecar for the relay's status in the TLS handshake."""
+        transport, endpoint = self.transport, self.endpoint
+        self.awaits_status = False
+        if isinstance(transport, MutualTls) and transport.relay_context is not None and not endpoint.rejects_alpn:
+            self.awaits_status = True
+            context = transport.relay_context(endpoint.refuses_quick_curve)
+            self.start_tls(context, server_side=False, server_name=endpoint.mesh_sni or transport.server_name)
+        else:
+            super().connected()
+
+    def handshake_refused(self, reason: str) -> bool:
+        """Reconnect without that request if the server rejects unknown protocols, as those in Go do."""
+        if self.awaits_status and "NO_APPLICATION_PROTOCOL" in reason.upper().replace(" ", "_"):
+            self.endpoint.rejects_alpn = True
+            return self._reconnect()
+        return super().handshake_refused(reason)
+
     def ready_to_use(self) -> None:
         endpoint, now = self.endpoint, self.reactor.now
         endpoint.unconnected.pop(self, None)
         if endpoint.ewma is not None:
             endpoint.ewma.observe(now - self._dialed_at, now)
         endpoint.health.waited_for_connection(self, now)
-        endpoint.health.relay_began(now, probe=self._probe)
+        self.awaits_status = self.tls is not None and selects_relay(self.tls.selected_alpn_protocol())
+        if not self.awaits_status:
+            endpoint.health.relay_began(now, probe=self._probe)
         if self.is_abandoned:
             self.abort()
         else:
@@ -438,7 +525,7 @@ class TcpDialed(Dialed):
             self._downstream.far_failed(reason)
 
     def _report(self, *, is_good: bool) -> None:
-        """Report the server's first bytes, or its close without any, by which a sidecar shows a dead application."""
+        """Report the server's first bytes, or its close without any, by which Envoy shows a dead application."""
         if not self._has_outcome and (is_good or not self._downstream.saw_eof):
             self._has_outcome = True
             self.endpoint.health.served(self, self.reactor.now, probe=self._probe, pinned=self._pinned, is_good=is_good)
@@ -463,7 +550,28 @@ class TcpDialed(Dialed):
         """
         return self._downstream.has_finished or (self._has_spoken and self.saw_eof)
 
+    def _read_status(self, data: bytes) -> None:
+        endpoint, now, status = self.endpoint, self.reactor.now, data[:1]
+        if status == RELAY_ACCEPTED:
+            self.awaits_status = False
+            endpoint.health.relay_began(now, probe=self._probe)
+            self._downstream.far_accepted(self)
+            if len(data) > 1:
+                self.data_received(data[1:])
+        elif status == RELAY_UNREACHED:
+            probe, self._probe = self._probe, False
+            if endpoint.ewma is not None:
+                endpoint.ewma.observe(FAILURE_EWMA_S, now)
+            endpoint.health.undelivered(self, now, probe=probe)
+            self.abort()
+            self._downstream.far_unreached(self)
+        else:
+            self._lose("the sidecar sent an unknown relay status")
+
     def data_received(self, data: bytes) -> None:
+        if self.awaits_status:
+            self._read_status(data)
+            return
         downstream = self._downstream
         self._report(is_good=True)
         if self.relay is None:
@@ -493,12 +601,14 @@ class TcpDialed(Dialed):
             self.relay.ended(self)
 
     def write_drained(self) -> None:
-        if self.relay is not None:
+        if self.relay is not None and not self.awaits_status:
             self.relay.drained(self)
 
     def finished(self) -> None:
         self.endpoint.unconnected.pop(self, None)
-        self.endpoint.health.ended(self, self.reactor.now, probe=self._probe and not self.established)
+        self.endpoint.health.ended(
+            self, self.reactor.now, probe=self._probe and (self.awaits_status or not self.established)
+        )
         self.endpoint.active -= 1
         breaker = self.endpoint.target.breaker
         breaker.connections -= 1

@@ -251,8 +251,8 @@ class TcpAcceptor(BaseAcceptor):
         if accepted.flags and connection_outcome(accepted.flags) == "failure":
             if not accepted.has_stalled:
                 accepted.count_failure()
-            is_local = accepted.remote_calls is None
-            if is_local and self.authorizer is not None and accepted.caller.name and not accepted.is_relaying:
+            is_counted = accepted.remote_calls is not None or accepted.is_relaying or accepted.is_returned
+            if self.authorizer is not None and accepted.caller.name and not is_counted:
                 self.authorizer.edges.count_unreached(accepted.caller)  # its sidecar may see only a normal close
             if accepted.flags == "UO":
                 accepted.target.metrics.overflowed += 1

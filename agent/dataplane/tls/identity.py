@@ -16,6 +16,7 @@ from mesh.ca.svid import Role, Svid, check_chain_size, claimed_id, read_svid, ve
 from mesh.errors import InvalidIdentity
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.proxy.client_cert import ClientCert, describe
+from mesh.proxy.port_selection import relay_protocol
 from mesh.proxy.sidecar_config import SidecarConfig, TrustBundle
 
 HTTP_PROTOCOLS: Final = ["h2", "http/1.1"]
@@ -117,7 +118,7 @@ class SidecarIdentity:
 
     def serve_http(self, *, http: bool) -> None:
         """Set whether the server context advertises HTTP/2 through ALPN. A caller can always announce HTTP/1."""
-        protocols = HTTP_PROTOCOLS if http else ["http/1.1"]
+        protocols = [*(HTTP_PROTOCOLS if http else ["http/1.1"]), relay_protocol("")]  # only TCP listeners use it
         if protocols != self._protocols:
             self._protocols = protocols
             if self._server is not None:

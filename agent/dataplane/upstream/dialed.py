@@ -176,8 +176,11 @@ class Dialed(Connection):
         if endpoint.refuses_quick_curve or quick_curve() is None or "HANDSHAKE_FAILURE" not in reason:
             return False
         endpoint.refuses_quick_curve = True
+        return self._reconnect()
+
+    def _reconnect(self) -> bool:
         try:
-            self.replace_socket(dial_socket(self._ip_address, None, endpoint.target.namespace))
+            self.replace_socket(dial_socket(self._ip_address, None, self.endpoint.target.namespace))
             self._connect()
         except OSError:
             return False

@@ -34,8 +34,8 @@ class Endpoint:
 
     __slots__ = (
         "_failing", "active", "address", "denied", "ewma", "health", "host", "hosts", "id", "imported", "joined_at",
-        "key", "locality", "mesh_sni", "place", "port", "priority", "refuses_quick_curve", "removed", "server_name",
-        "source_ip", "spiffe_id", "target", "unanswered", "unconnected", "weight",
+        "key", "locality", "mesh_sni", "place", "port", "priority", "refuses_quick_curve", "rejects_alpn", "removed",
+        "server_name", "source_ip", "spiffe_id", "target", "unanswered", "unconnected", "weight",
     )  # fmt: skip
 
     def __init__(self, target: TargetBase, config: EndpointConfig) -> None:
@@ -67,6 +67,7 @@ class Endpoint:
         self.unanswered: dict[Attempt, float] = {}
         self._failing = False
         self.refuses_quick_curve = False  # once set, all of this host's groups are offered to it
+        self.rejects_alpn = False  # it fails a handshake that offers only protocols which it does not know
 
     def update(self, config: EndpointConfig) -> bool:
         """Apply a new configuration of the same endpoint. Return whether its health checks have recovered."""

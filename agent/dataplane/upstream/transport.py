@@ -6,7 +6,13 @@ from typing import Protocol, cast
 
 from agent.dataplane.tls.origination import originating_context
 from mesh.errors import ConfigError, InvalidIdentity, Unreachable
-from mesh.proxy.port_selection import alpn_protocols, binding_protocol, http1_protocols, multiplexing_protocol
+from mesh.proxy.port_selection import (
+    alpn_protocols,
+    binding_protocol,
+    http1_protocols,
+    multiplexing_protocol,
+    relay_protocol,
+)
 from mesh.proxy.server_names import covers
 from mesh.proxy.sidecar_config import OriginatedTls
 
@@ -50,24 +56,29 @@ class MutualTls:
         port_name: str = "",
         http1_context: Callable[[], ssl.SSLContext] | None = None,
         binding_context: Callable[[bool], ssl.SSLContext] | None = None,
+        relay_context: Callable[[bool], ssl.SSLContext] | None = None,
     ) -> None:
         """Create a transport from functions that return TLS contexts.
 
         `hosts_context` is for servers that reject the key exchange of `context`. `http2_context` offers HTTP/2. With a
         `port_name`, all must offer that port. `http1_context` announces HTTP/1, and may offer to multiplex it.
         `binding_context` is for a bound connection, and its argument selects the key exchange of `hosts_context`.
+        `relay_context` is the same for a TCP relay.
         """
         self.context: Callable[[], ssl.SSLContext] | None = context
         self.hosts_context = hosts_context
         self.http2_context = http2_context
         self.http1_context = http1_context
         self.binding_context = binding_context
+        self.relay_context = relay_context
         self.server_name: str | None = server_name or None
         self.expected = frozenset(expected_spiffe_ids)
         self._identify = identify
         self._port_name = port_name
         of_http1 = (*http1_protocols(port_name), multiplexing_protocol(port_name), binding_protocol(port_name))
-        self._confirmations = (*alpn_protocols(port_name, http2=True), *of_http1) if port_name else ()
+        self._confirmations = (
+            (*alpn_protocols(port_name, http2=True), *of_http1, relay_protocol(port_name)) if port_name else ()
+        )
 
     def verify(self, tls: ssl.SSLObject, only_id: str = "") -> None:
         """Raise InvalidIdentity unless the server has an expected SPIFFE ID, or Unreachable if it lacks the port."""
