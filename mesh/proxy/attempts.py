@@ -355,8 +355,8 @@ class UpstreamRequest(UpstreamAttempt):
     """The upstream half of an `Exchange`: its own attempt, and the fields that all its attempts share."""
 
     __slots__ = (
-        "attempts", "far", "half_closed", "hosts_tried", "replayable", "request", "request_ended", "response_head",
-        "retry_state", "spare_attempts", "trailers", "tried", "upstream_failure",
+        "attempts", "borrowed_bytes", "far", "half_closed", "hosts_tried", "replayable", "request", "request_ended",
+        "response_head", "retry_state", "spare_attempts", "trailers", "tried", "upstream_failure",
     )  # fmt: skip
 
     def __init__(self, request: RequestHead) -> None:
@@ -365,6 +365,7 @@ class UpstreamRequest(UpstreamAttempt):
         self.request_ended = False
         self.half_closed = False  # by the caller
         self.replayable = True  # the body so far is within the retry policy's buffer
+        self.borrowed_bytes = 0  # of a larger body, which is retained only in case that it reaches no application
         self.attempts = 0
         self.spare_attempts = 0  # failed connections that do not count as retries; the target sets it
         self.hosts_tried: tuple[str, ...] = ()  # the `address:port` of each attempt's endpoint
@@ -541,7 +542,8 @@ class RetryAttempts:
         # budget and fail requests that other hosts could serve.
         admitted = _always if kind in NOT_SENT else self._admit
         counted = self.retries - min(self._unsent, exchange.spare_attempts)
-        verdict = retry_verdict(exchange.rules, retries=counted, replayable=exchange.replayable, admitted=admitted)
+        has_body = exchange.replayable or (exchange.borrowed_bytes > 0 and kind in _UNDELIVERED)
+        verdict = retry_verdict(exchange.rules, retries=counted, replayable=has_body, admitted=admitted)
         if verdict == "retry" and kind in NOT_SENT:
             self._unsent += 1
         if verdict == "limit_exceeded" and exchange.counts_retries:

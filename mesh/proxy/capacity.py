@@ -14,6 +14,7 @@ from mesh.proxy.replies import Reply
 
 SOCKET_BYTES: Final = 24 * 1024  # with its TLS state
 REQUEST_BYTES: Final = 8 * 1024
+RETAINED_BYTES_MAX: Final = 32 * 1024 * 1024
 YIELD_LOAD: Final = 0.75  # above this, a worker lets the others accept new connections first
 STREAMS_LOAD: Final = 0.85
 KEEP_ALIVE_LOAD: Final = 0.9  # above this, connections close after their requests, or idle ones would fill the reserve
@@ -41,10 +42,11 @@ class _Loan:
 class Capacity:
     """The limits of one worker. Its owner counts `requests` in flight, and passes the number of open sockets."""
 
-    __slots__ = ("_loans", "_sockets_max", "_state_bytes_max", "budget", "requests")
+    __slots__ = ("_loans", "_sockets_max", "_state_bytes_max", "budget", "requests", "retained_bytes")
 
     def __init__(self, descriptors: int, memory_bytes: int) -> None:
         self.requests = 0
+        self.retained_bytes = 0  # of large request bodies, which may still have to move to another instance
         self.budget = MemoryBudget(0)
         self._loans: dict[object, _Loan] = {}  # oldest first
         self.resize(descriptors, memory_bytes)
@@ -64,6 +66,10 @@ class Capacity:
     def connections_max(self) -> int:
         """The clients that fit if each has a request, and a connection of its own to the next hop."""
         return min(self._sockets_max // 2, self._state_bytes_max // (2 * SOCKET_BYTES + REQUEST_BYTES))
+
+    def may_retain(self, size_bytes: int) -> bool:
+        """Return whether `retained_bytes` may grow by this much."""
+        return self.retained_bytes + size_bytes <= min(RETAINED_BYTES_MAX, self.budget.bytes_max // 8)
 
     def load(self, sockets: int) -> float:
         """Return the used fraction of the scarcer resource."""

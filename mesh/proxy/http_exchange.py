@@ -3,7 +3,7 @@
 The module is pure. It uses connections through `Caller` and `Channel`, endpoints through `Target`, and statistics
 through `Dispatcher`. An exchange ends exactly once, with `Dispatcher.finished`, in any order of events (an early
 response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer, or the
-part that a filter awaits, plus one read.
+part that a filter awaits, plus one read. Only a body on its way to a sidecar may borrow more from the worker.
 
 `mesh.proxy.exchange_states` has its states, and `mesh.proxy.attempts` its upstream half. `mesh.filters.mirror` handles
 mirrored requests, and `mesh.filters.forwarding` buffers whole bodies.
@@ -20,9 +20,11 @@ from mesh.filters.base import BodyHook
 from mesh.filters.error_pages import ErrorPages
 from mesh.filters.error_pages.filter import public_reply, sidecar_reply
 from mesh.http.fields import response_has_body
+from mesh.http.h1 import ClientConnection
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy.app_unreachable import as_lost
 from mesh.proxy.attempts import AttemptTarget, UpstreamRequest
+from mesh.proxy.capacity import Capacity
 from mesh.proxy.exchange_states import (
     AWAITING_BODY,
     AWAITING_ERROR_PAGE,
@@ -65,6 +67,9 @@ _NEVER: Final = float("inf")
 HALF_CLOSE_S: Final = 0.05  # after a request; a client that gives up waits longer before it closes
 LATE: Final = 0.99  # forward a reduced deadline once less than this fraction of a call's time is left
 RELAY_IDLE_TIMEOUT_S: Final = 3600.0  # the default idle timeout after an upgrade
+# How much of a body is retained, and for how long it may grow, in case that a sidecar cannot reach its application.
+UNCONFIRMED_BYTES_MAX: Final = 4 * 1024 * 1024
+UNCONFIRMED_S: Final = 2.0
 
 # The details of requests without a target.
 _NOWHERE: Final = frozenset(
@@ -244,11 +249,11 @@ class Exchange(UpstreamRequest):
     """
 
     __slots__ = (
-        "_buffered", "_details", "_gave_up", "_held", "_may_send_body", "_relay", "_request_trailers", "_retained",
-        "_retained_bytes", "_work", "awaited_bytes", "awaited_s", "bytes_received", "bytes_sent", "context", "decision",
-        "delayed_until", "dispatcher", "flags", "forwarded", "idle_s", "mirrors", "near", "plan", "progressed_at",
-        "reply_body", "request_deadline", "request_ended_at", "request_hash", "response_at", "started_at", "state",
-        "status", "wait",
+        "_buffered", "_capacity", "_details", "_gave_up", "_held", "_is_full_duplex", "_is_truncated", "_may_send_body",
+        "_relay", "_request_trailers", "_retained", "_retained_bytes", "_work", "awaited_bytes", "awaited_s",
+        "bytes_received", "bytes_sent", "context", "decision", "delayed_until", "dispatcher", "flags", "forwarded",
+        "idle_s", "mirrors", "near", "plan", "progressed_at", "reply_body", "request_deadline", "request_ended_at",
+        "request_hash", "response_at", "started_at", "state", "status", "wait",
     )  # fmt: skip
 
     def __init__(
@@ -263,8 +268,13 @@ class Exchange(UpstreamRequest):
         decision: str = "",
         context: object | None = None,
         request_hash: int | None = None,
+        full_duplex: bool = False,
+        capacity: Capacity | None = None,
     ) -> None:
-        """Create an exchange. If `forwarded` is None, the request is forwarded unchanged."""
+        """Create an exchange. If `forwarded` is None, the request is forwarded unchanged.
+
+        With `full_duplex`, the request may outlast its response. `capacity` lends memory for a large body.
+        """
         super().__init__(request)
         self.state = ROUTED
         self.near = caller
@@ -291,6 +301,9 @@ class Exchange(UpstreamRequest):
         self._buffered: BufferedBody | None = None  # replaces `_retained`
         self._request_trailers: Headers = ()
         self._may_send_body = not request.expects_continue
+        self._is_full_duplex = full_duplex or request.verbatim
+        self._is_truncated = False  # the caller has half-closed before its end
+        self._capacity = capacity
         self._held = False  # reading from the caller is paused
 
         # The record for metrics and logs.
@@ -364,6 +377,7 @@ class Exchange(UpstreamRequest):
         self.plan, self.request, self.forwarded = decided.plan, decided.request, decided.forwarded
         self.decision, self.context, self.request_hash = decided.decision, decided.context, decided.request_hash
         self.idle_s, self.wait, self.awaited_bytes = decided.idle_s, decided.wait, decided.awaited_bytes
+        self._is_full_duplex, self._capacity = decided._is_full_duplex, decided._capacity
         self.awaited_s, self.delayed_until = decided.awaited_s, self.dispatcher.reactor.now
         self._schedule(self.delayed_until)
 
@@ -481,11 +495,9 @@ class Exchange(UpstreamRequest):
             if self.state == AWAITING_BODY:
                 self._await_filter()
             return
-        if self.replayable:
-            if self._retained_bytes + len(data) <= self.plan.retry.policy.buffer_bytes_max:
-                self._retain(data)
-            else:
-                self.drop_retained()
+        if self.replayable or self.borrowed_bytes:
+            self._retain(data)
+            self._limit_retained()
         channel.write(channel.codec.send_body(data))
         if channel.write_blocked:
             self._held = True
@@ -537,6 +549,29 @@ class Exchange(UpstreamRequest):
                 self._gave_up = not self.response_started
             if self.channel is not None and self.is_body_sent:
                 self.channel.shutdown_write()
+
+    def request_truncated(self) -> None:
+        """Forward the caller's half-close within the request's body. The application may still respond."""
+        if self.state == UPLOADING:
+            self.complete()
+        elif self.state not in (FORWARDING, RESPONDING) or self.request.upgrade:
+            self._disconnect()
+        else:
+            self._is_truncated = self.half_closed = True
+            self._gave_up = not self.response_started
+            self.flag("DC")
+            if self.channel is not None:
+                self._truncate(self.channel)
+
+    def _truncate(self, channel: Channel) -> None:
+        if type(channel.codec) is ClientConnection:
+            channel.shutdown_write()
+        else:
+            self._disconnect()  # the end of an HTTP/2 stream would make the body look complete
+
+    def _disconnect(self) -> None:
+        self.caller_gone()
+        self.near.abort()
 
     def caller_drained(self) -> None:
         """Resume the response, because the caller's connection is writable again."""
@@ -650,8 +685,7 @@ class Exchange(UpstreamRequest):
             return
         if self._retained:
             data = b"".join((data, *map(codec.send_body, self._retained)))
-            if self._retained_bytes > self.plan.retry.policy.buffer_bytes_max:
-                self.drop_retained()  # too large to be retried
+            self._limit_retained()
         if self.request_ended:
             last = codec.end(self._request_trailers)
             if last:
@@ -659,7 +693,9 @@ class Exchange(UpstreamRequest):
             if self.plan.retry.per_try_timeout_s:
                 self.start_try_timeout(channel)
         channel.write(data)
-        if self.half_closed and self.request_ended:
+        if self._is_truncated:
+            self._truncate(channel)
+        elif self.half_closed and self.request_ended:
             channel.shutdown_write()
         if self._held and not channel.write_blocked:
             self._held = False
@@ -814,7 +850,7 @@ class Exchange(UpstreamRequest):
         """
         request = self.request
         is_withheld = not (self._may_send_body or self.bytes_received)
-        return request.verbatim and not (is_withheld or request.upgrade or is_grpc(request))
+        return self._is_full_duplex and not (is_withheld or self._is_truncated or request.upgrade or is_grpc(request))
 
     def complete(self) -> None:
         """End the exchange after the whole response, and give up any rest of the request."""
@@ -841,11 +877,10 @@ class Exchange(UpstreamRequest):
 
     def follow_close(self) -> None:
         """End the exchange of an application that took the half-close for a disconnect. It has not failed."""
-        has_started = self.response_started
-        self.caller_gone()
-        if has_started:
-            self.near.abort()
+        if self.response_started:
+            self._disconnect()
         else:
+            self.caller_gone()
             self.near.close()
 
     # ---- the body that is retained for retries
@@ -859,10 +894,25 @@ class Exchange(UpstreamRequest):
     def request_trailers(self) -> Headers:
         return self._request_trailers
 
+    def _limit_retained(self) -> None:
+        """Discard a body that has been sent and exceeds the policy's buffer, unless the worker lends the memory."""
+        if self._retained_bytes <= self.plan.retry.policy.buffer_bytes_max:
+            return
+        capacity, more_bytes = self._capacity, self._retained_bytes - self.borrowed_bytes
+        is_unconfirmed = self.to_sidecar and self.state == FORWARDING and self.clock.now < self.sent_at + UNCONFIRMED_S
+        is_wanted = is_unconfirmed and self._retained_bytes <= UNCONFIRMED_BYTES_MAX
+        if is_wanted and capacity is not None and capacity.may_retain(more_bytes):
+            capacity.retained_bytes += more_bytes
+            self.borrowed_bytes, self.replayable = self._retained_bytes, False
+        else:
+            self.drop_retained()
+
     def drop_retained(self) -> None:
         """Discard the buffered body, which will not be sent again."""
         self._retained = []
-        self._retained_bytes = 0
+        if self._capacity is not None:
+            self._capacity.retained_bytes -= self.borrowed_bytes
+        self._retained_bytes = self.borrowed_bytes = 0
         self.replayable = False
 
     # ---- the end
@@ -887,7 +937,8 @@ class Exchange(UpstreamRequest):
             self._set_state(DONE)
             self.done = True
             self.retry_state = None  # it refers to the exchange
-            self._retained = []
+            if self._retained:
+                self.drop_retained()
             if self._buffered is not None:
                 self._drop_buffered()
             if self._gave_up:

@@ -8,7 +8,6 @@ from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S, HttpA
 from mesh.http.h1 import END, Rejected, RequestEvent, ServerConnection, Trailers
 from mesh.http.head import TUNNEL, RequestHead
 from mesh.http.path import PathPolicy
-from mesh.proxy.exchange_states import UPLOADING
 from mesh.proxy.http_exchange import HALF_CLOSE_S, Exchange
 from mesh.proxy.interfaces import Caller
 from mesh.proxy.relay import Relay
@@ -164,19 +163,20 @@ class Http1Session(Session, Caller):
         accepted.close(linger=True)
 
     def ended(self) -> None:
-        """Forward a half-close after a verbatim request or an upgrade. Otherwise it is a disconnect, as in Envoy.
+        """Forward a half-close within a body, or after a verbatim request or an upgrade. Any other is a disconnect.
 
-        None is forwarded toward a sidecar of 0.4, which would take it for a disconnect. The client then gets a
-        response if its half-close follows immediately.
+        One after a request is not forwarded toward a sidecar of 0.4, which would take it for a disconnect. The client
+        then gets a response if its half-close follows immediately.
         """
         accepted, exchange = self._accepted, self._exchange
         if self._relay is not None:
             self._relay.ended(self)
         elif exchange is None:
             accepted.close()
-        elif exchange.state == UPLOADING:
-            exchange.complete()
-        elif not (exchange.request.verbatim and exchange.request_ended):
+        elif not exchange.request_ended:
+            accepted.await_reset()
+            exchange.request_truncated()
+        elif not exchange.request.verbatim:
             accepted.abort()
         elif accepted.tunnels is not None and accepted.tunnels.forwards_half_close:
             accepted.await_reset()

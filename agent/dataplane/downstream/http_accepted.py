@@ -181,7 +181,7 @@ class HttpAccepted(Accepted):
 
         A sidecar waits only in place of an HTTP/1.1 application, and nobody for a client that has already timed out.
         """
-        is_relayed = exchange.request.verbatim and not exchange.request.http2 and exchange.details == "via_upstream"
+        is_relayed = not exchange.request.http2 and exchange.details == "via_upstream"
         return (self.acceptor.is_edge or is_relayed) and not exchange.request_ended and exchange.status != 408
 
     def count_malformed(self, rejected: Rejected) -> None:

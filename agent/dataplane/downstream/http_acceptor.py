@@ -502,7 +502,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
             add_hooks(plan, call, first=False)
         return Exchange(
             caller, self, plan, request, call.now, forwarded=forwarded, decision=call.decision, context=context,
-            request_hash=request_hash,
+            request_hash=request_hash, full_duplex=True, capacity=self.reactor.capacity,
         )  # fmt: skip
 
     def refused(self, accepted: HttpAccepted, rejected: Rejected) -> None:

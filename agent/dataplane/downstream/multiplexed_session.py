@@ -58,7 +58,9 @@ class MultiplexedCaller(ServerStream):
         if delivery.pieces:
             self._process(self.http1.receive_data(delivery.body))
         exchange = self.exchange
-        if delivery.ended and (not self._has_begun or (exchange is not None and not exchange.request_ended)):
+        if delivery.ended and exchange is not None and not exchange.request_ended:
+            exchange.request_truncated()
+        elif delivery.ended and not self._has_begun:
             self._reject(_INCOMPLETE)
         elif not self._has_begun:
             self._await_head(len(delivery.body))

@@ -62,9 +62,12 @@ class MultiplexedStream(ClientStream):
         self.link.flush_soon()
 
     def shutdown_write(self) -> None:
-        """Forward the caller's half-close."""
+        """Forward the caller's half-close. Within the request, the end of the stream stands for it."""
         self.http1.must_close = True
-        self.channel.frames.half_close(self.stream)
+        if self.http1.is_request_sent:
+            self.channel.frames.half_close(self.stream)
+        else:
+            self.channel.frames.end(self.stream)
         self.link.flush_soon()
 
     def received(self, delivery: Delivery) -> None:
