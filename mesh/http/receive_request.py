@@ -57,23 +57,30 @@ FOLDED: Final = frozenset().union(
 )
 _SPECIAL: Final = HOP_BY_HOP | {b"host", b"expect"} | FOLDED
 
+_HTTP_AGAIN: Final = re.compile(rb"h2|http|tls")
 _REJECTED_METHODS: Final = frozenset((b"CONNECT", b"TRACE"))
 
 
 _NO_PARSER: Final = httptools.HttpRequestParser(object())
 
 
+def continues_as_http(upgrade: bytes) -> bool:
+    """Return whether an upgrade may lead to a protocol that carries further requests, such as h2c."""
+    return _HTTP_AGAIN.search(upgrade) is not None
+
+
 class RequestReceiver(Receiver[httptools.HttpRequestParser]):
     """The request parser of a server connection."""
 
     __slots__ = ("_blank", "_head", "_http_minor", "_keep_alive", "_line", "_method", "_raw_paths", "_tail",
-                 "_target", "_upgrades", "default_authority", "path_policy")  # fmt: skip
+                 "_target", "_upgrades", "default_authority", "passes_upgrades", "path_policy")  # fmt: skip
 
     def __init__(self, path_policy: PathPolicy = DEFAULT_POLICY, *, raw_paths: bool = False) -> None:
         super().__init__()
         self._raw_paths = raw_paths
         self.path_policy = path_policy  # applies to future requests
         self.default_authority = b""  # for HTTP/1.0 requests without Host
+        self.passes_upgrades = False  # an upgrade to a protocol that is not HTTP makes that request verbatim
         self._blank = 0  # bytes of empty lines before the request line
         self._line = b""  # an incomplete request line that is not validated yet, or an incomplete verbatim head
         self._method = b""  # of a verbatim head
@@ -352,6 +359,8 @@ class RequestReceiver(Receiver[httptools.HttpRequestParser]):
                 te_trailers = b"trailers" in tokens(value)
             elif b"_" in name:
                 raise InvalidMessage(400, f"a header named {name.decode()} is not accepted")
+        if self.passes_upgrades and upgrade not in (b"", WEBSOCKET) and b"upgrade" in connection and http_minor:
+            verbatim = verbatim or not (chunked or content_length or continues_as_http(upgrade))
         if not http_minor or not (verbatim or (upgrade == WEBSOCKET and b"upgrade" in connection)):
             upgrade = b""
         if method == b"CONNECT":

@@ -25,18 +25,12 @@ _ASTERISK: Final = (
     b"OPTIONS",
     b"/",
 )  # the original path, the method and the target of `OPTIONS *` from a gateway
-_HTTP_AGAIN: Final = re.compile(rb"h2|http|tls")
 _LOOSEST: Final = PathPolicy(merge_slashes=True, escaped_slashes="unescape")
 
 
 def is_tunnel(request: RequestHead) -> bool:
     """Return whether a request would let its caller send bytes that no HTTP rule sees. WebSockets always could."""
     return request.upgrade not in (b"", WEBSOCKET) or bool(request.proxy_target)
-
-
-def continues_as_http(upgrade: bytes) -> bool:
-    """Return whether an upgrade may lead to a protocol that carries further requests, such as h2c."""
-    return _HTTP_AGAIN.search(upgrade) is not None
 
 
 def _invalid(status: int, reason: str, location: bytes = b"") -> Reply:

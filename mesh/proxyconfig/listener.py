@@ -134,7 +134,8 @@ class HttpConfig(msgspec.Struct, frozen=True):
     verbatim: bool = False  # messages are forwarded as they were sent (`mesh.http.h1`), for the protocol `auto`
     keeps_paths: bool = False  # so are their paths, because nothing reads them
     reads_requests: bool = True  # a route or a policy treats some requests differently from others
-    has_request_policy: bool = True  # a policy does
+    has_request_policy: bool = True  # a policy does, or an instance's rate limit
+    passes_upgrades: bool = False  # also to other protocols than WebSocket, without being verbatim
 
 
 class StatsConfig(msgspec.Struct, frozen=True):
@@ -295,8 +296,25 @@ def _verbatim(config: ListenerConfig, *, may_keep_paths: bool) -> ListenerConfig
         verbatim=True,
         keeps_paths=may_keep_paths and not reads_paths,
         reads_requests=reads_paths or has_policy or routes_read_requests(routes),
-        has_request_policy=has_policy or bool(access.ext_authz or access.logins) or policies_read_paths(access.rules),
+        has_request_policy=_has_request_policy(config),
     )
+    return replace(config, http=http)
+
+
+def _has_request_policy(config: ListenerConfig) -> bool:
+    router, access = config.router, config.authorization
+    if router.to_application and (router.rate_limit is not None or routes_read_requests(router.routes)):
+        return True
+    return access is not None and (
+        bool(access.tokens or access.ext_authz or access.logins)
+        or any(rule.needs_http for rule in access.rules)
+        or policies_read_paths(access.rules)
+    )
+
+
+def _passing_upgrades(config: ListenerConfig) -> ListenerConfig:
+    """Return a listener on the way from an Ingress to its application, which passes upgrades as ingress-nginx does."""
+    http = replace(config.http, passes_upgrades=True, has_request_policy=_has_request_policy(config))
     return replace(config, http=http)
 
 
@@ -314,7 +332,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
         http2="always" if listener.local_http2 else "never",
         preserves_source_ip=listener.preserves_source_ip,
     )
-    return ListenerConfig(
+    config = ListenerConfig(
         listener.protocol,
         tls=MeshTlsConfig(listener.mtls, listener.client_cert_fields, listener.port_name, listener.user_logins),
         authorization=_authorization(sidecar, listener),
@@ -339,6 +357,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
         bind_address=listener.bind_address,
         bind_port=listener.bind_port,
     )
+    return _passing_upgrades(config) if listener.protocol == "http" and not listener.local_http2 else config
 
 
 def _outbound(sidecar: SidecarConfig, listener: OutboundListener) -> ListenerConfig:
@@ -440,8 +459,10 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
         server_names=chain.server_names,
         identity=chain.identity,
     )
-    if chain.protocol != "http" or chain.mesh_tls or not any(one.verbatim for one in chain.targets):
+    if chain.protocol != "http" or chain.mesh_tls:
         return config
+    if not any(one.verbatim for one in chain.targets):
+        return _passing_upgrades(config) if parent.edge.nginx_defaults else config
     response_bytes_max = sidecar.verbatim_response_head_bytes_max or sidecar.response_head_bytes_max
     config = replace(config, http=replace(config.http, response_head_bytes_max=response_bytes_max))
     return _verbatim(config, may_keep_paths=parent.has_default_paths and all(one.verbatim for one in chain.targets))

@@ -38,6 +38,7 @@ class Http1Session(Session, Caller):
         self._codec.head_bytes_max = accepted.acceptor.head_bytes_max
         self._codec.headers_max = accepted.headers_max
         self._codec.verbatim = accepted.verbatim
+        self._codec.passes_upgrades = accepted.tunnels is not None
         self._backlog: Sequence[RequestEvent] = ()
         self._processing = False
         self._head_began = False

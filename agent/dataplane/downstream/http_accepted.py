@@ -164,7 +164,7 @@ class HttpAccepted(Accepted):
         self.hides_causes = False  # its gateway has error pages
         self.headers_max = HEADERS_MAX  # of a request
         self.verbatim = False  # see `HttpConfig`
-        self.tunnels: Tunnels | None = None  # set if it is verbatim
+        self.tunnels: Tunnels | None = None  # set if it is verbatim or passes upgrades
 
     @property
     def exchanges(self) -> tuple[Exchange, ...]:

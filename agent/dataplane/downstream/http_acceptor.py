@@ -37,6 +37,7 @@ from mesh.filters.module import EarlyRoute
 from mesh.http.events import Rejected
 from mesh.http.head import WEBSOCKET, Headers, RequestHead
 from mesh.http.path import DEFAULT_POLICY
+from mesh.http.receive_request import continues_as_http
 from mesh.http.receiver import HEAD_BYTES_MAX, HEADERS_MAX
 from mesh.model.users import UserRef
 from mesh.proxy.access_log.connection import rejected_input_entry
@@ -49,7 +50,7 @@ from mesh.proxy.relay_guard import Http2Guard, RelayGuard
 from mesh.proxy.replies import Reply
 from mesh.proxy.route_matching import Route
 from mesh.proxy.stalls import Waiting
-from mesh.proxy.verbatim import VerbatimChecks, continues_as_http, is_tunnel
+from mesh.proxy.verbatim import VerbatimChecks, is_tunnel
 from mesh.proxyconfig.listener import HttpConfig, ListenerConfig
 from mesh.proxyconfig.request_readers import acts_on_each_request, is_open_ingress
 from mesh.traffic_metrics.memory import LONG_CALL_S
@@ -79,6 +80,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
         self.head_bytes_max = HEAD_BYTES_MAX
         self.headers_max = HEADERS_MAX
         self.verbatim = False
+        self._passes_upgrades = False
         self.may_relay: Callable[[Accepted], bool] | None = None  # set if the listener also serves TCP
         self.draining = False
         self.last_idle_s = 0.0
@@ -100,7 +102,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
         self._acts_on_each_request = True
         self._has_request_policy = True
         self._nginx_defaults = False
-        self._has_host_tunnels = False  # some were allowed because of their host's routes
+        self._has_open_tunnels = False  # some were allowed by the current routes and policies
         self._default_authority = b""
         self._has_revocation_timer = False
         self._provider_added_at = 0.0
@@ -123,6 +125,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
         self.unreached = ((UNREACHED, identity.spiffe_id.encode()),) if config.router.to_application else ()
         self.head_bytes_max = config.http.head_bytes_max
         self.headers_max, self.verbatim = config.http.headers_max, config.http.verbatim
+        self._passes_upgrades = config.http.passes_upgrades
         self._update_checks(config.http)
         self._acts_on_each_request = bool(config.router.rate_limit) or acts_on_each_request(
             config.router.routes, config.router.target
@@ -170,13 +173,13 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
         )
         did_read, self._reads_requests = self._reads_requests, config.reads_requests or not config.keeps_paths
         self._has_request_policy = config.has_request_policy
-        if self._has_host_tunnels or (self.is_edge and self._reads_requests and not did_read):
-            self._has_host_tunnels = False  # those that stay set it again
+        if self._has_open_tunnels or (self.is_edge and self._reads_requests and not did_read):
+            self._has_open_tunnels = False  # those that stay set it again
             self._revoke(relays_only=True)
 
     def follow_policy(self, successor: ListenerConfig) -> None:
         """Apply the successor's rules, which may read what this listener's routes and rules did not."""
-        if self.verbatim:
+        if self.verbatim or self._passes_upgrades:
             http = (successor if successor.detected is None else successor.detected.http).http
             keeps_paths = self._headers.keeps_paths and http.keeps_paths
             reads_requests = self._reads_requests or http.reads_requests
@@ -284,7 +287,9 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
         accepted = HttpAccepted(self.reactor, sock, self, client)
         accepted.session = FirstBytes(accepted, self._path_policy, self._default_authority)
         if self.verbatim:
-            accepted.verbatim, accepted.headers_max, accepted.tunnels = True, self.headers_max, self
+            accepted.verbatim, accepted.headers_max = True, self.headers_max
+        if self.verbatim or self._passes_upgrades:
+            accepted.tunnels = self
         accepted.hides_causes = self.error_pages is not None
         self.accepted.add(accepted)
         return accepted
@@ -341,6 +346,9 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
         return self._may_keep_tunnel(accepted, request)
 
     def _may_keep_tunnel(self, accepted: HttpAccepted, request: RequestHead) -> bool:
+        if self.may_relay is None and self.stats.inbound:
+            self._has_open_tunnels = True
+            return self._passes_upgrades and not self._has_request_policy
         if self.may_relay is None:
             return not self._reads_requests or self._is_open_ingress(request)
         return self.may_relay(accepted) and not self._providers()
@@ -351,7 +359,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
             return False
         host = routing.router.host_of(request.authority)
         is_open = host is not None and is_open_ingress(host)
-        self._has_host_tunnels = self._has_host_tunnels or is_open
+        self._has_open_tunnels = self._has_open_tunnels or is_open
         return is_open
 
     def tunnel_guard(self, protocol: bytes) -> RelayGuard | None:
