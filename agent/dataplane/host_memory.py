@@ -7,6 +7,7 @@ however the worker exits, and the other workers notice within a second. The last
 import contextlib
 import errno
 import fcntl
+import gc
 import hashlib
 import logging
 import mmap
@@ -16,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from mesh.proxy.host_counts import WORDS, WORKERS_MAX, HostCounts
+from mesh.proxy.host_counts import NAMES_TURN, ROWS, WORDS, WORKERS_MAX, HostCounts
 
 _LOG = logging.getLogger("mesh.dataplane")
 
@@ -24,7 +25,10 @@ FOLDER: Final = Path("/dev/shm")
 _BYTES: Final = WORDS * 8
 _TURNS_FROM: Final = 1024  # offset of the row locks; the bytes before it are column locks
 _ATTEMPTS_MAX: Final = 200  # attempts at a row lock: tens of microseconds, while a holder needs about one
+_NAMES_ATTEMPTS_MAX: Final = 100  # a millisecond apart, because a failure leaves a limit to each worker for good
 _OPENINGS_MAX: Final = 10
+_LAYOUT: Final = 2  # part of the file's name, because workers of two releases run side by side during an upgrade
+_COLLECTED_ROWS: Final = ROWS // 8  # a removed listener is cyclic garbage, so collect it after so many new rows
 
 
 class _Turn:
@@ -34,6 +38,10 @@ class _Turn:
         self._descriptor = descriptor
 
     def take(self, at: int) -> bool:
+        for _ in range(_NAMES_ATTEMPTS_MAX if at == NAMES_TURN else 0):
+            if _lock(self._descriptor, _TURNS_FROM + at):
+                return True
+            time.sleep(0.001)
         # This fails if the holder was descheduled at that moment. The cost is one miscounted token.
         return any(_lock(self._descriptor, _TURNS_FROM + at) for _ in range(_ATTEMPTS_MAX))
 
@@ -48,9 +56,10 @@ class HostMemory:
         """Open the memory. `place`, the directory of the workers' sockets, identifies the workers that share it."""
         self.counts: HostCounts | None = None
         self._descriptor = -1
+        self._rows_min = 0  # held since the last garbage collection
         _remove_stale_files(folder)
         digest = hashlib.sha256(os.fsencode(place.resolve())).hexdigest()[:16]
-        self._path = folder / f"mesh-{os.getuid()}-{digest}"
+        self._path = folder / f"mesh-{os.getuid()}-{digest}-{_LAYOUT}"
         try:
             column = self._open()
             memory = mmap.mmap(self._descriptor, _BYTES)
@@ -63,6 +72,7 @@ class HostMemory:
             self.close()
             return
         self.counts = HostCounts(memoryview(memory).cast("q"), column, _Turn(self._descriptor), time.monotonic)
+        self.counts.others = tuple(range(WORKERS_MAX))  # any of them may have exited unnoticed
         self.look()
 
     def _open(self) -> int:
@@ -92,16 +102,24 @@ class HostMemory:
             return False
 
     def look(self) -> None:
-        """Refresh the list of other live workers. Call this every second."""
+        """Refresh the list of other live workers, and release unused rows. Call this every second."""
         counts = self.counts
-        if counts is not None:
-            counts.others = tuple(
-                [column for column in range(WORKERS_MAX) if column != counts.column and not self._is_free(column)]
-            )
+        if counts is None:
+            return
+        counts.others = tuple(
+            [column for column in range(WORKERS_MAX) if column != counts.column and not self._is_free(counts, column)]
+        )
+        collects = counts.held_rows > self._rows_min + _COLLECTED_ROWS
+        if collects:
+            gc.collect()
+        counts.release_unused()
+        self._rows_min = counts.held_rows if collects else min(self._rows_min, counts.held_rows)
 
-    def _is_free(self, column: int) -> bool:
+    def _is_free(self, counts: HostCounts, column: int) -> bool:
         if not _lock(self._descriptor, column):
             return False
+        if column in counts.others:
+            counts.release_column(column)
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, column)
         return True
 

@@ -342,7 +342,7 @@ class Tables:
         if acceptor is None:
             name = item.sidecar.network_namespace
             namespace = Namespace(name, self._namespaces, is_plain_only=item.sidecar.mtls_on_host) if name else None
-            rows = no_rows if _is_workload_port(item) else partial(self._row, item.row_key)  # rows are never freed
+            rows = no_rows if _is_workload_port(item) else partial(self._row, item.row_key)  # callers choose these
             acceptor = self._builder.build(config, self._tracer, rows, namespace)
         log = config.stats.access_log
         acceptor.stats.update(config, None if log is None else self._logs.get(log), self._tracer)

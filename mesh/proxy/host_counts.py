@@ -5,11 +5,16 @@ a column of in-flight counts per worker, written only by that worker. It also ha
 under a lock.
 
 The counts are not locked, so other workers may miss a new admission for a few microseconds.
+
+A worker holds a row for as long as it refers to a `Row` or to its `cells`, which includes the calls that outlast their
+listener. Once all rows have names, a new name takes a row that no worker holds.
 """
 
 from collections.abc import Callable
 from hashlib import blake2b
+from struct import pack
 from typing import Final, Protocol
+from weakref import ref
 
 WORKERS_MAX: Final = 16  # eight active and eight draining
 COUNTS: Final = 4  # per worker, in this order:
@@ -19,7 +24,8 @@ _COLUMNS: Final = 2
 CELLS: Final = WORKERS_MAX * COUNTS
 ROW_WORDS: Final = _COLUMNS + CELLS
 ROWS: Final = 8192  # 2,000 services with one upstream each use half of the rows
-WORDS: Final = ROWS + ROWS * ROW_WORDS  # the row names come first, in order of creation
+_HOLDERS: Final = ROWS + ROWS * ROW_WORDS  # after the names and the rows, a byte for each row and worker
+WORDS: Final = _HOLDERS + ROWS * WORKERS_MAX // 8
 NAMES_TURN: Final = ROWS
 _PARTS: Final = 1_000_000  # fixed-point scale of tokens and seconds
 
@@ -46,17 +52,14 @@ class HostCounts:
         self.turn = turn
         self.clock = clock
         self.others: tuple[int, ...] = ()
-        self._rows: dict[int, int] = {}
-        self._read_names()
-        for at in self._rows.values():  # the column's previous owner may have left counts behind
-            Row(self, at).tell(0, 0, 0, 0)
+        self._holders = words[_HOLDERS:].cast("B")
+        self._held: dict[int, tuple[int, ref[memoryview]]] = {}  # by key, the row's number and its cells
+        self.release_column(column)  # its previous owner may have left counts behind
 
-    def _read_names(self) -> None:
-        words, rows = self.words, self._rows
-        number = len(rows)
-        while number < ROWS and words[number]:
-            rows[words[number]] = ROWS + number * ROW_WORDS
-            number += 1
+    @property
+    def held_rows(self) -> int:
+        """Return the number of rows that this worker holds."""
+        return len(self._held)
 
     def row(self, name: str) -> "Row | None":
         """Return the row with this name, creating it if needed.
@@ -64,26 +67,78 @@ class HostCounts:
         Return None if the table is full. Each worker then applies that limit separately.
         """
         key = int.from_bytes(blake2b(name.encode(), digest_size=8).digest(), "big") >> 1 or 1
-        if key not in self._rows and self.turn.take(NAMES_TURN):
-            self._read_names()
-            number = len(self._rows)
-            if key not in self._rows and number < ROWS:
-                self.words[number] = key
-                self._read_names()
-            self.turn.end(NAMES_TURN)
-        at = self._rows.get(key)
-        return None if at is None else Row(self, at)
+        held = self._held.get(key)
+        number = self._hold(key) if held is None else held[0]
+        return None if number is None else Row(self, ROWS + number * ROW_WORDS)
+
+    def cells_of(self, at: int) -> memoryview:
+        """Return the columns of the row at this offset. The worker holds the row for as long as this object lives."""
+        number = (at - ROWS) // ROW_WORDS
+        held = self._held.get(self.words[number])
+        cells = None if held is None else held[1]()
+        if cells is None:
+            cells = self.words[at + _COLUMNS : at + ROW_WORDS]
+            self._held[self.words[number]] = number, ref(cells)
+        return cells
+
+    def _hold(self, key: int) -> int | None:
+        if not self.turn.take(NAMES_TURN):
+            return None
+        names = self.words[:ROWS].tobytes()
+        number = _find(names, pack("q", key))
+        if number is None:
+            number = _find(names, pack("q", 0))
+        if number is None:
+            number = self._recycle()
+        if number is not None:
+            self.words[number] = key
+            self._holders[number * WORKERS_MAX + self.column] = 1
+        self.turn.end(NAMES_TURN)
+        return number
+
+    def _recycle(self) -> int | None:
+        """Clear a row that no worker holds, and return its number."""
+        number = _find(self._holders.tobytes(), bytes(WORKERS_MAX))
+        if number is not None:
+            for at in range(ROWS + number * ROW_WORDS, ROWS + (number + 1) * ROW_WORDS):
+                self.words[at] = 0
+        return number
+
+    def release_unused(self) -> None:
+        """Stop holding the rows that nothing in this worker refers to."""
+        for key in [key for key, held in self._held.items() if held[1]() is None]:
+            self._release(self._held.pop(key)[0], self.column)
+
+    def release_column(self, column: int) -> None:
+        """Release the rows of a worker that has exited. No other worker may take its column during this call."""
+        for number, is_held in enumerate(self._holders[column::WORKERS_MAX].tobytes().rstrip(b"\0")):
+            if is_held:
+                self._release(number, column)
+
+    def _release(self, number: int, column: int) -> None:
+        for count in range(COUNTS):
+            self.words[ROWS + number * ROW_WORDS + _COLUMNS + column * COUNTS + count] = 0
+        self._holders[number * WORKERS_MAX + column] = 0
+
+
+def _find(items: bytes, item: bytes) -> int | None:
+    """Return the index of an item among items of its size, or None."""
+    at = items.find(item)
+    while at > 0 and at % len(item):
+        at = items.find(item, at + 1)
+    return None if at < 0 else at // len(item)
 
 
 class Row:
     """The shared counters of one limited resource."""
 
-    __slots__ = ("_at", "_host", "_own", "_words")
+    __slots__ = ("_at", "_cells", "_host", "_own", "_words")
 
     def __init__(self, host: HostCounts, at: int) -> None:
         self._host = host
         self._words = host.words
         self._at = at
+        self._cells = host.cells_of(at)
         self._own = at + _COLUMNS + host.column * COUNTS
 
     @property
@@ -118,8 +173,8 @@ class Row:
         return total
 
     def cells(self) -> memoryview:
-        """Return the words of all columns, for a row with another use. A worker that starts clears a few of them."""
-        return self._words[self._at + _COLUMNS : self._at + ROW_WORDS]
+        """Return the words of all columns, for a row with another use. A worker that leaves clears a few of them."""
+        return self._cells
 
     # ---- token bucket
 
