@@ -10,6 +10,7 @@ from tests.support.resources.field_table import manifest
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 
 AUTO = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}}
+HTTP = {"Kind": "service-defaults", "Name": "api", "Protocol": "http"}
 REQUEST = b"GET /open HTTP/1.1\r\nHost: api\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 

@@ -19,7 +19,7 @@ from mesh.http2.multiplexer import ClientMultiplexer, ServerMultiplexer
 from mesh.proxy.sidecar_config import TerminatedTls
 from mesh.traffic.edge import EdgePolicy
 from mesh.traffic.route import Forward, Rule, WeightedTarget
-from tests.agent.dataplane.detecting_scene import OK, REQUEST, scene
+from tests.agent.dataplane.detecting_scene import HTTP, OK, REQUEST, scene
 from tests.agent.dataplane.http2_client import Client, sessions
 from tests.agent.dataplane.own_sidecars import until_end
 from tests.support.gateways.gateway_listeners import browser, table
@@ -185,15 +185,18 @@ async def test_a_grpc_stream_is_reset_immediately(autojump_clock, client):
     assert (client.codes(RST_STREAM), open_streams(client)) == ([NO_ERROR], 0)
 
 
-# ---- Sidecars with the protocol `auto`
+# ---- Sidecars
 
 UPLOAD = b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: %d\r\n\r\n"
 EXPECTING = UPLOAD.replace(b"Host", b"Expect: 100-continue\r\nHost")
 
 
 @pytest.mark.parametrize("status", [b"202 Accepted", b"413 Too Large", b"200 OK\r\nConnection: close"])
-async def test_an_application_that_responds_first_still_gets_the_whole_upload(autojump_clock, nursery, status):
-    async with scene() as played:
+@pytest.mark.parametrize("declared", [(), (HTTP,)], ids=["auto", "http"])
+async def test_an_application_that_responds_first_still_gets_the_whole_upload(
+    autojump_clock, nursery, status, declared
+):
+    async with scene(*declared) as played:
         client = await played.client()
         await client.send_all(UPLOAD % (8 * MIB))
         app, _ = await played.first_request()
@@ -217,8 +220,9 @@ async def test_an_application_that_responds_first_still_gets_the_whole_upload(au
 
 
 @pytest.mark.parametrize("framing", [b"Content-Length: 2\r\n", b""])
-async def test_a_client_can_finish_its_upload_after_the_application_has_closed(autojump_clock, framing):
-    async with scene() as played:
+@pytest.mark.parametrize("declared", [(), (HTTP,)], ids=["auto", "http"])
+async def test_a_client_can_finish_its_upload_after_the_application_has_closed(autojump_clock, framing, declared):
+    async with scene(*declared) as played:
         client = await played.client()
         await client.send_all(UPLOAD % (4 * MIB))
         async with (await played.first_request())[0] as app:
@@ -318,3 +322,37 @@ async def test_an_http2_upload_that_waits_for_window_outlasts_its_response(autoj
         assert [one.head.status for one in deliveries if one.head] == [202]
         assert sum(len(one.body) for one in deliveries) == 400_000
         assert sum(one.ended for one in deliveries) == 2
+
+
+# ---- A half-close within the body
+
+
+@pytest.mark.parametrize("declared", [(), (HTTP,)], ids=["auto", "http"])
+@pytest.mark.parametrize("length", [10, MIB], ids=["shared connection", "own connection"])
+async def test_an_application_can_respond_to_a_truncated_upload(autojump_clock, declared, length):
+    async with scene(*declared) as played:
+        pairs = []
+        for is_immediate in (True, False, False):
+            client = await played.client()
+            await client.send_all(UPLOAD % length + b"part")
+            if is_immediate:
+                await client.send_eof()
+            pairs.append((client, *await played.first_request()))
+        for client, app, first in pairs:
+            await client.send_eof()
+            assert (first + (await until_end(app))[0]).endswith(b"\r\n\r\npart")
+            await app.send_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 5\r\n\r\nshort")
+            assert (await until_end(client))[0].endswith(b"\r\n\r\nshort")
+
+
+async def test_a_truncated_upload_never_looks_complete_over_http2(autojump_clock, world_of):
+    world = world_of(local_http2=True)
+    client, server = await world.connect(), ServerMultiplexer()
+    await client.send_all(b"POST / HTTP/1.1\r\nHost: api\r\nTransfer-Encoding: chunked\r\n\r\n4\r\npart\r\n")
+    app = await world.app()
+    while not server.receive(await app.receive_some()):
+        await app.send_all(server.take())
+    await client.send_eof()
+    await until_end(client)
+    (last,) = server.receive(await app.receive_some())
+    assert (last.ended, last.reset) == (False, CANCEL)

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 from agent.dataplane.host_memory import HostMemory
+from mesh.proxy.host_counts import ROWS
 
 NEIGHBOUR = """
 import sys
@@ -71,3 +72,13 @@ def test_a_file_that_others_may_write_is_not_used(tmp_path, caplog):
 
 def test_without_shared_memory_limits_apply_per_worker(tmp_path):
     assert HostMemory(tmp_path, tmp_path / "none").counts is None
+
+
+def test_rows_that_only_garbage_refers_to_are_reused(tmp_path):
+    memory = HostMemory(tmp_path, tmp_path)
+    cycle = [memory.counts.row(str(number)) for number in range(ROWS)]
+    cycle.append(cycle)
+    del cycle
+    memory.look()
+    assert memory.counts.row("new") is not None
+    memory.close()

@@ -9,6 +9,7 @@ from mesh.http2.frames import END_HEADERS, END_STREAM, HEADERS, PROTOCOL_ERROR, 
 from mesh.http2.multiplexer import ClientMultiplexer, ServerMultiplexer
 from mesh.http2.streams import NOT_RESET
 from mesh.proxy.attempts import STATUS_WAIT_S
+from mesh.proxy.grpc_call import read_timeout_s
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.traffic.policy import RetryPolicy
 from tests.support.peers.http2_peers import GRPC
@@ -284,3 +285,14 @@ async def test_a_caller_may_pause_before_it_reads_the_end_of_a_response(autojump
         call.caller.frames.resume(call.stream)
         deliveries += await call.caller.rest()
         assert sum(len(one.body) for one in deliveries) == 300_000
+
+
+@pytest.mark.parametrize("hedges", [False, True])
+async def test_a_further_attempt_announces_the_time_that_is_left(autojump_clock, world_of, hedges):
+    retry = RetryPolicy(("reset",), per_try_timeout_s=4.0, hedge_on_per_try_timeout=hedges)
+    call = await Call().begin(world_of(**http2(retry=retry)), (GRPC, (b"grpc-timeout", b"10S")))
+    heads = []
+    while not heads:
+        await call.app.flush()
+        heads = [one.head for one in call.app.frames.receive(await call.app.socket.receive_some()) if one.head]
+    assert 5 < read_timeout_s(heads[0].header(b"grpc-timeout")) <= 6

@@ -70,3 +70,24 @@ def test_all_workers_share_one_token_bucket():
     assert [buckets[1].take(80.0) for _ in range(4)] == [True, True, True, False]
     host.now += 0.5
     assert not buckets[0].take(1003.5)
+
+
+def test_a_row_is_reused_once_no_worker_holds_it():
+    host = Host()
+    first, second = host.worker(0, 1), host.worker(1, 0)
+    rows = [first.row(str(number)) for number in range(ROWS)]
+    rows[7].tell(1, 1, 1, 1)
+    rows[7].end(3.0)
+    offset, cells = rows.pop(7).offset, second.row("7").cells()
+    for worker in (first, second):
+        worker.release_unused()
+    assert first.row("new") is None
+
+    del cells
+    second.release_unused()
+    new = second.row("new")
+    assert (new.offset, first.row("new").offset, new.elsewhere(0), new.begin()) == (offset, offset, 0, None)
+    assert first.row("7") is None
+
+    second.release_column(0)
+    assert second.row("7").offset != offset
