@@ -39,3 +39,8 @@ def test_every_job_is_documented_and_the_workflow_names_only_those():
     workflow = yaml.safe_load((ROOT / ".github/workflows/push.yml").read_text())
     assert set(json.loads(workflow["jobs"]["check"]["with"]["jobs"])) <= jobs
     assert jobs <= set(re.findall(r"`([\w-]+)`", (ROOT / "CONTRIBUTING.md").read_text()))
+
+
+def test_the_map_of_the_proxy_names_each_of_its_modules():
+    words = set(re.findall(r"\w+", (ROOT / "mesh/proxy/__init__.py").read_text()))
+    assert {path.stem for path in (ROOT / "mesh/proxy").glob("[a-z]*")} - words == set()

@@ -1,10 +1,14 @@
-"""Upgrades to other protocols than WebSocket, at the sidecar of an application with the protocol `http`."""
+"""Upgrades to other protocols than WebSocket, on the way to an application with the protocol `http`."""
 
 import pytest
 
+from mesh.filters.forwarding import Forwarding
+from mesh.traffic.edge import EdgePolicy
 from mesh.traffic.policy import RateLimit
+from mesh.traffic.route import DirectResponse, Forward, Rule, WeightedTarget
 from tests.agent.dataplane.detecting_scene import HTTP, HTTP_POLICIES, scene
 from tests.agent.dataplane.own_sidecars import other_proxy, until_end
+from tests.support.gateways.gateway_listeners import table, under
 from tests.support.resources.field_table import manifest
 
 LIMITED = {"rate_limit": RateLimit(tokens_max=10, tokens_per_fill=1, fill_interval_s=1.0)}
@@ -59,3 +63,14 @@ async def test_an_http_policy_disables_upgrades(autojump_clock, policy):
         client = await played.client(played.mesh.sidecar_ports["api"])
         await client.send_all(b"GET /open HTTP/1.1\r\nHost: api\r\nConnection: Upgrade\r\nUpgrade: spdy\r\n\r\n")
         assert b"spdy" not in (await played.first_request())[1]
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+async def test_an_ingress_passes_upgrades_unless_its_host_is_restricted(autojump_clock, gateway_of, is_restricted):
+    world = gateway_of()
+    denied = [Rule(DirectResponse(403), matches=under("/admin"))] if is_restricted else []
+    routes = table(*denied, Rule(Forward((WeightedTarget("api"),)), forwarding=Forwarding()))
+    world.tables.apply(world.edge.config(world.edge.chain(routes=routes), edge=EdgePolicy(nginx_defaults=True)))
+    client = await world.connect(world.edge.port)
+    await client.send_all(b"POST / HTTP/1.1\r\nHost: shop.example\r\nConnection: Upgrade\r\nUpgrade: spdy\r\n\r\n")
+    assert (b"spdy" in await (await world.app()).receive_some()) != is_restricted

@@ -81,13 +81,13 @@ async def test_a_sick_instance_is_ejected_and_returns(autojump_clock, protocol, 
         assert [one.health.gate.count for one in target_of(mesh).endpoints] == [0, 1]
 
 
-@pytest.mark.parametrize(("protocol", "cause", "lost"), [("auto", "application_down", 0), ("tcp", "errors", 7)])
-async def test_an_instance_whose_application_is_down_is_ejected(autojump_clock, protocol, cause, lost):
+@pytest.mark.parametrize("protocol", ["auto", "tcp"])
+async def test_an_instance_whose_application_is_down_is_ejected(autojump_clock, protocol):
     async with calling(defaults(protocol)) as mesh:
         mesh.apps["sick"].scope.cancel()
         await settle(0.1)
-        assert (await served(mesh, 50))["good"] >= 50 - lost
-        assert causes(mesh) == {"sick": cause}
+        assert (await served(mesh, 50))["good"] == 50
+        assert causes(mesh) == {"sick": "application_down"}
 
 
 @pytest.mark.parametrize("protocol", ["auto", "http2", "tcp"])
