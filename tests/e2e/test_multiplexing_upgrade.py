@@ -1,4 +1,4 @@
-"""Concurrent requests between a sidecar that multiplexes and a sidecar of a release that does not."""
+"""Concurrent calls between this sidecar and those of releases that lack multiplexing or the status of TCP relays."""
 
 import contextlib
 from pathlib import Path
@@ -16,14 +16,15 @@ pytestmark = needs_history
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_concurrent_requests_pass_to_and_from_an_older_sidecar(tmp_path: Path, release: str) -> None:
+@pytest.mark.parametrize("protocol", ["http", "tcp"])
+def test_concurrent_requests_pass_to_and_from_an_older_sidecar(tmp_path: Path, release: str, protocol: str) -> None:
     (tmp_path / "old").mkdir()
     with (
         contextlib.closing(Pair(tmp_path)) as pair,
         contextlib.closing(WorkerProcess(tmp_path / "old", checkout=checkout(release))) as old,
     ):
         for caller, callee in ((pair.worker, old), (old, pair.worker)):
-            hops = pair.hops()
+            hops = pair.hops(protocol=protocol)
             web, api = hops.apply().sidecars
             for worker, sidecars in ((pair.worker, ()), (caller, (web,)), (callee, (api,))):
                 version = pair.next_version()
@@ -36,5 +37,5 @@ def test_concurrent_requests_pass_to_and_from_an_older_sidecar(tmp_path: Path, r
                 app.read_head()
             for app in apps:
                 app.send(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
-            assert [client.read_message()[1] for client in clients] == [b"ok"] * len(clients)
+            assert {(head[:4], body) for head, body in (one.read_message() for one in clients)} == {(b"HTTP", b"ok")}
         pair.end_test()
