@@ -10,6 +10,15 @@ open loop, and all call the same applications concurrently. `proxies.py` has the
     slow               The application takes 200 ms. The figure is its share of the requests.
     none               All instances fail 1 % of the requests. The figure is the largest deviation from an even load.
     EVENT-tcp          Each call is a new connection that is not HTTP.
+    EVENT-grpc         Each call is a unary gRPC call, and 503 is UNAVAILABLE in the trailers.
+    EVENT-gateway      Mesh's caller is a gateway. The peers are the same.
+    frozen             As hang, but the caller has a pool of 12 threads and no timeout.
+    empty              All instances take 200 ms, until one responds immediately with 200 and a wrong body.
+    exhausted-grpc     Likewise, but with RESOURCE_EXHAUSTED in the trailers.
+    silent             As 503, while the agents of the other instances are stopped.
+    poison             One GET crashes each instance that it reaches. The figure is their number.
+    cold               The first request for each of 300 keys takes 200 ms. The figure is the share never requested.
+    pause              The application hangs for 4 s. The figure is the share of calls that left their cookie session.
 
 The other figures are the percentage of the calls that fail or take over 1 s. "behind" means that Mesh meets the target,
 but a peer is better.
@@ -43,13 +52,14 @@ from benchmarks.resilience.results import (
     share,
     table,
 )
-from benchmarks.resilience.scenarios import CONTROL_PORT, EVENTS, PROXIES, Scenario, rounds
+from benchmarks.resilience.scenarios import CONTROL_PORT, EVENTS, KEYS, PROXIES, SESSIONS, THREADS, Scenario, rounds
 from tests.support.agents.processes import wait_until
 
 RATE = 100
 WARM_UP_S, READY_S = 5, 120.0
 STARVED_MAX = 0.4  # of the time that a process waits for a CPU
 SLOW_CALL_S = 1  # a fault lasts this much longer than it is measured, so that its last calls can be slow
+CALLERS = {"frozen": {"Threads": THREADS}, "cold": {"Keys": KEYS}, "pause": {"Sessions": SESSIONS}}
 
 Streams = list[tuple[Scenario, str]]
 
@@ -57,7 +67,10 @@ Streams = list[tuple[Scenario, str]]
 @contextmanager
 def _calling(deployment: Deployment, streams: Streams, seconds: int, posts: float) -> Iterator[list[list[Second]]]:
     """Start the calls. Afterwards, wait for their end, and fill the list with each stream's and the control's."""
-    targets = [{"Address": f"127.0.0.1:{one.port(proxy)}", "Protocol": one.event.protocol} for one, proxy in streams]
+    targets = [
+        {"Address": f"127.0.0.1:{one.port(proxy)}", "Protocol": one.event.protocol, **CALLERS.get(one.event.fault, {})}
+        for one, proxy in streams
+    ]
     targets.append({"Address": f"{deployment.instances[-1].address}:{CONTROL_PORT}", "Protocol": "http"})
     plan = {"Seconds": seconds, "Rate": RATE, "Instances": len(deployment.instances), "Posts": posts}
     generator = deployment.start_traffic(deployment.caller, "call", json.dumps(plan | {"Streams": targets}))
@@ -94,7 +107,10 @@ def _measure(deployment: Deployment, scenarios: list[Scenario], options) -> dict
     blocked_ports = deployment.ports([one for one in scenarios if one.event.fault == "firewall"])
     during = slice(WARM_UP_S, WARM_UP_S + options.seconds)
     healed_s = during.stop + SLOW_CALL_S
-    with _calling(deployment, streams, healed_s + options.recovery, options.posts) as counts:
+    with (
+        deployment.stopped_agents(scenarios),
+        _calling(deployment, streams, healed_s + options.recovery, options.posts) as counts,
+    ):
         began, waited = time.monotonic(), deployment.waited_s()
         time.sleep(WARM_UP_S)
         with deployment.faults(scenarios, blocked_ports):
@@ -111,6 +127,15 @@ def _measure(deployment: Deployment, scenarios: list[Scenario], options) -> dict
         results[one][proxy] = msgspec.structs.replace(result, has_stalled=has_stalled)
         recovery = "" if result.recovery_s is None else f"recovery {result.recovery_s} s; "
         print(f"{one.name} {proxy}: {result.percent:.2f} %; {recovery}{details(seconds[during])}", file=sys.stderr)
+    return results
+
+
+def _measure_crashes(deployment: Deployment, scenarios: list[Scenario], options) -> dict[Scenario, dict[str, Result]]:
+    """Send the fatal request through one proxy after another, because they share the applications."""
+    results = {one: {} for one in scenarios}
+    for one, proxy in itertools.product(scenarios, options.proxies):
+        _wait_until_served(deployment, [(one, proxy)])
+        results[one][proxy] = Result(percent=deployment.poison(one, proxy))
     return results
 
 
@@ -132,7 +157,8 @@ def main(arguments=()):
     with ExitStack() as stack:
         deployment = Deployment(stack, scenarios, options.proxies)
         for group in rounds(scenarios, options.concurrent):
-            results |= _measure(deployment, group, options)
+            measure = _measure_crashes if group[0].event.fault == "poison" else _measure
+            results |= measure(deployment, group, options)
     lines = table(results)
     print(*lines, sep="\n")
     return int(any("**no**" in line for line in lines))

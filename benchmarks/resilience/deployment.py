@@ -7,22 +7,36 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from agent.cli.common.installation import DATA_DIR
+from agent.system.process import LOCK_FILE
 from benchmarks import envoy, haproxy
 from benchmarks.cluster import Machine, cluster
 from benchmarks.peers import end, require
 from benchmarks.resilience import proxies
-from benchmarks.resilience.scenarios import CONTROL_PORT, Scenario
+from benchmarks.resilience.scenarios import CONTROL_PORT, PAUSE_S, Scenario
 from benchmarks.service import set_priority, start_service
+from tests.support.agents.processes import wait_until
 from tests.support.host.namespaces import ip
 
 _READINESS_STEP_S = 0.25
+_STATES = {"frozen": "hang", "pause": "hang", "silent": "503"}  # of the application, unless named as the fault
 NICE = -10  # of all proxies, agents and applications
 CALLER_NICE = -15  # of those on the caller's host, which carry the calls to all instances
+
+
+def _resource(kind: str, name: str, **spec: object) -> dict[str, object]:
+    return {"apiVersion": "gateway.networking.k8s.io/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+
+
+def _route(scenario: Scenario, parent: dict[str, str], **rule: object) -> dict[str, object]:
+    backend = {"name": scenario.name, "port": scenario.application_port}
+    return _resource("HTTPRoute", scenario.name, parentRefs=[parent], rules=[{"backendRefs": [backend], **rule}])
 
 
 class Deployment:
@@ -39,7 +53,7 @@ class Deployment:
         subprocess.run(["go", "build", "-o", self._folder, source], env=os.environ | {"CGO_ENABLED": "0"}, check=True)
         count = max(one.size for one in scenarios)
         self._machines = stack.enter_context(cluster(self._folder, 1 + count))
-        _, self.caller, *self.instances = self._machines
+        self._server, self.caller, *self.instances = self._machines
         self.prioritize()
         self._applications = [self.start_traffic(one, "serve", str(at)) for at, one in enumerate(self.instances)]
         for application in self._applications:
@@ -47,7 +61,7 @@ class Deployment:
         print(CONTROL_PORT, "http", "healthy", file=self._applications[-1].stdin, flush=True)
         for one in scenarios:
             for instance in range(one.size):
-                self._set(one, "none" if one.event.fault == "none" else "healthy", instance)
+                self._set(one, one.event.usual, instance)
         self._readiness = proxies.Readiness(scenarios, [one.host for one in self.instances], self._folder)
         self._has_mesh = "mesh" in chosen
         for name in chosen:
@@ -88,8 +102,22 @@ class Deployment:
 
         with ThreadPoolExecutor(len(self.instances)) as pool:
             list(pool.map(add, self.instances))
-        calls = ",".join(f"{one.name}:{one.port('mesh')}" for one in self._scenarios)
-        self.caller.require(f"mesh service add web -calls {calls} -yes")
+        exposed = [one for one in self._scenarios if one.event.at_gateway]
+        if calls := ",".join(f"{one.name}:{one.port('mesh')}" for one in self._scenarios if one not in exposed):
+            self.caller.require(f"mesh service add web -calls {calls} -yes")
+        for one in self._scenarios:
+            if one.event.fault == "pause":
+                parent = {"group": "", "kind": "Service", "name": one.name}
+                self._server.write_config(_route(one, parent, sessionPersistence={"type": "Cookie"}))
+        if exposed:
+            listeners = [{"name": one.name, "port": one.port("mesh"), "protocol": "HTTP"} for one in exposed]
+            routes = [_route(one, {"name": "edge", "sectionName": one.name}) for one in exposed]
+            self._server.write_config(
+                _resource("Gateway", "edge", gatewayClassName="mesh", listeners=listeners), *routes
+            )
+            for one in exposed:
+                self._server.allow("edge", one.name)
+            self.caller.require(f"CONSUL_HTTP_TOKEN={self._server.token} mesh gateway edge -bind 0.0.0.0")
 
     def _start_envoy(self) -> None:
         first = self.instances[0]
@@ -150,9 +178,38 @@ class Deployment:
                 stack.callback(self._nft, "delete table inet bench")
             for one in scenarios:
                 if one.event.fault not in ("power", "firewall", "none"):
-                    self._set(one, one.event.fault)
-                    stack.callback(self._set, one, "healthy")
+                    self._set(one, _STATES.get(one.event.fault, one.event.fault))
+                    stack.callback(self._set, one, one.event.usual)
+            if paused := [one for one in scenarios if one.event.fault == "pause"]:
+                time.sleep(PAUSE_S)
+                for one in paused:
+                    self._set(one, one.event.usual)
             yield
+
+    @contextmanager
+    def stopped_agents(self, scenarios: list[Scenario]) -> Iterator[None]:
+        """Stop the agents of the other instances meanwhile, if a scenario needs that. Their workers keep running."""
+        size = max((one.size for one in scenarios if one.event.fault == "silent"), default=0)
+        with ExitStack() as stack:
+            for machine in self.instances[1:size]:
+                agent = f"$(cut -d ' ' -f 1 {DATA_DIR / LOCK_FILE})"
+                machine.require(f"kill -STOP {agent}")
+                stack.callback(machine.require, f"kill -CONT {agent}")
+            if size:
+                wait_until(lambda: self._server.require("mesh members").count("failed") >= size - 1, timeout_s=120)
+            yield
+
+    def poison(self, scenario: Scenario, proxy: str) -> int:
+        """Send the request that crashes an application. Restart the instances, and return how many had crashed."""
+        self.caller.require(f"curl -s -m 20 127.0.0.1:{scenario.port(proxy)}/poison || true")
+        crashed = 0
+        for number, machine in enumerate(self.instances[: scenario.size]):
+            try:
+                machine.host.connect("127.0.0.1", scenario.application_port).close()
+            except OSError:
+                crashed += 1
+                self._set(scenario, scenario.event.usual, number)
+        return crashed
 
     def _nft(self, command: str) -> None:
         with self.instances[0].host.entered():

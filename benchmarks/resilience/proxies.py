@@ -11,6 +11,8 @@ Every health check only connects to the application's port, as that of `mesh ser
 - nginx has no active checks. By default, one failed connection or timeout suspends a server for 10 s, and the next
   server gets the request, unless it is a POST that was sent. Beyond its defaults, it balances by least connections,
   reuses connections, and has HAProxy's connect timeout instead of 60 s.
+
+For sessions, HAProxy inserts a cookie. Envoy and nginx hash a header that names the session.
 """
 
 import json
@@ -41,12 +43,16 @@ PROBE_PERIOD_S, PROBE_FAILURES, NODE_GRACE_S = 10.0, 3, 50.0
 def _envoy_listener(scenario: Scenario, address: str, port: int, retries: dict[str, object]) -> dict[str, object]:
     name = scenario.name
     routes = [{"match": {"prefix": "/"}, "route": {"cluster": name, "timeout": "0s", "retry_policy": retries}}]
+    if scenario.event.fault == "pause":
+        routes[0]["route"]["hash_policy"] = [{"header": {"header_name": "session"}}]
     filters = envoy.tcp(name, name) if scenario.event.protocol == "tcp" else envoy.http(name, routes)
     return envoy.listener(name, port, filters, address=address)
 
 
 def _envoy_cluster(scenario: Scenario) -> dict[str, object]:
-    cluster = envoy.cluster(scenario.name, scenario.application_port)
+    cluster = envoy.cluster(scenario.name, scenario.application_port, http2=scenario.event.protocol == "grpc")
+    if scenario.event.fault == "pause":
+        cluster["lb_policy"] = "RING_HASH"
     cluster["circuit_breakers"]["thresholds"][0]["max_retries"] = 100_000  # Istio lifts this limit too
     return cluster | {"connect_timeout": "10s"}
 
@@ -124,8 +130,13 @@ def haproxy(scenarios: list[Scenario], addresses: list[str]) -> str:
         "balance leastconn", "option redispatch 1",
     ]  # fmt: skip
     for one in scenarios:
-        lines += [f"listen {one.name}", f"mode {one.event.protocol}", f"bind 127.0.0.1:{one.port('haproxy')}"]
-        lines += [f"server {address} {address}:{one.application_port} check" for address in addresses[: one.size]]
+        mode, h2 = ("http", " proto h2") if one.event.protocol == "grpc" else (one.event.protocol, "")
+        lines += [f"listen {one.name}", f"mode {mode}", f"bind 127.0.0.1:{one.port('haproxy')}{h2}"]
+        has_sessions = one.event.fault == "pause"
+        lines += ["cookie instance insert indirect"] * has_sessions
+        for address in addresses[: one.size]:
+            cookie = f" cookie {address}" * has_sessions
+            lines.append(f"server {address} {address}:{one.application_port} check{h2}{cookie}")
     return "\n".join([*lines, ""])
 
 
@@ -133,14 +144,18 @@ def nginx(scenarios: list[Scenario], addresses: list[str]) -> str:
     """Return nginx's configuration."""
     blocks = {"http": "", "tcp": ""}
     for one in scenarios:
-        upstream = "least_conn; "
+        upstream = "hash $http_session; " if one.event.fault == "pause" else "least_conn; "
+        listen, is_tcp = f"127.0.0.1:{one.port('nginx')}", one.event.protocol == "tcp"
         upstream += "".join(f"server {address}:{one.application_port}; " for address in addresses[: one.size])
-        if one.event.protocol == "http":
-            upstream, action = f"{upstream} keepalive 32;", f"location / {{ proxy_pass http://{one.name}; }}"
-        else:
+        if is_tcp:
             action = f"proxy_pass {one.name};"
-        blocks[one.event.protocol] += (
-            f"upstream {one.name} {{ {upstream} }}\nserver {{ listen 127.0.0.1:{one.port('nginx')}; {action} }}\n"
+        elif one.event.protocol == "grpc":
+            listen, action = f"{listen} http2", f"location / {{ grpc_connect_timeout 5s; grpc_pass {one.name}; }}"
+        else:
+            action = f"location / {{ proxy_pass http://{one.name}; }}"
+        upstream += "" if is_tcp else "keepalive 32;"
+        blocks["tcp" if is_tcp else "http"] += (
+            f"upstream {one.name} {{ {upstream} }}\nserver {{ listen {listen}; {action} }}\n"
         )
     temporary = " ".join(f"{kind}_temp_path t;" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     return (

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from benchmarks.resilience.scenarios import Scenario
+from benchmarks.resilience.scenarios import KEYS, Scenario
 
 RECOVERY_S_MAX = 30
 WINDOW_S, SHARE_MIN = 5, 0.8  # an instance has its share again once it gets this much of it for so long
+MARGIN = 2  # points above the worse of HAProxy and nginx, for a relative target
 TITLES = {"mesh": "Mesh", "envoy": "Envoy", "haproxy": "HAProxy", "nginx": "nginx"}
 
 
@@ -22,6 +23,8 @@ class Second(msgspec.Struct, frozen=True, kw_only=True):
     good_posts: int
     slowest_s: float
     responses: list[int]  # of each instance
+    loaded: int = 0  # keys, into a cold cache
+    moved: int = 0  # calls that another instance served than the first of their session
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,6 +66,10 @@ def evaluate(scenario: Scenario, during: Sequence[Second], after: Sequence[Secon
     if scenario.event.fault == "none":
         deviation = max(abs(share(during, instance) * size - 1) for instance in range(size))
         return Result(percent=100 * deviation, ejections=pauses(during, size))
+    if scenario.event.fault == "cold":
+        return Result(percent=100 - 100 * sum(one.loaded for one in during) / KEYS)
+    if scenario.event.fault == "pause":
+        return Result(percent=100 * sum(one.moved for one in during) / sum(one.calls for one in during))
     percent = 100 * share(during) if scenario.event.fault == "slow" else bad_percent(during)
     return Result(percent=percent, recovery_s=recovery_s(after, size) if after else None)
 
@@ -88,7 +95,7 @@ def table(results: Mapping[Scenario, Mapping[str, Result]]) -> list[str]:
     ]
     lines.append("|---" * (len(proxies) + 3) + "|")
 
-    def add(title: str, field: str, scenarios: list[Scenario], limit: float, digits: int) -> None:
+    def add(title: str, field: str, scenarios: list[Scenario], limit: float | None, digits: int) -> None:
         if not (measured := [one for one in scenarios if getattr(results[one][proxies[0]], field) is not None]):
             return
         cells = {
@@ -100,7 +107,10 @@ def table(results: Mapping[Scenario, Mapping[str, Result]]) -> list[str]:
         }
         texts = ("/".join("never" if math.isinf(one) else f"{one:g}" for one in cell) for cell in cells.values())
         stall = ", stalled" if any(results[one][proxies[0]].has_stalled for one in measured) else ""
-        lines.append(f"| {title} | {' | '.join(texts)} | {limit:g} | {_verdict(cells, limit)}{stall} |")
+        peers = zip(*(cells[one] for one in ("haproxy", "nginx") if one in cells), strict=True)
+        limits = [max(theirs) + MARGIN for theirs in peers] if limit is None else [limit]
+        target = "/".join(f"{one:g}" for one in limits) or "-"
+        lines.append(f"| {title} | {' | '.join(texts)} | {target} | {_verdict(cells, limits)}{stall} |")
 
     ordered = sorted(results, key=lambda one: one.number)
     for event, scenarios in itertools.groupby(ordered, lambda one: one.event):
@@ -110,10 +120,10 @@ def table(results: Mapping[Scenario, Mapping[str, Result]]) -> list[str]:
     return lines
 
 
-def _verdict(cells: Mapping[str, list[float]], limit: float) -> str:
-    if "mesh" not in cells:
+def _verdict(cells: Mapping[str, list[float]], limits: list[float]) -> str:
+    if "mesh" not in cells or not limits:
         return "-"
-    if max(cells["mesh"]) > limit:
+    if any(ours > limit for ours, limit in zip(cells["mesh"], itertools.cycle(limits))):
         return "**no**"
     is_behind = any(ours > theirs for cell in cells.values() for ours, theirs in zip(cells["mesh"], cell, strict=True))
     return "behind" if is_behind else "yes"

@@ -40,10 +40,21 @@ def test_the_verdict_is_that_of_the_worse_size():
     assert row((0.1, 1.1), 50, has_stalled=True).endswith("| **no**, stalled |")
 
 
+def test_a_fault_that_no_proxy_can_see_has_the_worse_peer_as_its_target():
+    def row(**percents):
+        return table({Scenario(EVENT["empty"], 2, 0): {name: Result(percent=one) for name, one in percents.items()}})[2]
+
+    assert row(mesh=60, haproxy=80, nginx=50).endswith("| 82 | behind |")
+    assert row(mesh=99, haproxy=80, nginx=50).endswith("| 82 | **no** |")
+    assert row(mesh=99).endswith("| - | - |")
+
+
 def test_a_power_loss_shares_its_round_with_no_other_fault():
     scenarios = [Scenario(event, size, 0) for event, size in itertools.product(EVENTS, (2, 5))]
     groups = rounds(scenarios, 6)
 
-    assert [{one.event.fault == "power" for one in group} for group in groups] == [{False}] * 5 + [{True}] * 2
+    faults = [{one.event.fault for one in group} for group in groups]
+    assert all(len(some) == 1 for some in faults if some & {"power", "silent", "poison"})
+    assert faults[-1] == {"power"}
     assert sorted(one.name for group in groups for one in group) == sorted(one.name for one in scenarios)
     assert max(sum(one.event.protocol == "tcp" for one in group) for group in groups) == 1
