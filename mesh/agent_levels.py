@@ -58,6 +58,7 @@ class Restricts(msgspec.Struct, frozen=True, kw_only=True):
 
 HARMLESS_0_4: Final = Harmless(since=LEVEL_0_4)
 HARMLESS_0_5: Final = Harmless(since=LEVEL_0_5)
+HARMLESS_0_6: Final = Harmless(since=LEVEL_0_6)
 STORED_AS_DENIAL: Final = FailsClosed(since=LEVEL_0_4, how="it reads a denial: `mesh.filters.ext_authz.stored`")
 ONLY_FOR_INGRESSES: Final = FailsClosed(since=LEVEL_0_4, how="its gateways serve no Ingress")
 

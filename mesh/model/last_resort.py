@@ -1,4 +1,4 @@
-"""The instances that proxies call only while a target has no healthy one.
+"""The instances that proxies call only while a target has no healthy one, or its healthy ones are in trouble.
 
 Workers outlive their agent, so a host that fails only in gossip may still serve. It may also be dead, and therefore
 comes after every healthy instance, in any locality and in any failover target. A low priority would not do that: part
@@ -14,6 +14,8 @@ from mesh.model.kubernetes_services import STILL_SERVING, is_still_serving
 
 # The output of the only check of a peer's instance, if that instance fails only in gossip.
 SILENT_AT_PEER: Final = "The agent does not respond, so the instance gets calls only while no other is healthy"
+# The end of the output of a sidecar's alias check, if its application fails only a TCP check of its own port.
+PORT_CLOSED: Final = " (only the check of its port fails)"
 
 
 def is_silent(row: ServiceHealth) -> bool:
@@ -29,6 +31,16 @@ def as_last_resort(row: ServiceHealth) -> ServiceHealth:
     return ServiceHealth(row.node, row.service, tuple(check for check in row.checks if check.status != "critical"))
 
 
+def without_doubtful_checks(row: ServiceHealth) -> ServiceHealth:
+    """Return an instance without the checks that may fail although it works: its agent's, and that of its port."""
+    checks = [
+        one
+        for one in row.checks
+        if one.check_id != SERF_HEALTH_ID and not one.output.endswith((SILENT_AT_PEER, PORT_CLOSED))
+    ]
+    return ServiceHealth(row.node, row.service, tuple(checks))
+
+
 def last_resort_mark(check: Check) -> str:
     """Return the part of a check's output that makes its instance a last resort, or ""."""
-    return next((mark for mark in (SILENT_AT_PEER, STILL_SERVING) if check.output.endswith(mark)), "")
+    return next((mark for mark in (SILENT_AT_PEER, STILL_SERVING, PORT_CLOSED) if check.output.endswith(mark)), "")

@@ -1,11 +1,12 @@
 """Ejection: which endpoints of a target get no traffic, and when they return.
 
-Each endpoint has one `Health`, which receives all its outcomes, and one `Gate`, which these rules shut:
+Only failures eject. A slow or frozen endpoint gets fewer calls because its unanswered calls are load
+(`balancing.load`). Each endpoint has one `Health`, which receives its outcomes and changes its state (`gate`):
 
 | Rule | Applies | Ends |
 |---|---|---|
-| A connection fails or is overdue | by default, and across clusters | with a probe |
-| More errors or late responses than its peers (`comparison`) | by default | with a probe |
+| A connection fails or is overdue | by default, and across clusters | with a probe, or expires |
+| More errors and timeouts than its peers (`comparison`) | by default | with a probe, or expires |
 | Envoy's counts (`outlier`) | if configured | after a time |
 | Linkerd's counts (`failure_accrual`) | if configured | with a probe |
 
@@ -13,46 +14,41 @@ An endpoint that one of the first two has ejected is still the last resort (`fai
 priority level, so an application's errors never move traffic to another cluster. Each worker gathers its own evidence,
 but the second rule costs failed requests, so they share its ejections and probes (`ejection_board`).
 
-A request is late once it has waited much longer than is usual among the peers, whether or not a response follows. From
-then on it no longer counts as load, so long polls and streams keep no requests away from their endpoint. A slow success
-is better than a quick error, so rejections do not count as usual, and slow endpoints return when a peer fails.
-
-The default balancer is least request. Under peak EWMA, one error or long poll starves an endpoint for a minute.
-`python -m tests.sim.ejection_world` compares them.
+After changing a rule, run `python -m tests.sim.ejection_search`, which looks for the cases in which it does harm.
 """
 
 import random
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from mesh.proxy.balancing.choices import HANDICAP, Load
+from mesh.proxy.balancing.load import LATE_MARGIN_S, MEMORY_S, RECENT_S, Load, late_s
 from mesh.proxy.comparison import CONCLUSIVE, Comparison, Score
 from mesh.proxy.ejection_board import EjectionBoard
-from mesh.proxy.failover import PENALTY_S_MAX, PENALTY_S_MIN
+from mesh.proxy.failover import DOUBTFUL, DOWN, FAILING, PENALTY_S_MAX, PENALTY_S_MIN, USABLE
 from mesh.proxy.failure_accrual import FailureAccrualGate, outcome_of
 from mesh.proxy.gate import COMPARED_CAUSES, CONFIGURED_CAUSES, CONNECTION_CAUSES, NEVER, EjectionCause, Gate
 from mesh.proxy.host_counts import Row
 from mesh.proxy.outlier import OutlierDetector, OutlierRecord
 from mesh.proxy.retry import FailureKind
 from mesh.proxy.sidecar_config import TargetConfig
+from mesh.proxy.stalls import SINGLED_OUT_MIN
 from mesh.proxy.success import request_outcome, status_of_grpc
 
-LATE_FACTOR: Final = 3.0  # a late request has waited this many times the peers' median,
-LATE_MARGIN_S: Final = 0.1  # and this much longer
-REVIEW_S: Final = 0.02  # between searches for late requests
+REVIEW_S: Final = 0.02
+EXPIRY_S: Final = 30.0  # after its penalty, an ejection ends unless a probe has failed
+RESTART_PROBE_S: Final = 0.1  # between the first probes of a stopped application, which cost no call
 CONNECT_PATIENCE_S_MIN: Final = 0.25  # RFC 8305's delay before the next address is tried
-RELAPSE_S: Final = 30.0  # an endpoint that is ejected again this soon continues with its last penalty
 # After a bad outcome, the next few requests prefer the peers. That shows whether they fail too, and keeps an endpoint
 # that fails quickly from looking idle. Their number is random, so that it cannot match the rhythm of a client.
 YIELDED_MIN: Final = 2
 YIELDED_MAX: Final = 7
 SKIPPED_TURNS_MAX: Final = 8
 
-_MISSES_KEPT: Final = 0.9  # at each timely success
-_FAILING_MISSES: Final = 6.0  # reached once about a third of the calls are no timely success
+_RESTART_BACKOFF: Final = 1.1
+_STRAINED_MISSES: Final = 2  # failures in a row
+_FROZEN_S: Final = 0.5  # beyond the wait that makes a call late
+_USELESS_MISSES: Final = 10  # in a row; with fewer, an endpoint may still serve some calls
 _BEGUN: Final = 0.125  # of a yielded call counts at its start, because idle connections get no response
-_MEDIAN_STEP: Final = 1.05
-_SUSPICIOUS: Final = 0.25 * CONCLUSIVE  # more than one bad outcome
 _RETURNING_SCORE: Final = 0.7 * CONCLUSIVE  # two more bad outcomes are conclusive
 
 
@@ -70,30 +66,48 @@ class Owner(Protocol):
 
 
 class Peers:
-    """The endpoints of one priority level, and what is usual among them."""
+    """The endpoints of one priority level."""
 
-    __slots__ = ("connect_s", "delays", "errors", "median_s", "members", "yielded", "yielding")
+    __slots__ = ("connect_s", "errors", "held", "holder", "members", "reinforced_until", "yielded", "yielding")
 
     def __init__(self) -> None:
         self.members: Sequence[Health] = ()
         self.errors = Comparison()
-        self.delays = Comparison()
-        self.median_s = 0.03  # until a response begins
         self.connect_s = CONNECT_PATIENCE_S_MIN  # of the last connection, with its handshake
         self.yielding: Health | None = None
         self.yielded = 0.0  # the calls of others that must stop waiting before it competes again
+        self.holder: Health | None = None  # of the last `held` calls that were taken for long polls
+        self.held = 0
+        self.reinforced_until = 0.0  # 0 unless the doubtful members get calls
 
-    @property
-    def late_s(self) -> float:
-        """The wait after which a request is late."""
-        return max(LATE_FACTOR * self.median_s, self.median_s + LATE_MARGIN_S)
+    def review(self, since: float, now: float) -> bool:
+        """Bring in the next endpoints while preferred ones are in trouble. Return whether any `usable` has changed."""
+        was_reinforced, has_changed = self.reinforced_until > 0.0, False
+        if any(one.healthy and (one.missed_at >= since or one.is_troubled(now)) for one in self.members):
+            self.reinforced_until = now + MEMORY_S
+        elif now >= self.reinforced_until:
+            self.reinforced_until = 0.0
+        if self.is_strained(now):
+            for one in self.members:
+                has_changed = one.recall(now) or has_changed
+        return has_changed or was_reinforced != (self.reinforced_until > 0.0)
+
+    def is_strained(self, now: float, without: "Health | None" = None) -> bool:
+        """Return whether the serving members cannot take more calls, since each has recently failed or slowed down."""
+        is_strained = False
+        for one in self.members:
+            if one is not without and one.is_serving:
+                if now >= one.strained_at + RECENT_S and one.waited_s(now) < _FROZEN_S + late_s(one.usual_s):
+                    return False
+                is_strained = True
+        return is_strained
 
     def set_yielding(self, health: "Health | None", count: int) -> None:
         """Make the balancer prefer the peers of this endpoint, in place of the previous one's."""
         if self.yielding is not None:
-            self.yielding.load -= HANDICAP
+            self.yielding.yields = False
         if health is not None:
-            health.load += HANDICAP
+            health.yields = True
         self.yielding, self.yielded = health, float(count)
 
     def progressed(self, health: "Health", calls: float) -> None:
@@ -105,16 +119,15 @@ class Peers:
 
 
 class Health(Load):
-    """The outcomes and the gate of one endpoint.
+    """The outcomes of one endpoint, and the rules that turn them into the transitions of its `gate`.
 
     A `call` is any object that stands for an attempt or a TCP connection. It `began`, may have outcomes, and has
     `ended`. `probe` is the result of `began`. A `pinned` call did not come from the balancer, so it is not compared.
     """
 
     __slots__ = (
-        "_connect_s", "_delays", "_ejector", "_errors", "_has_stream", "_misses", "_notice", "_penalty_s",
-        "_recalled_at", "_responds", "_returned_at", "_tag", "accrual", "gate", "healthy", "key", "peers", "record",
-        "waiting",
+        "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_penalty_s", "_probe", "_tag",
+        "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
     )  # fmt: skip
 
     def __init__(self, ejector: "Ejector", key: str) -> None:
@@ -122,26 +135,52 @@ class Health(Load):
         self.key = key
         self.gate = Gate()
         self.healthy = True  # by its health checks
+        self.doubtful = False  # it is not healthy, but may work
         self.peers: Peers | None = None  # set if the default rules apply
         self.record: OutlierRecord | None = None
         self.accrual: FailureAccrualGate | None = None
-        self.waiting: dict[object, float] = {}  # the start of each call that is neither answered nor late, in order
         self._ejector = ejector
         self._errors = Score()
-        self._delays = Score()
-        self._misses = 0.0  # its recent calls that were no timely success
         self._tag = 0  # on the board
         self._notice = 0  # the last one on the board that it has posted or read
         self._connect_s = 0.0
         self._penalty_s = 0.0
-        self._returned_at = self._recalled_at = -NEVER
-        self._responds = False  # a late response has arrived since the last penalty or timely response
-        self._has_stream = False  # the probe's response has begun, and its status is in the trailers
+        self._failed_at = -NEVER
+        self._expires_at = NEVER  # of its last ejection; one that follows sooner continues with its penalty
+        self._probe: object = None  # the call, until its response begins
 
     @property
-    def is_excluded(self) -> bool:
-        """True if a configured rule keeps requests away, so that the endpoint is not even the last resort."""
-        return not self.gate.usable and self.gate.cause in CONFIGURED_CAUSES
+    def usable(self) -> bool:
+        """True if the balancer may choose it."""
+        if self.healthy:
+            return self.gate.usable
+        return self.doubtful and self.gate.usable and self.peers is not None and self.peers.reinforced_until > 0.0
+
+    @property
+    def is_serving(self) -> bool:
+        """True if it is usable for more than a probe."""
+        return self.gate.cause is None and self.usable
+
+    @property
+    def eligible(self) -> bool:
+        """True if it has a place in the order of preference."""
+        return (self.healthy or self.doubtful) and (self.gate.usable or self.gate.cause not in CONFIGURED_CAUSES)
+
+    @property
+    def preference(self) -> int:
+        """That place, as `failover` defines it."""
+        gate = self.gate
+        if gate.cause is None:
+            return USABLE if self.healthy else DOUBTFUL
+        return DOWN if gate.cause in CONNECTION_CAUSES and not gate.usable else FAILING
+
+    @property
+    def wakes_at(self) -> float:
+        """The time at which its penalty ends or its ejection expires."""
+        gate = self.gate
+        if gate.cause is None or gate.phase == "ejected" or gate.cause in CONFIGURED_CAUSES:
+            return gate.wakes_at
+        return self._expires_at
 
     @property
     def keeps_share(self) -> bool:
@@ -162,7 +201,6 @@ class Health(Load):
         for group in (before, peers):
             if group is not None:
                 group.errors.reset(self._errors)
-                group.delays.reset(self._delays)
                 if group.yielding is self:
                     group.set_yielding(None, 0)
 
@@ -172,18 +210,16 @@ class Health(Load):
         """Record the start of a call. Return whether it is a probe."""
         ejector, gate = self._ejector, self.gate
         if ejector.compares and not pinned:
-            if not self.waiting:
-                ejector.busy[self] = None
             self.waiting[call] = now
-            self.load += 1
-            if self.peers is not None:
+            if self.peers is not None and self.peers.yielding is not None:
                 self.peers.progressed(self, _BEGUN)
         cause = gate.cause
         if cause is None or cause == "outlier_detection":
             return False
         is_due = gate.began()
         if is_due and cause != "failure_accrual":
-            self._penalize(cause, now)  # the probe counts as failed until it succeeds, since it may never end
+            self._probe, self._expires_at = call, now + EXPIRY_S
+            self._post(cause, self._next_penalty_s())  # the other workers await this probe
         if is_due:
             ejector.owner.health_changed()
         return is_due or cause != "failure_accrual"
@@ -199,11 +235,13 @@ class Health(Load):
             self.waiting[call] = now
 
     def stream_began(self, call: object, now: float, *, probe: bool) -> None:
-        """Record response headers whose status is in the trailers."""
-        if probe and self.gate.cause == "errors":
-            self._has_stream = True
-        else:
-            self._answered(call, now, probe=probe and self.gate.cause != "errors", is_good=True)
+        """Record response headers whose status is in the trailers. They end the wait, but are no outcome."""
+        self._answered(call, now, is_success=True)
+        if probe and self.gate.cause in CONNECTION_CAUSES:
+            self._restore()
+        elif call is self._probe:  # a stream that stays open is a success
+            self._probe, self._expires_at = None, now + PENALTY_S_MIN
+            self._ejector.owner.health_changed()
 
     def responded(
         self,
@@ -235,13 +273,22 @@ class Health(Load):
         self, call: object, now: float, *, probe: bool, pinned: bool, is_good: bool, rejects: bool = False
     ) -> None:
         """Record a response, or a TCP server's first bytes. One that closes without any is not `is_good`."""
-        self._answered(call, now, probe=probe, is_good=is_good, rejects=rejects)
-        peers = self.peers
-        if peers is not None and self._ejector.compares and not pinned and self.gate.cause is None:
-            if is_good:
-                peers.errors.good(self._errors)
+        is_success = is_good and not rejects
+        self._answered(call, now, is_success=is_success)
+        if probe and (self.gate.cause in CONNECTION_CAUSES or (is_good and self.gate.cause in COMPARED_CAUSES)):
+            self._restore()
+        if not is_good:
+            self._blame("errors", now, probe=probe, pinned=pinned)
+        elif self.peers is not None and not pinned and self.gate.cause is None:
+            self.peers.errors.good(self._errors)
+            if is_success:
+                self.misses = 0
             else:
-                self._blame(peers, peers.errors, self._errors, "errors", now)
+                self.misses += 1
+                if self.misses > 1:
+                    self.missed_at = now
+                if self.misses >= _USELESS_MISSES:
+                    self.strained_at = now
 
     def undelivered(self, call: object, now: float, *, probe: bool) -> None:
         """Record the response by which a sidecar reports that it cannot reach its application."""
@@ -257,45 +304,36 @@ class Health(Load):
         if self.record is not None:
             self.record.failed(kind, now)
         self._accrue_failure(now, probe=probe)
-        peers = self.peers
         if kind in ("connect", "connect-timeout"):
             self._suspend("unreachable", now)
-        elif peers is not None and self._ejector.compares and not pinned and self.gate.cause is None:
-            if kind == "per-try-timeout":
-                self._blame(peers, peers.errors, self._errors, "hanging", now)
-            elif kind != "overflow":
-                self._blame(peers, peers.errors, self._errors, "errors", now)
+        elif kind != "overflow":
+            self._blame("hanging" if kind == "per-try-timeout" else "errors", now, probe=probe, pinned=pinned)
 
     def ended(self, call: object, now: float, *, probe: bool) -> None:
-        """Record the end of a call, with or without an outcome."""
-        peers = self.peers
-        began_at = self._stop_waiting(call)
-        # A caller's own timeout may be shorter than the margin.
-        if peers is not None and now - began_at > LATE_FACTOR * peers.median_s:
-            self._was_late(peers, now)
-        if probe and self.gate.cause == "failure_accrual" and self.gate.withdrawn():
-            self._ejector.owner.health_changed()
+        """Record that a call has ended, or its caller has left. An unusually long wait in vain is a timeout."""
+        if call in self.waiting and now - self._stop_waiting(call) > (self.usual_s or LATE_MARGIN_S):
+            self._blame("hanging", now, probe=False, pinned=False)
+        cause = self.gate.cause
+        if cause == "failure_accrual":
+            if probe and self.gate.withdrawn():
+                self._ejector.owner.health_changed()
+        elif cause is not None and call is self._probe and self.gate.phase == "probing":
+            self._eject(cause, now)
 
-    def review(self, now: float) -> None:
-        """Count the calls that have become late."""
-        peers = self.peers
-        late_s = 0.0 if peers is None else peers.late_s
-        late = []
-        for call, began_at in self.waiting.items():
-            if now - began_at < late_s:
-                break
-            late.append(call)
-        for call in late:
-            self._stop_waiting(call)
-        if peers is None or not late:
-            return
-        if self._has_stream and self.gate.cause == "errors":
-            self._restore(now)
-        elif self.gate.cause is not None:
-            self._ejector.owner.evacuate(self.key, is_new=False)
-        else:
-            for _ in late:
-                self._was_late(peers, now)
+    # ---- time, and other workers
+
+    def wake(self, now: float) -> None:
+        """End a penalty that is over, or an ejection that has expired. The owner then reads the gate again."""
+        if not self.gate.wake(now) and now >= self.wakes_at:
+            self.gate.open()
+
+    def recall(self, now: float) -> bool:
+        """End or shorten an ejection, because the peers are strained. Return whether `usable` has changed."""
+        gate = self.gate
+        if gate.cause in COMPARED_CAUSES and self.misses < _USELESS_MISSES:
+            gate.open()
+            return True
+        return gate.cause not in CONFIGURED_CAUSES and now >= self._failed_at + PENALTY_S_MIN and gate.wake(NEVER)
 
     def take_tag(self, board: EjectionBoard) -> None:
         """Prepare to use the board."""
@@ -312,12 +350,8 @@ class Health(Load):
         if cause is None:
             if gate.cause in COMPARED_CAUSES and gate.wake(NEVER):
                 self._ejector.owner.health_changed()
-        elif is_new and now < self._recalled_at + RELAPSE_S:
-            return  # the other worker has yet to notice that the peers fail
-        elif left_s > 0.0 and (self._may_go(peers) if is_new else gate.cause in COMPARED_CAUSES):
-            self._penalty_s, self._responds = left_s, cause == "slow"
-            gate.shut(cause, now, left_s)
-            self._ejected(is_new=is_new)
+        elif left_s > 0.0 and (self._may_go(peers, now) if is_new else gate.cause in COMPARED_CAUSES):
+            self._shut(cause, now, left_s)
 
     # ---- connections
 
@@ -329,7 +363,7 @@ class Health(Load):
             if self.peers is not None:
                 self.peers.connect_s = self._connect_s
         if self.gate.cause == "unreachable":
-            self._restore(now)
+            self._restore()
 
     def connect_overdue(self, now: float) -> None:
         """Record that a connection attempt has had no reply for `connect_patience_s`. It continues."""
@@ -344,8 +378,8 @@ class Health(Load):
             self.record.served(now)
         if self.accrual is not None and self.accrual.ended("success", now, probe=probe):
             self._ejector.owner.health_changed()
-        if self.gate.cause == "application_down" and not self._ejector.compares:
-            self._restore(now)
+        if self.gate.cause == "application_down":
+            self._restore()
 
     def check_passed(self, now: float) -> None:
         """Record that the endpoint's health checks have recovered. The owner then reads the gate again."""
@@ -360,80 +394,60 @@ class Health(Load):
     def _stop_waiting(self, call: object) -> float:
         """Return the start of the call's wait, or NEVER if it was not waiting."""
         began_at = self.waiting.pop(call, NEVER)
-        if began_at != NEVER:
-            self.load -= 1
-            if self.peers is not None:
-                self.peers.progressed(self, 1.0)
+        if self.peers is not None and self.peers.yielding is not None and began_at != NEVER:
+            self.peers.progressed(self, 1.0)
         return began_at
 
-    def _answered(self, call: object, now: float, *, probe: bool, is_good: bool, rejects: bool = False) -> None:
-        peers, cause = self.peers, self.gate.cause
-        began_at = self._stop_waiting(call)
-        is_timely = peers is not None and began_at != NEVER and now - began_at < peers.late_s
-        self._responds = not is_timely
-        if cause is None:
-            if peers is None or began_at == NEVER or not is_good:
-                return
-            if not is_timely:
-                self._was_late(peers, now)
-                return
-            peers.delays.good(self._delays)
-            if rejects:
-                self._missed(peers, now)
-                return
-            self._misses *= _MISSES_KEPT
-            self.streak = 0
-            if peers.delays.suspect is not self._delays:
-                peers.median_s *= _MEDIAN_STEP if now - began_at > peers.median_s else 1.0 / _MEDIAN_STEP
-                peers.median_s = max(peers.median_s, 1e-4)
-        elif cause in CONNECTION_CAUSES:
-            if probe:
-                self._restore(now)
-        elif probe and is_good and (cause == "errors" or (is_timely and cause in ("hanging", "slow"))):
-            self._restore(now)
-        else:
-            self._has_stream = False
-
-    def _was_late(self, peers: Peers, now: float) -> None:
-        if self.gate.cause is None:
-            suspect = peers.delays.suspect
-            if suspect is not None and suspect is not self._delays:
-                peers.median_s *= _MEDIAN_STEP
-            self._blame(peers, peers.delays, self._delays, "hanging", now)
-
-    def _missed(self, peers: Peers, now: float) -> None:
-        """Count a call that was no timely success. After many, bring back the slow peers, and expect slower calls."""
-        self._misses += 1.0
-        self.streak += 1
-        if self._misses < _FAILING_MISSES:
+    def _answered(self, call: object, now: float, *, is_success: bool) -> None:
+        took_s = now - self._stop_waiting(call)
+        if took_s < 0.0:
             return
-        self._misses = _FAILING_MISSES / 2
-        for one in peers.members:
-            if one.gate.cause == "slow" or (one.gate.cause == "hanging" and one._responds):
-                peers.median_s = peers.late_s
-                peers.delays.reset(one._delays)
-                one._recalled_at = now
-                one._restore(now)
+        self.last_s = took_s
+        if is_success:
+            self.observe(took_s, now)
+        if self.waiting and self.peers is not None and self.waited_s(now) > took_s + LATE_MARGIN_S:
+            self._drop_long_polls(self.peers, now - late_s(max(took_s, self.usual_s)))
 
-    def _blame(self, peers: Peers, comparison: Comparison, score: Score, cause: EjectionCause, now: float) -> None:
-        self._missed(peers, now)
-        ejector = self._ejector
+    def _drop_long_polls(self, peers: Peers, before: float) -> None:
+        """Stop counting the calls that a much later one has overtaken, unless only this endpoint keeps having such."""
+        if self.waited_s(before) <= 0.0:
+            return
+        peers.holder, peers.held = self, peers.held + 1 if peers.holder is self else 1
+        if peers.held < SINGLED_OUT_MIN:
+            self.waiting = {call: began_at for call, began_at in self.waiting.items() if began_at >= before}
+
+    def _blame(self, cause: EjectionCause, now: float, *, probe: bool, pinned: bool) -> None:
+        peers, ejector, score = self.peers, self._ejector, self._errors
+        if probe and self.gate.phase == "probing" and self.gate.cause in COMPARED_CAUSES:
+            self.misses += 1
+            self._eject(cause, now)
+        if peers is None or pinned or not ejector.compares or self.gate.cause is not None:
+            return
+        if now - self._failed_at > MEMORY_S:
+            peers.errors.reset(score)
+        self._failed_at = self.missed_at = now
+        self.misses += 1
+        if self.misses >= _STRAINED_MISSES:
+            self.strained_at = now
         draw = ejector.rng.random
-        counts = comparison.bad(score)
-        if peers.yielding is not self and (counts or cause == "errors" or score.value > _SUSPICIOUS):
+        if not self.yields and not self._is_needed(peers, now):
             peers.set_yielding(self, YIELDED_MIN + int(draw() * (YIELDED_MAX - YIELDED_MIN + 1)))
-        if not counts:
+        if not peers.errors.bad(score):
             return
         ejector.owner.skip_turns(int(draw() * min(len(peers.members), SKIPPED_TURNS_MAX)))
-        if score.value >= CONCLUSIVE and self._may_go(peers):
-            comparison.reset(score, _RETURNING_SCORE)
-            if now - self._returned_at > RELAPSE_S:
+        if score.value >= CONCLUSIVE and self._may_go(peers, now):
+            peers.errors.reset(score, _RETURNING_SCORE)
+            if now > self._expires_at or self._penalty_s < PENALTY_S_MIN:
                 self._penalty_s = PENALTY_S_MIN  # so the first is twice that: unlike a connection, a probe may fail
             self._eject(cause, now)
 
-    def _may_go(self, peers: Peers) -> bool:
-        healthy = [one for one in peers.members if one.healthy]
-        return len([one for one in healthy if one is not self and one.gate.cause is None]) >= max(1, len(healthy) // 2)
+    def _is_needed(self, peers: Peers, now: float) -> bool:
+        return self.misses < _USELESS_MISSES and peers.is_strained(now, self)
+
+    def _may_go(self, peers: Peers, now: float) -> bool:
+        healthy = len([one for one in peers.members if one.healthy])
+        others = len([one for one in peers.members if one is not self and one.is_serving])
+        return others >= max(1, healthy // 2) and not self._is_needed(peers, now)
 
     def _accrue_failure(self, now: float, *, probe: bool) -> None:
         before = self.gate.state
@@ -450,36 +464,38 @@ class Health(Load):
                 self._eject(cause, now)
         elif gate.cause not in CONFIGURED_CAUSES:
             gate.cause = cause
+            if gate.phase == "probing":
+                self._eject(cause, now)
+
+    def _next_penalty_s(self) -> float:
+        return min(PENALTY_S_MAX, max(PENALTY_S_MIN, 2.0 * self._penalty_s))
 
     def _eject(self, cause: EjectionCause, now: float) -> None:
-        self._penalize(cause, now)
-        self._ejected(is_new=True)
+        soon_s = min(PENALTY_S_MIN, max(RESTART_PROBE_S, _RESTART_BACKOFF * self._penalty_s))
+        self._shut(cause, now, soon_s if cause == "application_down" else self._next_penalty_s())
+        self._post(cause, self._penalty_s)
 
-    def _ejected(self, *, is_new: bool) -> None:
-        peers, owner = self.peers, self._ejector.owner
+    def _shut(self, cause: EjectionCause, now: float, penalty_s: float) -> None:
+        peers, owner, is_new = self.peers, self._ejector.owner, self.gate.cause is None
+        self._probe, self._penalty_s = None, penalty_s
+        self._failed_at, self._expires_at = now, now + penalty_s + EXPIRY_S
+        self.gate.shut(cause, now, penalty_s)
+        self._ejector.has_standby = True
         if peers is not None:
-            if peers.yielding is self:
+            if self.yields:
                 peers.set_yielding(None, 0)
             peers.errors.reset(self._errors, self._errors.value)
-            peers.delays.reset(self._delays, self._delays.value)
         owner.health_changed()
         owner.evacuate(self.key, is_new=is_new)
 
-    def _penalize(self, cause: EjectionCause, now: float) -> None:
-        if cause in ("hanging", "slow"):
-            cause = "slow" if self._responds else "hanging"
-        self._responds = self._has_stream = False
-        self._penalty_s = min(PENALTY_S_MAX, max(PENALTY_S_MIN, 2.0 * self._penalty_s))
-        self.gate.shut(cause, now, self._penalty_s)
-        board = self._ejector.board
-        if board is not None and cause in COMPARED_CAUSES:
-            self._notice = board.post(self._tag, cause, self._penalty_s)
-
-    def _restore(self, now: float) -> None:
-        self._returned_at = now
+    def _post(self, cause: EjectionCause | None, penalty_s: float) -> None:
         board = self._ejector.board
         if board is not None and self.gate.cause in COMPARED_CAUSES:
-            self._notice = board.post(self._tag, None, 0.0)
+            self._notice = board.post(self._tag, cause, penalty_s)
+
+    def _restore(self) -> None:
+        self._post(None, 0.0)
+        self._probe = None
         self.gate.open()
         self._ejector.owner.health_changed()
 
@@ -487,7 +503,7 @@ class Health(Load):
 class Ejector:
     """The rules of one target. Its owner calls `wake` at `wakes_at`, and `review` before each choice of an endpoint.
 
-    With `suspends`, a failed connection ejects an endpoint, and with `compares` also errors and late responses do.
+    With `suspends`, a failed connection ejects an endpoint, and with `compares` also errors and timeouts do.
     """
 
     def __init__(self, owner: Owner, rng: random.Random, row: Row | None = None) -> None:
@@ -499,10 +515,10 @@ class Ejector:
         self.suspends = False
         self.suspends_last = False
         self.compares = False
-        self.busy: dict[Health, None] = {}  # those that may have waiting calls
+        self.has_standby = False  # an endpoint may be doubtful or ejected
         self._members: dict[str, Health] = {}
         self._groups: list[Peers] = []
-        self._reviews_at = 0.0
+        self._reviewed_at = 0.0
 
     def configure(self, config: TargetConfig, levels: Sequence[Sequence[Health]], now: float) -> None:
         """Apply the target's settings to its endpoints, given by priority level. The owner then reads the gates."""
@@ -512,6 +528,7 @@ class Ejector:
                 health.join(None)
         by_default = config.avoids_unhealthy and len(self._members) > 1
         self.suspends, self.suspends_last = by_default or config.spans_clusters, config.spans_clusters
+        self.has_standby = True
         # A hash sends one user's bad requests to one endpoint, which then differs from its peers without being sick.
         self.compares = by_default and not config.load_balancing.hash_policies
         if self.compares and self.board is None and self._row is not None:
@@ -562,33 +579,37 @@ class Ejector:
         self.owner.health_changed()
 
     def has_other(self, health: Health, *, if_reachable: bool = False) -> bool:
-        """Return whether another endpoint is healthy and not ejected, or with `if_reachable` can be connected to."""
+        """Return whether another endpoint is eligible and not ejected, or with `if_reachable` can be connected to."""
         for one in self._members.values():
             cause = one.gate.cause
-            if one is not health and one.healthy and (cause not in CONNECTION_CAUSES if if_reachable else not cause):
+            if one is not health and one.eligible and (cause not in CONNECTION_CAUSES if if_reachable else not cause):
                 return True
         return False
 
     def review(self, now: float) -> None:
-        """Read the board, and count the calls that have become late. Only a choice depends on them."""
-        if now < self._reviews_at:
+        """Read the board, and bring in the endpoints that are needed. Only a choice depends on these."""
+        if now < self._reviewed_at + REVIEW_S:
             return
-        self._reviews_at = now + REVIEW_S
+        since, self._reviewed_at = self._reviewed_at, now
         board = self.board
         if board is not None and self.compares and board.has_changed():
             for health in self._members.values():
                 health.follow(board, now)
-        for health in tuple(self.busy):
-            health.review(now)
-            if not health.waiting:
-                del self.busy[health]
+        if self.has_standby and self.compares:
+            self.has_standby = any(one.doubtful or one.gate.cause is not None for one in self._members.values())
+            for peers in self._groups:
+                if peers.review(since, now):
+                    self.owner.health_changed()
+            for health in self._members.values():
+                if health.gate.cause is not None and health.waited_s(now) > health.connect_patience_s:
+                    self.owner.evacuate(health.key, is_new=False)  # a probe may wait for a frozen sidecar's handshake
 
     @property
     def wakes_at(self) -> float:
         """The next end of a penalty or of an interval of outlier detection."""
         at = NEVER if self.detector is None else self.detector.next_tick_at
         for health in self._members.values():
-            at = min(at, health.gate.wakes_at)
+            at = min(at, health.wakes_at)
         return at
 
     def wake(self, now: float) -> None:
@@ -596,5 +617,5 @@ class Ejector:
         if self.detector is not None and now >= self.detector.next_tick_at:
             self.detector.tick(now)
         for health in self._members.values():
-            health.gate.wake(now)
+            health.wake(now)
         self.owner.health_changed()

@@ -1,10 +1,16 @@
-"""The choice of an endpoint for a target that ejects endpoints after failed connections (`mesh.proxy.ejection`).
+"""The order of preference among the endpoints of a target. Each attempt takes the best one that the call has not tried.
 
-A request that has failed to connect twice in a priority level continues in the next one. An ejected endpoint is still
-the last resort, so that an unreachable remote cluster does not prolong a short local outage.
+1. Usable: its checks pass and it is not ejected. The balancer chooses among these.
+2. Doubtful: only its agent is silent, or only its port check fails, and that result may be stale.
+3. Ejected for errors or timeouts, or due for a probe.
+4. Ejected because it could not be reached.
+
+Maintenance, any other failing check and configured ejections exclude an endpoint. A call that has failed to connect
+twice in a priority level continues in the next one. A call that an application has failed is not repeated, so
+`mesh.proxy.ejection.Peers` brings in the next endpoints for the calls after it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol, TypeVar
 
 from mesh.proxy.balancing import Balancer, Candidate
@@ -14,6 +20,11 @@ SPARE_ATTEMPTS_MAX: Final = 14  # failed connections of one request that do not 
 MOVES_MAX: Final = 3  # of one call, from endpoints that were ejected while it waited for a connection
 PENALTY_S_MIN: Final = 1.0
 PENALTY_S_MAX: Final = 16.0  # a trial may cost its request the connect timeout, but traffic must return soon
+
+USABLE: Final = 0
+DOUBTFUL: Final = 1
+FAILING: Final = 2
+DOWN: Final = 3
 
 
 class Standby(Protocol):
@@ -30,11 +41,16 @@ class Standby(Protocol):
 
 
 class _Balanced(Standby, Candidate, Protocol):
-    pass
+    @property
+    def preference(self) -> int: ...
 
 
 S = TypeVar("S", bound=Standby)
 B = TypeVar("B", bound=_Balanced)
+
+
+def _preference(endpoint: _Balanced) -> int:
+    return endpoint.preference
 
 
 def choose(balancer: Balancer[B], now: float, request_hash: int | None, tried: Sequence[object]) -> B | None:
@@ -42,7 +58,7 @@ def choose(balancer: Balancer[B], now: float, request_hash: int | None, tried: S
     endpoint = None if tried else balancer.choose(now, request_hash)
     # Panic mode would spread requests over the ejected endpoints of all clusters, whose links may be cut.
     if endpoint is None or (not endpoint.usable and endpoint.eligible):
-        level, hosts = next_candidates(balancer.levels, tried)
+        level, hosts = next_candidates(balancer.levels, tried, _preference)
         # Without candidates, only panic mode has an endpoint left.
         return balancer.choose_among(level, hosts, now, request_hash) or balancer.choose(now, request_hash, tried)
     return endpoint
@@ -53,7 +69,9 @@ def spare_attempts(levels: int) -> int:
     return min(SPARE_ATTEMPTS_MAX, ATTEMPTS_PER_LEVEL * levels)
 
 
-def next_candidates(levels: Sequence[Sequence[S]], tried: Sequence[object]) -> tuple[int, list[S]]:
+def next_candidates(
+    levels: Sequence[Sequence[S]], tried: Sequence[object], preference: Callable[[S], int] | None = None
+) -> tuple[int, list[S]]:
     """Return the level and the equally good endpoints for a request's next attempt. The list is empty if none is left.
 
     Another gateway and another instance come first, because a failure does not show which of the two has died.
@@ -68,7 +86,8 @@ def next_candidates(levels: Sequence[Sequence[S]], tried: Sequence[object]) -> t
         rounds = len([one for one in failed[number] if not one.usable]) // ATTEMPTS_PER_LEVEL
         for one in level:
             if one.eligible and id(one) not in known:
-                rank = (rounds, int(not one.usable), number, 2 * places.count(one.place) + int(one.mesh_sni in names))
+                order = int(not one.usable) if preference is None else preference(one)
+                rank = (rounds, order, number, 2 * places.count(one.place) + int(one.mesh_sni in names))
                 if rank < best:
                     best, found, at = rank, [one], number
                 elif rank == best:

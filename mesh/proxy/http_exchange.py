@@ -547,6 +547,8 @@ class Exchange(UpstreamRequest):
             if self.dispatcher.reactor.now - self.request_ended_at > HALF_CLOSE_S:
                 self.flag("DC")
                 self._gave_up = not self.response_started
+                if self.plan.target.watched:
+                    self.plan.target.caller_left(self)
             if self.channel is not None and self.is_body_sent:
                 self.channel.shutdown_write()
 

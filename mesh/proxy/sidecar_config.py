@@ -12,7 +12,15 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from mesh.agent_levels import HARMLESS_0_4, HARMLESS_0_5, LEVEL_0_4, STORED_AS_DENIAL, FailsClosed, Restricts
+from mesh.agent_levels import (
+    HARMLESS_0_4,
+    HARMLESS_0_5,
+    HARMLESS_0_6,
+    LEVEL_0_4,
+    STORED_AS_DENIAL,
+    FailsClosed,
+    Restricts,
+)
 from mesh.authz.rules import SourceRule as SourceRule
 from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
 from mesh.filters.login import LoginProvider
@@ -89,6 +97,7 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     imported: str = ""  # the label of its service, such as `api@dc2`, if that is in another cluster
     # The addresses that a host name must not resolve to; "" stands for this host.
     denied: Annotated[tuple[str, ...], _ALLOWED_ADDRESSES] = ()
+    doubtful: Annotated[bool, HARMLESS_0_6] = False  # not healthy, but next in the order of `mesh.proxy.failover`
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label, upstream_label
 from mesh.model.kubernetes_services import is_unmeshed
-from mesh.model.last_resort import as_last_resort
+from mesh.model.last_resort import as_last_resort, without_doubtful_checks
 from mesh.model.node_ports import at_node_port
 from mesh.model.ports import AUTO
 from mesh.model.workload_ports import is_identity_only
@@ -302,7 +302,7 @@ class UpstreamRender:
         detects = not is_external(target.name) and AUTO in (protocol, self.ports.protocol(port))
         if policy.http2 and detects:  # the application would get HTTP/2, whether it speaks that or not
             self._warnings.append(f"upstream {self._name}: the upgrade to HTTP/2 needs a declared protocol")
-        first, endpoints = target.instances[0], self._endpoints(target, port, groups)
+        first, endpoints = target.instances[0], self._endpoints(target, port, groups, doubts=policy.outlier is None)
         has_limits, timeout_s = self._has_consul_defaults(port), here.response_timeout_s
         if timeout_s is None:
             timeout_s = REQUEST_TIMEOUT_S if has_limits else 0.0
@@ -356,9 +356,12 @@ class UpstreamRender:
         return str(service_spiffe_id(self._here.trust_domain, self._here.datacenter, service))
 
     def _endpoints(
-        self, target: ChainTarget, port: Port, groups: Sequence[RemoteGroup | None]
+        self, target: ChainTarget, port: Port, groups: Sequence[RemoteGroup | None], *, doubts: bool
     ) -> tuple[EndpointConfig, ...]:
-        """Return the endpoints of a target. If none is healthy, those of last resort are."""
+        """Return the endpoints of a target. If none is healthy, those of last resort are.
+
+        With `doubts`, mark the unhealthy ones that may work. Envoy and configured ejection rules ignore that mark.
+        """
         selected = [self.selected(instances) for instances in target.instances]
         endpoints, warnings = self._endpoints_of(target, port, groups, selected)
         if any(groups) and not any(one.healthy for one in endpoints):  # first only the mesh gateways
@@ -369,6 +372,10 @@ class UpstreamRender:
             selected = [list(map(as_last_resort, rows)) for rows in selected]
             endpoints, warnings = self._endpoints_of(target, port, groups, selected)
         self._warnings += warnings
+        if doubts and not all(one.healthy for one in endpoints):
+            failing = [[without_doubtful_checks(row) for row in rows if row.status == "critical"] for rows in selected]
+            hopeful = {one.id for one in self._endpoints_of(target, port, groups, failing)[0] if one.healthy}
+            return tuple(replace(one, doubtful=not one.healthy) if one.id in hopeful else one for one in endpoints)
         return endpoints
 
     def _endpoints_of(

@@ -45,6 +45,9 @@ class InstanceMetrics(msgspec.Struct, frozen=True, kw_only=True, array_like=True
 
     `id` is the endpoint's, or "" for several behind one mesh gateway. `failures` is by cause. `ejection` is the reason
     why a caller avoids the endpoint now, and `ejected_s` for how long. `nodes` have the callers that saw either.
+
+    The other fields are no failures, but explain a small share. `latency_s` is set if it is far above `fastest_s`, that
+    of another endpoint. `unanswered_s` is set while a call is overdue and the endpoint has responded to no later one.
     """
 
     service: str
@@ -55,6 +58,9 @@ class InstanceMetrics(msgspec.Struct, frozen=True, kw_only=True, array_like=True
     ejection: str = ""
     ejected_s: float = 0.0
     nodes: tuple[str, ...] = ()
+    latency_s: float = 0.0
+    fastest_s: float = 0.0
+    unanswered_s: float = 0.0
 
     @property
     def failed(self) -> int:
@@ -63,8 +69,8 @@ class InstanceMetrics(msgspec.Struct, frozen=True, kw_only=True, array_like=True
 
     @property
     def has_problem(self) -> bool:
-        """True if an attempt failed, or the endpoint is ejected."""
-        return bool(self.failures or self.ejection)
+        """True if an attempt failed, or the endpoint is ejected or slow."""
+        return bool(self.failures or self.ejection or self.latency_s or self.unanswered_s)
 
 
 class InstanceSum:
@@ -81,7 +87,10 @@ class InstanceSum:
 
     def total(self) -> tuple[InstanceMetrics, ...]:
         """Return the first INSTANCES_MAX sums, worst first."""
-        rows = sorted(self._rows.values(), key=lambda one: (not one.ejection, -one.failed, one.service, one.id))
+        rows = sorted(
+            self._rows.values(),
+            key=lambda one: (not one.ejection, -one.failed, not one.has_problem, one.service, one.id),
+        )
         return tuple(rows[:INSTANCES_MAX])
 
     def of_troubled_services(self) -> tuple[InstanceMetrics, ...]:
@@ -101,5 +110,8 @@ def _sum(one: InstanceMetrics, other: InstanceMetrics) -> InstanceMetrics:
         failures=failures,
         ejection=one.ejection or other.ejection,
         ejected_s=max(one.ejected_s, other.ejected_s),
+        latency_s=one.latency_s or other.latency_s,
+        fastest_s=one.fastest_s or other.fastest_s,
+        unanswered_s=max(one.unanswered_s, other.unanswered_s),
         nodes=tuple(sorted({*one.nodes, *other.nodes})[:NODES_MAX]),
     )

@@ -148,7 +148,9 @@ class Memory:
         """Return the instances of the services that have problems, for the last `seconds` but at most a minute."""
         total = InstanceSum()
         for age, reading in enumerate(reversed(_latest(self._readings, seconds))):
-            total.add(replace(one, ejection="", ejected_s=0.0) if age else one for one in reading.instances)
+            total.add(
+                replace(one, ejection="", ejected_s=0.0, unanswered_s=0.0) if age else one for one in reading.instances
+            )
         return total.of_troubled_services()
 
     @property

@@ -1,14 +1,16 @@
 """Callers' workers with the real balancer and ejector, and simulated instances, connections and clients.
 
-`Worker` does what `agent.dataplane.upstream.target` does with the cores. Run this module to compare the balancers.
+`Worker` does what `agent.dataplane.upstream.target` does with the cores.
 """
 
 import heapq
 import itertools
+import math
 import mmap
 import random
 from collections import Counter
 from dataclasses import dataclass, field
+from statistics import NormalDist
 from types import SimpleNamespace
 
 from mesh.proxy.balancing import PeakEwma, make_balancer
@@ -21,20 +23,55 @@ from mesh.proxy.sidecar_config import CONNECT_TIMEOUT_S, TargetConfig
 from mesh.traffic.policy import LoadBalancing
 
 DEAD_PEER_S = 13.0  # until a busy connection to a silent host fails
+STALL_S = 1.0
+KEYS = 50  # of a cold instance's cache
+WRONG = 299  # a success with the wrong content
+IMMEDIATE = {"503": 503, "404": 404, "wrong": WRONG, "reset": 0, "app_down": 0, "unavailable": b"14", "exhausted": b"8"}
+_SPREAD = [math.exp(NormalDist(0.0, 0.3).inv_cdf((step + 0.5) / 256)) for step in range(256)]  # log-normal
 
 
 @dataclass
 class Instance:
-    """`fault` is 503, 404, hang, reset, refuse, drop (new connections), power (all packets), app_down or slow."""
+    """An application and its host.
+
+    `fault` is a key of IMMEDIATE, refuse, drop (new connections), power (all packets), hang (until `ends_at`), slow or
+    cold (by `delay_s`), or queueing or shedding (beyond one call in `delay_s`).
+    """
 
     fault: str = ""
     share: float = 1.0  # of the requests that the fault affects
     rtt_s: float = 0.0005
     priority: int = 0
     weight: int = 1
+    delay_s: float = 0.2
+    ends_at: float = NEVER
+    free_at: float = 0.0
+    cached_at: dict = field(default_factory=dict)
+
+    def serve(self, call, now, rng):
+        """Return the seconds until the response, and its status: 0 for a reset, and bytes for one in gRPC trailers."""
+        fault = self.fault if self.fault and rng.random() < self.share else ""
+        wait_s = 0.0
+        if fault in IMMEDIATE:
+            return self.rtt_s + call.service_s / 50, IMMEDIATE[fault]
+        if fault == "power":
+            return DEAD_PEER_S, 0
+        if fault == "hang":
+            wait_s = self.ends_at - now
+        elif fault == "slow":
+            wait_s = self.delay_s
+        elif fault == "cold":
+            wait_s = max(0.0, self.cached_at.setdefault(rng.randrange(KEYS), now + self.delay_s) - now)
+        elif fault in ("queueing", "shedding"):
+            wait_s = max(0.0, self.free_at - now)
+            if fault == "shedding" and wait_s > 3 * self.delay_s:
+                return self.rtt_s, 503
+            self.free_at = now + wait_s + self.delay_s
+            wait_s *= fault == "queueing"
+        return self.rtt_s + wait_s + call.service_s, call.status
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Call:
     began_at: float
     service_s: float
@@ -51,7 +88,7 @@ class Call:
 
     @property
     def is_bad(self):
-        return self.result != self.status or self.took_s > max(1.0, 2 * self.service_s)
+        return self.result != self.status or self.took_s > max(STALL_S, 2 * self.service_s)
 
 
 class Endpoint:
@@ -69,11 +106,15 @@ class Endpoint:
 
     @property
     def usable(self):
-        return self.health.healthy and self.health.gate.usable
+        return self.health.usable
 
     @property
     def eligible(self):
-        return self.health.healthy and not self.health.is_excluded
+        return self.health.eligible
+
+    @property
+    def preference(self):
+        return self.health.preference
 
 
 class Worker:
@@ -83,8 +124,19 @@ class Worker:
         load_of = (lambda one: one.health) if config.avoids_unhealthy else None
         hooks = {"load_of": load_of, "keeps_share": lambda one: one.health.keeps_share}
         self.balancer = make_balancer(self.endpoints, config.load_balancing, world.rng, now=0.0, **hooks)
-        self.ejector.configure(config, [[one.health for one in level] for level in self.balancer.levels], 0.0)
+        levels = [[one.health for one in level] for level in self.balancer.levels]
+        self._configure = lambda: self.ejector.configure(config, levels, world.now)
+        self._configure()
         self._wakes_at = NEVER
+        self._has_ewma = config.load_balancing.kind == "peak_ewma"
+
+    def set_doubtful(self, number, is_doubtful):
+        health = self.endpoints[number].health
+        health.healthy, health.doubtful = not is_doubtful, is_doubtful
+        self._configure()
+        if not is_doubtful:
+            health.check_passed(self.world.now)
+        self.health_changed()
 
     def health_changed(self):
         world = self.world
@@ -156,20 +208,12 @@ class Worker:
 
     def _send(self, call, endpoint):
         world, instance = self.world, endpoint.instance
-        fault = instance.fault if world.rng.random() < instance.share else ""
-        if fault == "app_down" and world.reuses:
+        if instance.fault == "app_down" and world.reuses:
             world.after(instance.rtt_s, self._undelivered, call, endpoint)
             return
         call.instance = endpoint.number
-        if fault == "power":
-            world.after(DEAD_PEER_S, self._respond, call, endpoint, world.now, 0)
-        elif fault in ("503", "reset", "app_down"):
-            world.after(instance.rtt_s, self._respond, call, endpoint, world.now, 503 if fault == "503" else 0)
-        elif fault == "404":
-            world.after(instance.rtt_s, self._respond, call, endpoint, world.now, 404)
-        elif fault != "hang":
-            took_s = instance.rtt_s + call.service_s + (0.2 if fault == "slow" else 0.0)
-            world.after(took_s, self._respond, call, endpoint, world.now, call.status)
+        took_s, status = instance.serve(call, world.now, world.rng)
+        world.after(took_s, self._respond, call, endpoint, world.now, status)
 
     def _undelivered(self, call, endpoint):
         if call.endpoint is endpoint:
@@ -181,9 +225,14 @@ class Worker:
         if call.endpoint is not endpoint:
             return
         now, health = self.world.now, endpoint.health
-        endpoint.ewma.observe(max(now - sent_at, 5.0 if status in (0, 503) else 0.0), now)
+        if self._has_ewma:
+            endpoint.ewma.observe(max(now - sent_at, 5.0 if status in (0, 503) else 0.0), now)
         if not self.world.reuses:
             health.served(call, now, probe=call.probe, pinned=False, is_good=bool(status))
+        elif isinstance(status, bytes):
+            health.stream_began(call, now, probe=call.probe)
+            health.responded(call, 200, status, now, probe=call.probe, pinned=False)
+            endpoint.idle += 1
         elif status:
             health.responded(call, status, None, now, probe=call.probe, pinned=False)
             endpoint.idle += not call.held_s
@@ -211,33 +260,81 @@ class Worker:
             call.then()
 
 
+class RoundRobin:
+    """A worker of a plain proxy, which shares no code with Mesh."""
+
+    def __init__(self, world, _config, _row):
+        self.world, size = world, len(world.instances)
+        self.active = [0] * size
+        self._turn = world.rng.randrange(size)
+        self._orders = [[(first + step) % size for step in range(size)] for first in range(size)]
+
+    def set_doubtful(self, number, is_doubtful):
+        pass
+
+    def choose(self, numbers):
+        return numbers[0]
+
+    def attempt(self, call):
+        world, instances = self.world, self.world.instances
+        numbers = [one for one in self._orders[self._turn] if instances[one].fault != "app_down"]
+        if not numbers:
+            self.finish(call, 503)
+            return
+        number = call.instance = self.choose(numbers)
+        self._turn = (number + 1) % len(instances)
+        self.active[number] += 1
+        took_s, status = instances[number].serve(call, world.now, world.rng)
+        world.after(took_s, self.finish, call, status)
+
+    def finish(self, call, status):
+        if call.took_s == NEVER:
+            call.took_s, call.result = self.world.now - call.began_at, status
+            self.active[call.instance] -= call.instance >= 0
+            if call.then is not None:
+                call.then()
+
+
+class LeastConnections(RoundRobin):
+    def choose(self, numbers):
+        return min(numbers, key=self.active.__getitem__)
+
+
 class World:
     """Without `reuses`, each call is a new TCP connection. `draw` returns the fields of the next `Call`."""
 
     def __init__(
-        self, size, seed=0, *, workers=2, service_s=0.005, timeout_s=NEVER, reuses=True, shares=True, config=None
-    ):
+        self, size, seed=0, *, workers=2, service_s=0.005, timeout_s=NEVER, reuses=True, shares=True, config=None,
+        kind=Worker,
+    ):  # fmt: skip
         self.rng = random.Random(seed)
+        self._callers = random.Random(f"callers {seed}")  # the same calls, whatever the workers draw
         self.now = 0.0
         self.instances = [Instance() for _ in range(size)] if isinstance(size, int) else size
         self.timeout_s, self.reuses = timeout_s, reuses
-        self.draw = lambda: {"service_s": service_s * self.rng.lognormvariate(0.0, 0.3)}
+        self.draw = lambda: {"service_s": service_s * _SPREAD[self._callers.getrandbits(8)]}
         self.calls = []
         self._events, self._order = [], itertools.count()
         config = config or TargetConfig("api", (), load_balancing=balancing("least_request"), avoids_unhealthy=True)
         words, lock = memoryview(mmap.mmap(-1, 8 * WORDS)).cast("q"), SimpleNamespace(take=bool, end=bool)
         tables = [HostCounts(words, column, lock, lambda: self.now) for column in range(workers)]
-        self.workers = [Worker(self, config, table.row("api") if shares else None) for table in tables]
+        self.workers = [kind(self, config, table.row("api") if shares else None) for table in tables]
 
     def at(self, time, function, *arguments):
         if time != NEVER:
             heapq.heappush(self._events, (time, next(self._order), function, arguments))
 
     def after(self, delay_s, function, *arguments):
-        self.at(self.now + delay_s, function, *arguments)
+        if delay_s != NEVER:
+            heapq.heappush(self._events, (self.now + delay_s, next(self._order), function, arguments))
+
+    def set_doubtful(self, number, is_doubtful):
+        """Fail or pass an instance's port check, or its agent's."""
+        for worker in self.workers:
+            worker.set_doubtful(number, is_doubtful)
 
     def call(self, worker=None, **fields):
-        worker = worker or self.rng.choice(self.workers)
+        worker = worker or self.workers[int(self._callers.random() * len(self.workers))]
         call = Call(self.now, **self.draw() | fields)
         self.calls.append(call)
         self.after(self.timeout_s, worker.finish, call, 0)
@@ -245,15 +342,15 @@ class World:
 
     def open_loop(self, rate=100.0):
         self.call()
-        self.after(self.rng.expovariate(rate), self.open_loop, rate)
+        self.after(self._callers.expovariate(rate), self.open_loop, rate)
         return self
 
-    def closed_loop(self, clients):
+    def closed_loop(self, clients, pause_s=0.001):
         def proceed(worker):
-            self.call(worker, then=lambda: self.after(0.001, proceed, worker))
+            self.call(worker, then=lambda: self.after(pause_s * (0.5 + self._callers.random()), proceed, worker))
 
         for worker in itertools.islice(itertools.cycle(self.workers), clients):
-            proceed(worker)
+            self.after(pause_s * self._callers.random(), proceed, worker)
         return self
 
     def run(self, seconds):
@@ -297,30 +394,3 @@ def unevenness(calls, size):
     """Return the largest deviation of an instance's load from an even share, as a fraction of that."""
     counts = Counter(call.instance for call in calls)
     return max(abs(counts[number] * size / len(calls) - 1.0) for number in range(size))
-
-
-def compare_balancers():
-    """Print each balancer's worst result of three seeds, in percent, with and without the default ejection."""
-    print("balancer, ejection, size: 503, hang, slow share, share after recovery, unevenness: 1 % errors, long polls")
-    for kind, ejects, size in itertools.product(("round_robin", "least_request", "peak_ewma"), (False, True), (2, 5)):
-        config = TargetConfig("api", (), load_balancing=balancing(kind), avoids_unhealthy=ejects)
-        rows = []
-        for seed in range(3):
-            worlds = [World(size, seed, timeout_s=2.0, config=config).open_loop() for _ in range(4)]
-            failing, hanging, slow, noisy = worlds
-            row = [bad_share(failing.suffer("503")), bad_share(hanging.suffer("hang")), share(slow.suffer("slow"))]
-            failing.instances[0].fault = ""
-            failing.run(25.0)
-            row.append(-share(failing.run(5.0)))
-            for instance in noisy.instances:
-                instance.fault, instance.share = "503", 0.01
-            row.append(unevenness(noisy.run(60.0), size))
-            polled = World(size, seed, config=config).open_loop()
-            polled.call(polled.workers[0], service_s=600.0)
-            polled.call(polled.workers[1], service_s=20.0)
-            rows.append([*row, unevenness(polled.run(60.0), size)])
-        print(f"{kind:14}{ejects!s:6}{size}:", *(f"{100 * abs(max(one)):6.1f}" for one in zip(*rows, strict=True)))
-
-
-if __name__ == "__main__":
-    compare_balancers()

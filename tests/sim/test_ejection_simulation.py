@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.traffic.policy import HashPolicy, LoadBalancing
-from tests.sim.ejection_world import Instance, World, bad_share, balancing, share, unevenness
+from tests.sim.ejection_world import KEYS, Instance, World, bad_share, balancing, share, unevenness
 
 sizes = pytest.mark.parametrize("size", [2, 5])
 
@@ -29,8 +29,9 @@ BARS = {  # the share of calls that may fail or take over a second, and the repo
 def test_a_sick_instance_costs_few_requests(size, fault, options):
     world = World(size, **options).open_loop()
     assert bad_share(world.suffer(fault)) <= BARS[fault][0]
-    assert world.causes() == {BARS[fault][1]}
-    assert world.ejections == len(world.workers)
+    has_failed = fault != "hang" or "timeout_s" in options
+    assert world.causes() == {BARS[fault][1] if has_failed else None}
+    assert world.ejections == has_failed * len(world.workers)
 
 
 @sizes
@@ -40,18 +41,19 @@ def test_a_sick_instance_costs_few_tcp_connections(size, fault, most):
 
 
 @sizes
-@pytest.mark.parametrize("service_s", [0.001, 0.05])
-def test_a_slower_instance_gets_few_requests(size, service_s):
+@pytest.mark.parametrize(("service_s", "most"), [(0.001, 0.08), (0.05, 0.25)])
+def test_a_slower_instance_gets_few_requests_but_is_not_ejected(size, service_s, most):
     world = World(size, service_s=service_s).open_loop()
-    assert share(world.suffer("slow")) <= 0.02
-    assert world.causes() == {"slow"}
+    assert 0.02 <= share(world.suffer("slow")) <= most
+    assert world.ejections == 0
 
 
 @sizes
 @pytest.mark.parametrize("fault", [*BARS, "slow"])
 def test_an_instance_has_its_share_within_30_s_of_its_recovery(size, fault):
     world = World(size, workers=4).open_loop(50)
-    world.suffer(fault, 32.0, warm_s=1.0)  # a probe has just failed, and hung requests never end
+    world.instances[0].ends_at = 34.5
+    world.suffer(fault, 32.0, warm_s=1.0)  # a probe has just failed
     world.instances[0].fault = ""
     world.run(20.0)
     assert unevenness(world.run(10.0), size) <= 0.1
@@ -75,7 +77,7 @@ def test_few_clients_that_wait_for_each_response_lose_few_requests(size, fault):
 
 
 @sizes
-@pytest.mark.parametrize("fault", ["503", "hang", "slow"])
+@pytest.mark.parametrize("fault", ["503", "hang"])
 def test_one_request_a_second_finds_the_sick_instance(size, fault):
     world = World(size, workers=1).open_loop(1.0)
     world.suffer(fault)
@@ -157,7 +159,7 @@ def test_rejections_are_not_an_instances_fault(status):
 def test_slow_and_long_lived_requests_neither_eject_nor_starve(size, part, fields):
     world = World(size)
     world.draw = lambda: {"service_s": 0.005} | (fields if world.rng.random() < part else {})
-    assert unevenness(world.open_loop().run(60.0), size) <= 0.1
+    assert unevenness(world.open_loop().run(60.0), size) <= (0.1 if size == 2 else 0.2)
     assert world.ejections == 0
 
 
@@ -166,9 +168,9 @@ def test_an_instance_that_holds_all_long_polls_and_streams_gets_its_share():
     for _ in range(100):
         world.call(service_s=600.0)
         world.call(held_s=600.0)
-    world.run(1.0)
+    world.open_loop().run(1.0)
     world.instances[1].fault = ""
-    world.open_loop().run(5.0)
+    world.run(5.0)
     assert unevenness(world.run(10.0), 2) <= 0.1
 
 
@@ -206,8 +208,8 @@ def test_the_last_instance_is_never_ejected_and_an_ejected_one_is_the_last_resor
     world.run(5.0)
     assert world.ejections == 2
     world = World(2).open_loop()
-    world.suffer("slow", 10.0)
-    world.instances[1].fault = "refuse"
+    world.suffer("503", 10.0)
+    world.instances[0].fault, world.instances[1].fault = "", "refuse"
     assert bad_share(world.run(10.0)[:-50]) == 0.0
 
 
@@ -229,7 +231,6 @@ def test_an_ejection_for_errors_moves_no_traffic_to_a_lower_priority():
 def test_a_slow_instance_takes_over_when_its_peer_fails(fault, seed):
     world = World([Instance(), Instance("slow")], seed, timeout_s=2.0).open_loop()
     world.run(20.0)
-    assert world.causes(1) == {"slow"}
     assert bad_share(world.suffer(fault, 30.0)) <= 0.02
 
 
@@ -266,3 +267,55 @@ def test_hashed_requests_leave_only_an_unreachable_instance(fault, cause):
     world = World(2, config=TargetConfig("api", (), load_balancing=hashed, avoids_unhealthy=True)).open_loop()
     world.suffer(fault, 5.0, warm_s=0.0)
     assert world.causes() == {cause}
+
+
+@pytest.mark.parametrize("warm_s", [0.0, 10.0], ids=["new", "restarted"])
+def test_a_cold_instance_warms_up(warm_s):
+    world = World(2).open_loop(20)
+    world.suffer("cold", 30.0, warm_s)
+    assert len(world.instances[0].cached_at) >= 0.9 * KEYS
+
+
+@pytest.mark.parametrize(("kind", "weight"), [("round_robin", 1), ("random", 1), ("least_request", 9)])
+def test_a_frozen_instance_does_not_keep_a_configured_share(kind, weight):
+    config = TargetConfig("api", (), load_balancing=balancing(kind), avoids_unhealthy=True)
+    world = World([Instance(weight=weight), Instance()], config=config).open_loop()
+    assert bad_share(world.suffer("hang", 20.0)) <= 0.01
+
+
+def test_no_probe_follows_one_that_hangs():
+    world = World(2, workers=1).closed_loop(4, 0.2)
+    world.suffer("503", 5.0, warm_s=1.0)
+    assert sum(call.instance == 0 for call in world.suffer("hang", 25.0, warm_s=0.0)) == 1
+
+
+@pytest.mark.parametrize("fault", ["503", "refuse", "app_down"])
+def test_an_ejection_expires_without_calls(fault):
+    world = World([Instance(fault), Instance()])
+    for _ in range(200):
+        world.call()
+        world.run(0.02)
+    assert None not in world.causes()
+    world.run(60.0)
+    assert world.causes() == {None}
+
+
+def test_a_doubtful_instance_gets_calls_only_once_a_healthy_one_fails():
+    world = World(2).open_loop(50)
+    world.set_doubtful(1, is_doubtful=True)
+    assert share(world.run(10.0), 1) == 0.0
+    assert bad_share(world.suffer("503", 30.0, warm_s=0.0)) <= 0.02
+
+
+def test_a_restarted_application_gets_calls_within_half_a_second():
+    world = World(2).open_loop()
+    assert bad_share(world.suffer("app_down", 2.0)) == 0.0
+    world.instances[0].fault = ""
+    world.run(0.5)
+    assert world.causes() == {None}
+
+
+def test_a_call_does_not_spend_its_attempts_on_probes():
+    world = World([*(Instance("app_down") for _ in range(4)), Instance()], workers=1).open_loop(1.0)
+    world.run(10.0)
+    assert bad_share(world.run(60.0)[:-1]) == 0.0

@@ -408,6 +408,8 @@ class TcpAccepted(Accepted):
 
     def eof_received(self) -> None:
         self.has_given_up = self.reactor.now - self.progressed_at >= _GIVE_UP_S_MIN
+        if self.has_given_up and self._upstream is not None:
+            self._upstream.endpoint.health.ended(self._upstream, self.reactor.now, probe=False)
         assert self._relay is not None
         self.has_finished = self._relay.bytes_out > 0
         self._relay.ended(self)

@@ -11,6 +11,8 @@ from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.downstream.transparent import PassedThrough
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics, counts_of, stalled_since
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.proxy.balancing.load import late_s
+from mesh.proxy.stalls import STALL_S
 from mesh.proxy.success import connection_outcome
 from mesh.traffic_metrics.counts import Counts, trimmed
 from mesh.traffic_metrics.egress import EgressKey, EgressLog, EgressRow, add_rows
@@ -95,16 +97,24 @@ def take_instances(acceptors: Iterable[Acceptor]) -> tuple[InstanceMetrics, ...]
 def _instances(service: str, target: PooledTarget) -> Iterator[InstanceMetrics]:
     counted, endpoints, now = target.metrics.endpoints, target.endpoints, target.reactor.time()
     places = Counter([one.place for one in endpoints])
+    fastest: dict[object, float] = {}  # by priority level
+    for health in [one.health for one in endpoints if one.health.is_serving and one.health.latency_s]:
+        fastest[health.peers] = min(health.latency_s, fastest.get(health.peers, health.latency_s))
     for endpoint in endpoints:
         label, place = endpoint.imported or service, endpoint.place
         succeeded, failures = counted[place].take() if place in counted else (0, {})
         if succeeded or failures:
             name = endpoint.id if places[place] == 1 else ""
             yield InstanceMetrics(service=label, id=name, address=place, succeeded=succeeded, failures=failures)
-        gate = endpoint.health.gate
+        health, gate = endpoint.health, endpoint.health.gate
+        own_s, best_s = health.latency_s, fastest.get(health.peers, health.latency_s)
         if gate.cause is not None:
             reason, seconds = gate.cause, now - gate.since
             yield InstanceMetrics(service=label, id=endpoint.id, address=place, ejection=reason, ejected_s=seconds)
+        elif best_s and health.waited_s(now) >= STALL_S and health.is_stalled(now):
+            yield InstanceMetrics(service=label, id=endpoint.id, address=place, unanswered_s=health.waited_s(now))
+        elif succeeded and own_s > late_s(best_s):
+            yield InstanceMetrics(service=label, id=endpoint.id, address=place, latency_s=own_s, fastest_s=best_s)
     if target.dynamic is None:
         target.metrics.keep_endpoints(places.keys())
 

@@ -33,9 +33,9 @@ class Endpoint:
     """
 
     __slots__ = (
-        "_failing", "active", "address", "denied", "ewma", "health", "host", "hosts", "id", "imported", "joined_at",
-        "key", "locality", "mesh_sni", "place", "port", "priority", "refuses_quick_curve", "rejects_alpn", "removed",
-        "server_name", "source_ip", "spiffe_id", "target", "unanswered", "unconnected", "weight",
+        "_failing", "_is_ejected", "active", "address", "denied", "ewma", "health", "host", "hosts", "id", "imported",
+        "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority", "refuses_quick_curve", "rejects_alpn",
+        "removed", "server_name", "source_ip", "spiffe_id", "target", "unanswered", "unconnected", "weight",
     )  # fmt: skip
 
     def __init__(self, target: TargetBase, config: EndpointConfig) -> None:
@@ -57,7 +57,7 @@ class Endpoint:
         self.active = 0  # requests or relays
         self.removed = False
         self.health = Health(target.ejector, self.key)
-        self.health.healthy = config.healthy
+        self.health.healthy, self.health.doubtful = config.healthy, config.doubtful
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality
@@ -66,6 +66,7 @@ class Endpoint:
         self.ewma: PeakEwma | None = None
         self.unanswered: dict[Attempt, float] = {}
         self._failing = False
+        self._is_ejected = False  # as last logged
         self.refuses_quick_curve = False  # once set, all of this host's groups are offered to it
         self.rejects_alpn = False  # it fails a handshake that offers only protocols which it does not know
 
@@ -74,7 +75,7 @@ class Endpoint:
         recovered = config.healthy and not self.healthy
         if recovered:
             self.joined_at = self.target.reactor.now
-        self.health.healthy = config.healthy
+        self.health.healthy, self.health.doubtful = config.healthy, config.doubtful
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality
@@ -89,13 +90,30 @@ class Endpoint:
 
     @property
     def usable(self) -> bool:
-        """Return whether it is healthy and its gate admits a request."""
-        return self.health.healthy and self.health.gate.usable
+        """Return whether the balancer may choose it."""
+        return self.health.usable
 
     @property
     def eligible(self) -> bool:
         """Return whether it is usable, or at least the last resort."""
-        return self.health.healthy and not self.health.is_excluded
+        return self.health.eligible
+
+    @property
+    def preference(self) -> int:
+        """Return its place in the order of `mesh.proxy.failover`."""
+        return self.health.preference
+
+    def log_ejection(self) -> None:
+        """Log its ejection or its return, if one has happened since the last call."""
+        gate = self.health.gate
+        if self._is_ejected == (gate.cause is not None):
+            return
+        self._is_ejected = gate.cause is not None
+        name = f"{self.target.name}: instance {self.id} at {self.place}"
+        if gate.cause is None:
+            _LOG.info("%s is no longer ejected, after %.0f s", name, self.target.reactor.now - gate.since)
+        else:
+            _LOG.warning("%s is ejected (%s)", name, gate.cause)
 
     def ip_address(self) -> str:
         """Return the IP address to connect to. Raises OSError if its host name is unresolved or denied."""

@@ -36,6 +36,7 @@ from mesh.proxy.outlier import OutlierDetector
 from mesh.proxy.pool import IDLE_TIMEOUT_S
 from mesh.proxy.replies import CONNECT_FAILED, CONNECT_TIMED_OUT, OVERFLOW, ends_with_status, is_grpc, no_endpoints
 from mesh.proxy.retry import (
+    REPLAY_BYTES_MAX,
     SAFE_RULES,
     STREAM_REFUSED,
     FailureKind,
@@ -57,6 +58,13 @@ def _keeps_share(endpoint: PooledEndpoint) -> bool:
 
 def _health_of(endpoint: Endpoint) -> Health:
     return endpoint.health
+
+
+def _may_probe(exchange: Exchange) -> bool:
+    """Return whether a request can be retried if it reaches no application. gRPC declares no length."""
+    rules, length = exchange.plan.retry, exchange.request.content_length
+    is_small = exchange.request_ended or (length is not None and length <= REPLAY_BYTES_MAX)
+    return (is_small or is_grpc(exchange.request)) and rules.after_failure("connect")
 
 
 class PooledTarget(TargetBase, ExchangeTarget):
@@ -112,13 +120,13 @@ class PooledTarget(TargetBase, ExchangeTarget):
         return self._endpoints.get(key)
 
     def session_endpoint(self, token: bytes) -> PooledEndpoint | None:
-        """Return the endpoint that a session's token names, if it is usable or merely slow."""
+        """Return the endpoint that a session's token names, unless it is ejected or excluded."""
         if self._by_token is None:
             self._by_token = {endpoint_token(self.trust_domain, key): one for key, one in self._endpoints.items()}
         endpoint = self._by_token.get(token)
         if endpoint is None or endpoint.usable:
             return endpoint
-        return endpoint if endpoint.eligible and endpoint.health.gate.cause == "slow" else None
+        return endpoint if endpoint.eligible and endpoint.health.gate.cause is None else None
 
     # ---- configuration
 
@@ -196,7 +204,9 @@ class PooledTarget(TargetBase, ExchangeTarget):
             endpoint = before.pop(key, None)
             if endpoint is None:
                 endpoint = PooledEndpoint(self, config)
-            elif endpoint.update(config):
+            elif config.doubtful and endpoint.healthy:
+                endpoint.close_idle()  # if its host is lost, a call on a new connection can still move
+            if endpoint.update(config):
                 recovered.append(endpoint)
             self._endpoints[key] = endpoint
         for endpoint in before.values():
@@ -210,9 +220,10 @@ class PooledTarget(TargetBase, ExchangeTarget):
                 endpoint.ewma = None
             elif endpoint.ewma is None:
                 endpoint.ewma = PeakEwma(balancing.ewma_decay_s, balancing.ewma_initial_s, now)
+        counts_load = target.has_own_balancer and balancing.kind == "least_request"
         self.balancer = make_balancer(
             self.endpoints, balancing, self.rng, now=now, locality=self._locality, former=self.balancer,
-            load_of=_health_of if target.avoids_unhealthy and not target.has_own_balancer else None,
+            load_of=_health_of if target.avoids_unhealthy and not counts_load else None,
             keeps_share=_keeps_share,
         )  # fmt: skip
         ejector.configure(target, [[one.health for one in level] for level in self.balancer.levels], now)
@@ -235,6 +246,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
     def health_changed(self) -> None:
         """Notify the balancer that an endpoint's `usable` has changed, and schedule the next such change."""
         self.balancer.health_changed(self.reactor.now)
+        for endpoint in self._endpoints.values():
+            endpoint.log_ejection()
         if not self._is_closed:
             self._set_timer(self.ejector.wakes_at)
 
@@ -325,13 +338,21 @@ class PooledTarget(TargetBase, ExchangeTarget):
             endpoint.unanswered.pop(attempt, None)
             endpoint.failed(attempt, kind, sent_at, probe=probe, pinned=attempt.pinned)
 
+    def caller_left(self, attempt: Attempt) -> None:
+        """Record the caller's timeout against the attempt's endpoint."""
+        endpoint = attempt.endpoint
+        if isinstance(endpoint, PooledEndpoint):
+            endpoint.health.ended(attempt, self.reactor.now, probe=False)
+
     # ---- attempts
 
     def pick(self, request_hash: int | None, tried: Sequence[object]) -> PooledEndpoint | None:
         """Return the endpoint for an attempt, or None if all have been tried."""
         now, ejector = self.reactor.now, self.ejector
         if not ejector.suspends:
-            return self.balancer.choose(now, request_hash, tried)
+            endpoint = self.balancer.choose(now, request_hash, tried)
+            if endpoint is not None or not self.config.avoids_unhealthy:
+                return endpoint
         ejector.review(now)
         return choose(self.balancer, now, request_hash, tried)
 
@@ -415,6 +436,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
             is_sick = endpoint is not None and not endpoint.usable and endpoint.health.gate.cause in COMPARED_CAUSES
             if is_sick and tried and exchange.plan.retry is not SAFE_RULES:
                 endpoint = None  # a retry has better chances on an endpoint that has failed only once
+            elif endpoint is not None and endpoint.health.gate.cause == "application_down" and not _may_probe(exchange):
+                endpoint = self.pick(exchange.request_hash, (*tried, endpoint)) or endpoint
         if endpoint is None:
             # An endpoint that refused a stream while closing a connection will accept it on the next one.
             if tried and exchange.plan.retry is SAFE_RULES and exchange.upstream_failure != STREAM_REFUSED:

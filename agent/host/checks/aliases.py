@@ -14,6 +14,7 @@ from agent.host.services.local_state import LocalState
 from mesh.health import alias_result
 from mesh.model.catalog import NodeServices
 from mesh.model.check import Check, CheckDefinition
+from mesh.model.last_resort import PORT_CLOSED
 from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks
 from mesh.names import fold
 
@@ -58,8 +59,31 @@ def local_aliases(
             if result.status != before.status or not before.output:
                 is_final = is_final and result.status == before.status
                 rows[key] = replace(before, status=result.status, output=result.output)
-    for key, (definition, _) in aliases.items():
-        yield definition, CheckResult(rows[key].status, rows[key].output)
+    for key, (definition, others) in aliases.items():
+        critical = [state.definition(rows[other].check_id) for other in others if rows[other].status == "critical"]
+        output = rows[key].output.removesuffix(PORT_CLOSED)
+        if (
+            critical
+            and _is_of_sidecar(definition, state)
+            and all(one and is_port_check(one, state) for one in critical)
+        ):
+            output += PORT_CLOSED
+        yield definition, CheckResult(rows[key].status, output)
+
+
+def is_port_check(definition: CheckDefinition, state: LocalState) -> bool:
+    """Return whether a check passes as soon as its service listens, so that a call shows as much as the check."""
+    service = state.service(definition.service_id) if definition.type == "tcp" else None
+    if service is None or definition.tcp_use_tls or definition.success_before_passing > 1:
+        return False
+    host, _, port = definition.tcp.rpartition(":")
+    return port == str(service.port) and host.strip("[]") in ("127.0.0.1", "::1", "localhost", service.address)
+
+
+def _is_of_sidecar(alias: CheckDefinition, state: LocalState) -> bool:
+    service = state.service(alias.service_id)
+    proxy = None if service is None else service.proxy
+    return proxy is not None and fold(proxy.destination_service_id) == fold(alias.alias_service)
 
 
 def _may_show(state: LocalState, alias_id: str, check: Check) -> bool:

@@ -12,7 +12,7 @@ from typing import NoReturn
 import trio
 
 from agent.cluster.state.backend import Backend
-from agent.host.checks.aliases import RemoteAlias, local_aliases
+from agent.host.checks.aliases import RemoteAlias, is_port_check, local_aliases
 from agent.host.checks.exposed import ExposedChecks
 from agent.host.checks.types.connections import Guard, IpNetwork, NewSocket
 from agent.host.checks.types.result import CheckResult
@@ -36,6 +36,7 @@ STARTS_MAX = 8  # runs started per event loop iteration, so that API requests ar
 # service is not critical for a whole interval. Until it passes, the check repeats at this pace for one interval,
 # because many services register before they listen. The next run is randomized to spread the load.
 FIRST_RUN_S_MAX = 1.0
+RESTART_S = 60.0  # the check of a port that has closed repeats at the same pace for this long
 NEW_RUNS_PER_S = 200  # total rate for new checks; with thousands, each waits longer, up to its interval
 TICKED_S_MIN = 5.0  # such a pause ends on a tick, up to a second early; shorter ones keep their length and their spread
 SERVICES_AT_ONCE = 128  # services processed per batch: about 10 ms of work
@@ -270,7 +271,7 @@ class CheckRunner:
         with job.scope:
             new_until = self._runtime.now() + definition.interval_s if definition.type not in _COMMANDS else -math.inf
             await trio.sleep(self._rng.uniform(0.0, self._first_run_s(definition)))
-            pause_s = self._rng.uniform(0.0, definition.interval_s)
+            pause_s, was_passing = self._rng.uniform(0.0, definition.interval_s), False
             while True:
                 if self._broker is not None and self._state.tenants.network_namespace(fold(definition.service_id)):
                     await self._broker.wait_until_started()  # until then, a failure is not the application's
@@ -295,6 +296,10 @@ class CheckRunner:
                 row = self._state.check(definition.check_id)
                 if row is not None and row.status != "critical":
                     new_until = -math.inf
+                elif was_passing and is_port_check(definition, self._state):
+                    new_until = self._runtime.now() + RESTART_S
+                    self._new.add(job)
+                was_passing = row is not None and row.status != "critical"
                 first_run_s = self._first_run_s(definition)
                 if self._runtime.now() + first_run_s < new_until:
                     await trio.sleep(first_run_s)

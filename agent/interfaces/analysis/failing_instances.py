@@ -1,4 +1,4 @@
-"""The instances that fail or are ejected, in the words that all commands and the web UI show."""
+"""The instances that fail, are ejected or are slow, in the words that all commands and the web UI show."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Final, TypedDict
@@ -11,7 +11,7 @@ from mesh.errors import format_count
 from mesh.model.destinations import is_local, split_label
 from mesh.model.duration import format_duration
 from mesh.names import fold
-from mesh.traffic_metrics.instances import RESET, UNREACHABLE, InstanceMetrics, describe_cause
+from mesh.traffic_metrics.instances import RESET, STALLED, UNREACHABLE, InstanceMetrics, describe_cause
 from mesh.traffic_metrics.report import EdgeMetrics
 
 NAMED_MAX: Final = 3  # instances in the summary of a service
@@ -37,6 +37,33 @@ class FailingInstance(TypedDict):
     CallerNodes: Annotated[list[str], "Up to five nodes whose proxies saw the failures or ejected the instance"]
     WorkingPeers: Annotated[int, "The other instances of the service that served those callers without a problem"]
     Text: Annotated[str, "All of this in words"]
+
+
+class SlowInstance(TypedDict):
+    """An instance that does not fail, but keeps its callers waiting much longer than another one."""
+
+    Service: str
+    Node: Annotated[str, "The instance's node; empty if it is not in this datacenter's catalog"]
+    Address: Annotated[str, "The address and port that callers connect to"]
+    UnansweredS: Annotated[int, "The age of an overdue call, if the instance has responded to no later one; or else 0"]
+    Text: Annotated[str, "The difference in words"]
+
+
+def slow_instances(rows: Iterable[InstanceMetrics], authorizer: AclAuthorizer) -> Iterator[SlowInstance]:
+    """Yield the slow instances that the caller may read."""
+    for one in rows:
+        if (one.unanswered_s or one.latency_s) and not _is_failing(one) and _may_read(one, authorizer):
+            waited_s = round(one.unanswered_s)
+            fact = f"responds in about {1000 * one.latency_s:.0f} ms, and another in {1000 * one.fastest_s:.0f} ms"
+            if waited_s:
+                fact = f"has left a call unanswered for {format_duration(waited_s)}, so callers prefer the others"
+            yield {
+                "Service": one.service,
+                "Node": _node_of(one),
+                "Address": one.address,
+                "UnansweredS": waited_s,
+                "Text": f"{_place_of(one)} {fact}",
+            }
 
 
 def failing_instances(
@@ -80,7 +107,10 @@ def _without_denials(one: InstanceMetrics) -> InstanceMetrics:
 
 
 def _is_failing(one: InstanceMetrics) -> bool:
-    if one.ejection or (not one.succeeded and one.failures.get(UNREACHABLE, 0) >= _CONNECTS_MIN):
+    # Callers stop using a frozen instance after a few calls. Those of 0.5.0 also eject an instance for being slow.
+    if one.ejection not in ("", "slow") or (one.unanswered_s and STALLED in one.failures):
+        return True
+    if not one.succeeded and one.failures.get(UNREACHABLE, 0) >= _CONNECTS_MIN:
         return True
     return one.failed >= max(FAILURES_MIN, WARNING_SHARE * (one.succeeded + one.failed))
 
@@ -96,12 +126,15 @@ def _may_read(one: InstanceMetrics, authorizer: AclAuthorizer) -> bool:
     return sees_node and authorizer.allows("service", "read", split_label(one.service)[0])
 
 
-def _describe(one: InstanceMetrics, cause: str, callers: Sequence[str]) -> str:
+def _place_of(one: InstanceMetrics) -> str:
     name = _node_of(one) or one.id
-    place = name if one.address in name else f"{name} ({one.address})" if name else one.address
+    return name if one.address in name else f"{name} ({one.address})" if name else one.address
+
+
+def _describe(one: InstanceMetrics, cause: str, callers: Sequence[str]) -> str:
     facts = [f"{describe_cause(cause)} ({one.failed} of {one.succeeded + one.failed} attempts)"] if cause else []
     if one.ejection:
         facts.append(f"ejected for {format_duration(round(one.ejected_s))} ({one.ejection.replace('_', ' ')})")
     if callers:
         facts.append(f"seen from {' and '.join(callers)}")
-    return f"{place}: {', '.join(facts)}"
+    return f"{_place_of(one)}: {', '.join(facts)}"

@@ -63,7 +63,7 @@ class ServiceRow(TrafficMetrics, frozen=True, kw_only=True):
 
 
 class InstanceRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
-    """An instance that fails or is ejected. `causes` has the most frequent first."""
+    """An instance that fails, is ejected or is slow. `causes` has the most frequent first."""
 
     service: str
     text: str
@@ -72,6 +72,7 @@ class InstanceRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     causes: dict[str, int] = {}
     ejection: str = ""
     working_peers: int = 0
+    unanswered_s: int = 0
 
     @property
     def cause(self) -> str:
@@ -98,7 +99,8 @@ class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     edges: tuple[EdgeRow, ...]
     services: tuple[ServiceRow, ...]
     silent: tuple[Silent, ...] = ()  # older agents omit this field
-    failing_instances: tuple[InstanceRow, ...] = ()  # and this one
+    failing_instances: tuple[InstanceRow, ...] = ()  # and these
+    slow_instances: tuple[InstanceRow, ...] = ()
 
 
 class FailingHop(NamedTuple):

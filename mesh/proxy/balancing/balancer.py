@@ -13,16 +13,9 @@ from typing import Generic
 
 from mesh.errors import ConfigError
 from mesh.proxy.balancing.candidate import E
-from mesh.proxy.balancing.choices import (
-    Draw,
-    LeastLoaded,
-    LessLoaded,
-    Load,
-    LowerLatency,
-    TurnOrLessLoaded,
-    UnlessYielding,
-)
+from mesh.proxy.balancing.choices import Draw, LeastLoaded, LessLoaded, LowerLatency, TurnOrLessLoaded, UnlessFailing
 from mesh.proxy.balancing.levels import divide, into_levels, locality_groups, locality_shares
+from mesh.proxy.balancing.load import Load
 from mesh.proxy.balancing.schedule import Schedule, Turns, by_load, by_weight
 from mesh.proxy.balancing.slow_start import ramps_until, with_slow_start
 from mesh.proxy.balancing.tables import Hashed, LazyTable
@@ -50,8 +43,9 @@ def make_balancer(
     """Create a balancer for a fixed set of endpoints.
 
     `locality` is the sidecar's own, and `former` is the balancer that this one replaces. With `load_of`, least request
-    compares that load in place of `active`, and follows unequal weights exactly. An unusable endpoint that
-    `keeps_share` leaves its traffic to its own level. Raises ConfigError like `check_policy`.
+    compares that load in place of `active`, and follows unequal weights exactly. Round robin and random then skip an
+    endpoint that has stopped responding. An unusable endpoint that `keeps_share` leaves its traffic to its own level.
+    Raises ConfigError like `check_policy`.
     """
     check_policy(policy)
     return Balancer(
@@ -249,14 +243,15 @@ class Balancer(Generic[E]):
         equal = all(endpoint.weight == weight for endpoint in hosts)
         match policy.kind:
             case "random":
-                return Draw(hosts, rng).pick
+                return self._unless_failing(Draw(hosts, rng).pick, hosts)
             case "peak_ewma":
                 return LowerLatency(hosts, policy.ewma_initial_s, rng).pick
             case "round_robin":
-                return Turns(hosts, rng).pick if equal else Schedule(hosts, by_weight, rng, now).pick
+                turns = Turns(hosts, rng).pick if equal else Schedule(hosts, by_weight, rng, now).pick
+                return self._unless_failing(turns, hosts)
         load_of = self._load_of
         if not equal and load_of is not None:
-            return UnlessYielding(Schedule(hosts, by_weight, rng, now).pick, hosts, load_of, rng).pick
+            return self._unless_failing(Schedule(hosts, by_weight, rng, now).pick, hosts)
         if not equal:
             return Schedule(hosts, by_load(policy.active_request_bias), rng, now).pick
         if policy.choice_count == 2 and load_of is not None:
@@ -264,6 +259,9 @@ class Balancer(Generic[E]):
         if policy.choice_count == 2:
             return LessLoaded(hosts, rng).pick
         return LeastLoaded(hosts, policy.choice_count, rng).pick
+
+    def _unless_failing(self, pick: Callable[[float, int | None], E], hosts: tuple[E, ...]) -> Pick[E]:
+        return pick if self._load_of is None else UnlessFailing(pick, hosts, self._load_of, self._rng).pick
 
     def _choose_untried(self, now: float, request_hash: int | None, tried: Sequence[object]) -> E | None:
         endpoint = self._pick(now, request_hash)

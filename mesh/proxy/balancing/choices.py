@@ -7,9 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Final, Generic
 
 from mesh.proxy.balancing.candidate import E
+from mesh.proxy.balancing.load import STREAK, Load
 
-HANDICAP: Final = 1 << 20
-_FAILING_STREAK: Final = 4
+RIVALS_MAX: Final = 4  # the endpoints that one pick compares with the one in turn
+SLOW_TIES_WON: Final = 0.25  # by an endpoint that has become slow, so that it can warm up and show its recovery
 
 
 class Draw(Generic[E]):
@@ -50,23 +51,27 @@ class LessLoaded(Generic[E]):
         return second if second.active < first.active else first
 
 
-class Load:
-    """The load of an endpoint, with `HANDICAP` while it yields to its peers.
+def _best(loads: list[Load], at: int, draw: float, now: float, *, on_tie: bool) -> int:
+    """Return the position `at`, or that of a rival to which it gives way. `draw` selects the first rival."""
+    others, best = len(loads) - 1, at
+    first = int(draw * others)
+    for step in range(min(others, RIVALS_MAX)):
+        other = at - 1 - (first + step) % others
+        rival = loads[other]
+        if loads[best].gives_way(rival, now, on_tie=on_tie and best == at):
+            best = other
+            if not rival.waiting:
+                break
+    return best
 
-    `streak` is the number of its last calls that were no timely success.
+
+class UnlessFailing(Generic[E]):
+    """Another picker's choice, unless that endpoint keeps failing or has stopped responding.
+
+    Single errors and a few long polls change no weight.
     """
 
-    __slots__ = ("load", "streak")
-
-    def __init__(self) -> None:
-        self.load = 0
-        self.streak = 0
-
-
-class UnlessYielding(Generic[E]):
-    """Another picker's choice, unless that endpoint yields and keeps failing. Single errors change no weight."""
-
-    __slots__ = ("_draw", "_endpoints", "_load_of", "_pick")
+    __slots__ = ("_draw", "_endpoints", "_load_of", "_loads", "_pick")
 
     def __init__(
         self,
@@ -78,20 +83,20 @@ class UnlessYielding(Generic[E]):
         self._pick = pick
         self._endpoints = list(endpoints)
         self._load_of = load_of
+        self._loads = [load_of(one) for one in endpoints]
         self._draw = rng.random
 
     def pick(self, now: float, request_hash: int | None = None) -> E:
         """Pick an endpoint."""
         chosen = self._pick(now, request_hash)
         load = self._load_of(chosen)
-        if load.load < HANDICAP or load.streak < _FAILING_STREAK:
-            return chosen
-        other = self._endpoints[int(self._draw() * (len(self._endpoints) - 1))]
-        return self._endpoints[-1] if other is chosen else other
+        if (load.yields and load.misses >= STREAK) or (len(load.waiting) >= STREAK and load.is_stalled(now)):
+            return self._endpoints[_best(self._loads, self._loads.index(load), self._draw(), now, on_tie=False)]
+        return chosen
 
 
 class TurnOrLessLoaded(Generic[E]):
-    """Power of two choices between the next endpoint in turn and a random other. Without load, it is round robin."""
+    """Least request among the next endpoint in turn and a few others. Without load, it is round robin."""
 
     __slots__ = ("_count", "_draw", "_endpoints", "_loads", "_next")
 
@@ -102,17 +107,14 @@ class TurnOrLessLoaded(Generic[E]):
         self._draw = rng.random
         self._next = int(rng.random() * self._count)
 
-    def pick(self, _now: float, _request_hash: int | None = None) -> E:
-        """Pick the less busy of two endpoints. The one whose turn it is wins a tie."""
+    def pick(self, now: float, _request_hash: int | None = None) -> E:
+        """Pick the endpoint whose turn it is, unless it gives way to another."""
         at = self._next
         self._next = at + 1 if at + 1 < self._count else 0
-        load = self._loads[at].load
-        if load:
-            other = at - 1 - int(self._draw() * (self._count - 1))
-            # An endpoint that rejects every request quickly looks idle, but must not attract the requests of others.
-            rival = self._loads[other]
-            if rival.load < load and (rival.streak < _FAILING_STREAK or load >= HANDICAP):
-                at = other
+        load = self._loads[at]
+        on_tie = load.pace >= STREAK and self._draw() >= SLOW_TIES_WON
+        if load.waiting or load.yields or on_tie:
+            at = _best(self._loads, at, self._draw(), now, on_tie=on_tie)
         return self._endpoints[at]
 
 

@@ -82,15 +82,17 @@ def edge(source: str, destination: str, failed: int = 0, denied: int = 0) -> Edg
     return EdgeRow(source=source, destination=destination, requests=100, failed=failed, denied=denied)
 
 
-def diagnosed(*edges, outbound=(), inbound=(), analysis=(), silent=(), gateways=(), instances=()) -> list[Finding]:
+def diagnosed(
+    *edges, outbound=(), inbound=(), analysis=(), silent=(), gateways=(), instances=(), slow=()
+) -> list[Finding]:
     services = [Service(name, 0, 1, "") for name in ("api", "db", "web")]
     overview = Overview((*services, Service("ill", 1, 1, "why"), Service("plain", 0, 1, "", in_mesh=False)))
     calls = {"outbound": outbound, "inbound": inbound}
-    traffic = Traffic(60, (), edges, (), silent, instances)
+    traffic = Traffic(60, (), edges, (), silent, instances, slow)
     found = check_traffic(
         traffic, overview, analysis, lambda wanted: calls[wanted["direction"]], find_gateways=lambda _: gateways
     )
-    return [one for one in found if one.level != "well"]
+    return [one for one in found if one.level != "well" or one.mend]
 
 
 @pytest.mark.parametrize(
@@ -194,6 +196,14 @@ def test_a_failing_instance_is_named_even_if_ejection_hides_its_failures(failed,
     (found,) = diagnosed(edge("web", "api", failed), instances=(row,))
     assert (found.level, found.mend[: len(fix)]) == (level, fix)
     assert found.text.endswith(": c1: sick; 1 other instance OK")
+
+
+@pytest.mark.parametrize(("unanswered_s", "stalled", "level"), [(0, 0, "well"), (90, 0, "well"), (90, 1, "warning")])
+def test_a_slow_instance_is_blamed_only_if_its_calls_have_stalled(unanswered_s, stalled, level):
+    row = InstanceRow(service="api", text="c1 is slower", unanswered_s=unanswered_s)
+    (found,) = diagnosed(EdgeRow(source="web", destination="api", requests=100, stalled=stalled), slow=(row,))
+    assert (found.level, "restart" in found.mend) == (level, bool(stalled))
+    assert found.text.endswith(": c1 is slower")
 
 
 def test_calls_that_have_hung_since_before_the_window_are_a_warning():

@@ -6,8 +6,11 @@ from collections import Counter
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.model.check import Check
+from mesh.model.last_resort import PORT_CLOSED
 from mesh.proxy_settings import CURRENT_DEFAULTS
 from tests.support.resources.field_table import manifest
 from tests.support.sidecars.managed_sidecars import settle
@@ -64,21 +67,57 @@ async def served(mesh, count, **options):
         ("auto", {"status": 503}, "errors"),
         ("auto", {"status": CLOSE}, "errors"),
         ("auto", {"delay_s": 60.0}, "hanging"),
-        ("http", {"delay_s": 0.2}, "slow"),
         ("tcp", {"status": CLOSE}, "errors"),
         ("tcp", {"delay_s": 60.0}, "hanging"),
     ],
 )
-async def test_a_sick_instance_is_ejected_and_returns(autojump_clock, protocol, fault, cause):
+async def test_a_sick_instance_is_ejected_and_returns(autojump_clock, caplog, protocol, fault, cause):
+    caplog.set_level("INFO", "mesh.dataplane")
     async with calling(defaults(protocol)) as mesh:
         assert await served(mesh, 4) == {"good": 2, "sick": 2}
         vars(mesh.apps["sick"]).update(fault)
-        assert (await served(mesh, 60))["good"] >= 50
+        assert (await served(mesh, 160 if cause == "hanging" else 60))["good"] >= (150 if cause == "hanging" else 50)
         assert causes(mesh) == {"sick": cause}
         vars(mesh.apps["sick"]).update(status=200, delay_s=0.0)
         await settle(16.0)
         assert await served(mesh, 10) == {"good": 5, "sick": 5}
         assert [one.health.gate.count for one in target_of(mesh).endpoints] == [0, 1]
+    ejected, returned = (one for one in caplog.messages if "instance host/sick" in one)
+    assert (ejected.endswith(f"is ejected ({cause})"), "is no longer ejected" in returned) == (True, True)
+
+
+async def test_a_slow_instance_gets_fewer_calls_and_is_reported_with_its_latency(autojump_clock):
+    async with calling(defaults()) as mesh:
+        await served(mesh, 16)
+        mesh.apps["sick"].delay_s = 0.2
+        assert 4 <= (await served(mesh, 60))["sick"] <= 15
+        assert [round(one.latency_s, 1) for one in mesh.tables.take_instances() if one.has_problem] == [0.2]
+        assert not causes(mesh)
+
+
+@pytest.mark.parametrize("instances", [("sick",), ("good", "sick")])
+async def test_a_restarted_application_gets_calls_before_its_port_check_passes(autojump_clock, instances):
+    async with calling(defaults(), instances=instances) as mesh:
+        closed = Check("host", "alias", "alias", output=PORT_CLOSED, service_id="sick-sidecar-proxy")
+        await mesh.backend.apply(replace(mesh._rows["sick"], checks=(closed,)))
+        await settle(1.0)
+        assert await served(mesh, 4) == {instances[0]: 4}
+        if "good" in instances:
+            mesh.apps["good"].scope.cancel()
+            await settle(0.1)
+            assert await served(mesh, 8) == {"sick": 8}
+
+
+async def test_a_session_stays_with_an_instance_that_pauses(autojump_clock):
+    rule = {"backendRefs": [{"name": "api", "port": 80}], "sessionPersistence": {"type": "Cookie"}}
+    route = manifest("HTTPRoute", {"parentRefs": [{"group": "", "kind": "Service", "name": "api"}], "rules": [rule]})
+    async with calling(defaults(), route) as mesh, trio.open_nursery() as nursery:
+        first = await mesh.request()
+        mesh.apps[first.app].delay_s = 4.0
+        for _ in range(60):
+            nursery.start_soon(mesh.request)
+            await trio.sleep(0.05)
+        assert (await mesh.request(headers={"cookie": first.headers["set-cookie"].partition(";")[0]})).app == first.app
 
 
 @pytest.mark.parametrize("protocol", ["auto", "tcp"])

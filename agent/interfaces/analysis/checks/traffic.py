@@ -187,13 +187,19 @@ def _check_failing(
         yield Finding("services", name, level, _with(f"{text}: {cause}" if cause else text, sick), fix)
     # Retries and ejection hide these from the error rate, as does the time since a request stalled.
     for key in sorted((instances.keys() | edges.keys()) - {*reported, *explained}):
-        hanging, sick = _hanging(edges.get(key, ()), FAILURES_MIN), instances.get(key, [])
+        slow = [one for one in traffic.slow_instances if fold(one.service) == key]
+        frozen, sick = [one for one in slow if one.unanswered_s], instances.get(key, [])
+        hanging = _hanging(edges.get(key, ()), 1 if frozen or sick else FAILURES_MIN)
         if sick:
             cause, fix = of_network(key) or (hanging or "an instance is failing", _instance_fix(sick[0]))
             yield Finding("services", sick[0].service, "warning", _with(cause, sick), fix)
         elif hanging:
             fix = "restart the instance that holds them, and give the calls a timeout"
-            yield Finding("services", edges[key][0].destination, "warning", hanging, fix)
+            yield Finding("services", edges[key][0].destination, "warning", _with(hanging, frozen), fix)
+        elif slow:
+            name = slow[0].service
+            fix = f"if that is unexpected, compare their responses: mesh tap -everywhere -service {name}"
+            yield Finding("services", name, "well", _with("its instances differ in speed", slow), fix)
 
 
 def _hanging(edges: Sequence[EdgeRow], count_min: int = 1) -> str:
@@ -222,7 +228,7 @@ def _instance_fix(instance: InstanceRow) -> str:
     name, where, cause = instance.service, instance.node or instance.address, instance.cause
     if cause == UNREACHABLE:
         return f"open {instance.address} in the firewall, and check that {where} is up and listens there"
-    if cause in (STALLED, CANCELLED, "hanging", "slow"):
+    if cause in (STALLED, CANCELLED, "hanging"):
         return f"find what {name} on {where} waits for, or restart it"
     return f"read the log of {name} on {where}; see the calls: mesh tap -everywhere -direction inbound -service {name}"
 

@@ -15,7 +15,13 @@ from agent.common.http.permission import by_handler
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGathered
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
-from agent.interfaces.analysis.failing_instances import FailingInstance, failing_instances, summarize
+from agent.interfaces.analysis.failing_instances import (
+    FailingInstance,
+    SlowInstance,
+    failing_instances,
+    slow_instances,
+    summarize,
+)
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.json_forms import rfc3339
 from agent.interfaces.api.query_descriptions import NUMBER
@@ -117,6 +123,7 @@ class Traffic(TypedDict):
     FailingInstances: Annotated[
         list[FailingInstance], "The instances that fail or are ejected, worst first; up to 1,000, from built-in proxies"
     ]
+    SlowInstances: Annotated[list[SlowInstance], "The instances that are much slower than another, without failing"]
 
 
 class Minute(TypedDict):
@@ -206,6 +213,7 @@ class TrafficMetricsApi(Endpoints):
             and authorizer.allows("node", "read", one.node)
         ]
         failing = list(failing_instances(metrics.instances, edges, authorizer))
+        slow = slow_instances(metrics.instances, authorizer)
         texts: dict[str, list[str]] = {}
         for one in failing:
             texts.setdefault(one["Service"], []).append(one["Text"])
@@ -228,6 +236,7 @@ class TrafficMetricsApi(Endpoints):
             "NotListening": not_listening,
             "Silent": not_listening,
             "FailingInstances": [one for one in failing if not service or is_label_of(one["Service"], service)],
+            "SlowInstances": [one for one in slow if not service or is_label_of(one["Service"], service)],
         }
         return json_response(json_form)
 

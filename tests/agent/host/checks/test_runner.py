@@ -1,3 +1,4 @@
+import socket
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +15,7 @@ from mesh.errors import NotFound, Refused, Unreachable
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check, CheckStatus
 from mesh.model.command import Register
+from mesh.model.last_resort import PORT_CLOSED
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 from tests.support.peers.check_targets import listening
@@ -318,3 +320,28 @@ async def test_few_checks_run_concurrently_when_many_are_due(host: Host, mock_cl
                 await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
     assert max(Counter(ended).values()) <= 3 * STARTS_MAX
+
+
+@pytest.mark.parametrize("is_own_port", [True, False])
+async def test_a_closed_port_of_the_service_is_marked_and_checked_often(
+    host: Host, autojump_clock, is_own_port
+) -> None:
+    (port,) = free_ports(1)
+    proxy = {"DestinationServiceName": "api", "DestinationServiceID": "api"}
+    check = {"TCP": f"127.0.0.1:{port}", "Interval": "30s"}
+    with socket.create_server(("127.0.0.1", port)):
+        for given in (
+            {"Name": "api", "Port": port if is_own_port else 80, "Check": check},
+            {"Name": "proxy", "Kind": "connect-proxy", "Port": 21000, "Proxy": proxy, "Check": {"AliasService": "api"}},
+        ):
+            await host.state.add_service(service_definition(given))
+        await trio.sleep(40)
+    await trio.sleep(31)
+    assert host.status("service:proxy") == "critical"
+    assert host.output("service:proxy").endswith(PORT_CLOSED) == is_own_port
+    await host.state.add_check(check_definition({"Name": "own", "ServiceID": "api", "TTL": "1h"}))
+    await trio.sleep(1)
+    assert not host.output("service:proxy").endswith(PORT_CLOSED)
+    with socket.create_server(("127.0.0.1", port)):
+        await trio.sleep(1.1)
+        assert (host.status("service:api") == "passing") == is_own_port

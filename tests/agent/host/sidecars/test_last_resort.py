@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from mesh.model.catalog import Node, Upstream, Weights
 from mesh.model.check import NODE_MAINTENANCE_ID, Check, ServiceHealth
 from mesh.model.command import Deregister, Register
+from mesh.model.last_resort import PORT_CLOSED
 from mesh.model.remotes import GatewayAddress
 from mesh.subscriptions.topics import sidecar_instance
 from tests.agent.host.sidecars.remote_clusters import API, DC2, EAST, FAR, GATEWAYS, PEERED, caller, imports, write
@@ -81,3 +82,16 @@ async def test_a_peers_silent_instance_is_called_through_its_silent_gateway(auto
     assert (row.status, gateways) == ("critical", (GatewayAddress("198.51.100.1", 8443),))
     await imports(backend, EAST, sidecar_instance(row), gateways=gateways)
     assert await called(backend, PEERED) == nodes
+
+
+@pytest.mark.parametrize("by_default", [True, False])
+async def test_only_a_silent_agent_or_a_closed_port_leaves_an_instance_doubtful(autojump_clock, backend, by_default):
+    closed = Check("", "alias", "alias", "critical", output=f"refused{PORT_CLOSED}")
+    cases = [(), (SILENT,), (closed,), (SILENT, closed), (closed, MAINTENANCE), (SILENT, FAILING)]
+    for number, checks in enumerate(cases, 1):
+        await backend.apply(instance(number, *checks))
+    await write(backend, "proxy-defaults", "global", Config={"avoid_unhealthy_instances": by_default})
+    async with caller(backend, API) as agent:
+        await settle()
+        endpoints = agent.served().outbound[0].target.endpoints
+    assert [one.id[:2] for one in endpoints if one.doubtful] == (["n2", "n3", "n4"] if by_default else [])

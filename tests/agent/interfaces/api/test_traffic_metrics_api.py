@@ -177,6 +177,16 @@ async def test_a_failing_instance_is_named_with_its_cause_and_an_occasional_erro
     assert (row["Node"], row["WorkingPeers"], row["Text"], shown["Services"][0]["Why"]) == ("c1", 1, text, text)
 
 
+async def test_a_slow_instance_is_described_but_not_blamed():
+    rows = (instance("c1", succeeded=9, latency_s=0.2, fastest_s=0.002), instance("c2", ejection="slow"))
+    signals = TrafficMetrics((BUSY,), instances=rows)
+    shown = await ask("/v1/mesh/traffic", signals=signals)
+    text = "c1 (10.0.0.2:21000) responds in about 200 ms, and another in 2 ms"
+    assert ([one["Text"] for one in shown["SlowInstances"]], shown["FailingInstances"]) == ([text], [])
+    rights = AclAuthorizer([Rule("service", "api", False, "read")])
+    assert not (await ask("/v1/mesh/traffic", rights=rights, signals=signals))["SlowInstances"]
+
+
 async def test_denied_connections_are_no_fault_of_an_instance():
     rows = (instance("c1", "db", failures={"reset": 9}),)
     assert not (await ask("/v1/mesh/traffic", signals=TrafficMetrics((REFUSED,), instances=rows)))["FailingInstances"]

@@ -1,0 +1,40 @@
+"""The default balancer is never worse than both round robin and least connections."""
+
+import pytest
+
+from tests.sim.ejection_search import BEHIND_SHARE_MAX, Fault, Scenario, evaluate, generate, search, shrink
+
+
+@pytest.mark.parametrize("seeds", [range(120), pytest.param(range(120, 2000), marks=pytest.mark.slow)])
+def test_the_search_finds_no_counterexample(seeds):
+    found = search(seeds)
+    assert [shrink(one) for one in found["worse"][:1]] == []
+    assert len(found["behind"]) <= BEHIND_SHARE_MAX * len(seeds)
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        Scenario((Fault("frozen"),), threads=12, workers=2, service_s=0.005),
+        Scenario((Fault("wrong"),), service_s=0.2),
+        Scenario((Fault("exhausted"),), service_s=0.2),
+        Scenario((Fault("503"), Fault("silent agent"))),
+        Scenario((Fault("frozen"), Fault("silent agent"))),
+        Scenario((Fault("404", 0.5), Fault("silent agent")), threads=1),
+        Scenario((Fault("stale check", 0.5), Fault("restarting", 3.0, begins=0.05))),
+        Scenario((Fault("exhausted", 0.5), Fault("slow", 0.2)), threads=1),
+        Scenario((Fault("unavailable", 0.5), Fault("queueing", 1.3)), workers=2, rate=60.0, service_s=0.005),
+    ],
+    ids=lambda one: " and ".join(fault.kind for fault in one.faults),
+)
+def test_former_counterexamples_cost_no_more_than_with_the_better_baseline(scenario):
+    verdict, costs = evaluate(scenario)
+    assert verdict == "ok", costs
+
+
+def test_a_counterexample_shrinks_to_what_it_needs():
+    def fails(scenario):
+        return scenario.threads == 12 and any(one.kind == "wrong" for one in scenario.faults)
+
+    found = next(one for one in map(generate, range(1000)) if fails(one) and len(one.faults) == 2)
+    assert shrink(found, fails) == Scenario((Fault("wrong"),), threads=12)
