@@ -106,6 +106,7 @@ class Deployment:
         if calls := ",".join(f"{one.name}:{one.port('mesh')}" for one in self._scenarios if one not in exposed):
             self.caller.require(f"mesh service add web -calls {calls} -yes")
         for one in self._scenarios:
+            self._server.allow("edge" if one in exposed else "web", one.name)
             if one.event.fault == "pause":
                 parent = {"group": "", "kind": "Service", "name": one.name}
                 self._server.write_config(_route(one, parent, sessionPersistence={"type": "Cookie"}))
@@ -115,8 +116,6 @@ class Deployment:
             self._server.write_config(
                 _resource("Gateway", "edge", gatewayClassName="mesh", listeners=listeners), *routes
             )
-            for one in exposed:
-                self._server.allow("edge", one.name)
             self.caller.require(f"CONSUL_HTTP_TOKEN={self._server.token} mesh gateway edge -bind 0.0.0.0")
 
     def _start_envoy(self) -> None:

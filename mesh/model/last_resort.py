@@ -36,7 +36,7 @@ def without_doubtful_checks(row: ServiceHealth) -> ServiceHealth:
     checks = [
         one
         for one in row.checks
-        if one.check_id != SERF_HEALTH_ID and not one.output.endswith((SILENT_AT_PEER, PORT_CLOSED))
+        if one.check_id != SERF_HEALTH_ID and last_resort_mark(one) not in (SILENT_AT_PEER, PORT_CLOSED)
     ]
     return ServiceHealth(row.node, row.service, tuple(checks))
 

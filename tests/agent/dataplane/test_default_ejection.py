@@ -80,6 +80,7 @@ async def test_a_sick_instance_is_ejected_and_returns(autojump_clock, caplog, pr
         assert causes(mesh) == {"sick": cause}
         vars(mesh.apps["sick"]).update(status=200, delay_s=0.0)
         await settle(16.0)
+        await served(mesh, 2)  # one is the probe
         assert await served(mesh, 10) == {"good": 5, "sick": 5}
         assert [one.health.gate.count for one in target_of(mesh).endpoints] == [0, 1]
     ejected, returned = (one for one in caplog.messages if "instance host/sick" in one)
