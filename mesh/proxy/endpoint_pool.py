@@ -11,7 +11,7 @@ idle connection is preferred, so sequential requests are not multiplexed. The re
 same connections, because the next sidecar can only schedule by connection.
 """
 
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from mesh.proxy.accept_guard import HOLD_S, AcceptGuard
 from mesh.proxy.breaker import Breaker
@@ -239,6 +239,9 @@ class EndpointPool(ConnectionPool[PooledConnection, Attempt]):
 
     def give_up(self, attempt: Attempt) -> None:
         """Remove an attempt that waits for a place or for its turn. A connection that it has begun continues."""
+        dialing = cast("PooledConnection | None", attempt.dialing)
+        if dialing is not None and dialing.attempt is attempt:
+            dialing.attempt = None  # otherwise an attempt that returns to this endpoint could be sent twice
         if self.forget(attempt):
             self._breaker.wait_ended()
         elif self.pacer.cancel(attempt):
@@ -294,7 +297,7 @@ class EndpointPool(ConnectionPool[PooledConnection, Attempt]):
 
     def _await(self, connection: PooledConnection, attempt: Attempt, *, own: bool, costly: bool) -> None:
         """Make the attempt wait for this connection. Without `own`, it takes any other that becomes free sooner."""
-        connection.attempt = attempt
+        connection.attempt, attempt.dialing = attempt, connection
         connection.costly = costly
         if not (attempt.resets or own):
             self.connecting[connection] = None

@@ -57,12 +57,13 @@ class Attempt(ABC):
     """One attempt of a request, as its endpoint and channel see it: the exchange itself, or a hedged attempt."""
 
     __slots__ = (
-        "binds", "cut_status", "done", "endpoint", "endpoint_host", "has_login", "imported", "is_connected", "moves",
-        "multiplexes", "pinned", "probe", "resends_safe_only", "resets", "to_sidecar",
+        "binds", "cut_status", "dialing", "done", "endpoint", "endpoint_host", "has_login", "imported", "is_connected",
+        "moves", "multiplexes", "pinned", "probe", "resends_safe_only", "resets", "to_sidecar",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.endpoint: object | None = None  # managed by the target
+        self.dialing: object | None = None  # the last connection that was opened for it; managed by the pool
         self.endpoint_host = ""  # of the most recent endpoint
         self.imported = ""  # the label of that endpoint's service, if it is in another cluster
         self.done = False

@@ -18,6 +18,7 @@ class Request:
     def __init__(self, endpoint, *, multiplexes, resets, is_alone):
         self.endpoint, self.multiplexes, self.resets, self.is_alone = endpoint, multiplexes, resets, is_alone
         self.carrier = None  # a `Socket` or a `Shared`
+        self.dialing = None
 
 
 class Socket:
@@ -240,6 +241,11 @@ class World:
         resets = int(rng.random() < 0.05)
         multiplexes = endpoint.shakes_hands() and not (is_alone or resets) and rng.random() < 0.8
         attempt = Request(endpoint, multiplexes=multiplexes, resets=resets, is_alone=is_alone)
+        waiting = [one for one in endpoint.requests if one.carrier is None]
+        if waiting and not self.soon and rng.random() < 0.1:  # it moves to another endpoint, and back
+            attempt = rng.choice(waiting)
+            is_alone = attempt.is_alone
+            endpoint.end(attempt, "cancelled", reusable=False)
         once, uploads, costly = endpoint.is_local() and rng.random() < 0.3, rng.random() < 0.1, rng.random() < 0.1
         pool = endpoint.pool
         if not (
