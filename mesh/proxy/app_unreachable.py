@@ -9,7 +9,7 @@ may only use the request's one resend. Envoy and older sidecars take that form f
 
 For TCP, two sidecars agree on `port_selection.relay_protocol`. The destination's first byte is then a status. The
 caller does not wait for it, which would cost a round trip, but retains what it sends until the status arrives. Only
-`RELAY_UNREACHED` lets it send those bytes elsewhere: a connection that ends without a status may have delivered them.
+a rejection lets it send those bytes elsewhere: a connection that ends without a status may have delivered them.
 """
 
 from typing import Final
@@ -21,6 +21,7 @@ LOST: Final = " lost"
 
 RELAY_ACCEPTED: Final = b"\x01"  # the application's bytes follow
 RELAY_UNREACHED: Final = b"\x02"  # the application has received nothing, and will receive nothing
+RELAY_OVERLOADED: Final = b"\x03"  # likewise, but because the sidecar is at a limit
 
 
 def as_lost(mark: Headers) -> Headers:

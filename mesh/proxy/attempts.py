@@ -222,7 +222,7 @@ class UpstreamAttempt(Attempt):
                 if not self._moves_on(head, is_lost=mark.endswith(LOST), ended=ended):
                     self._win(head, body, ended=ended, trailers=trailers)
                 return
-        if target.watched:
+        if target.watched and not parent.is_truncated:
             target.responded(self, head, self.sent_at)
         if parent.retry_state is None and rules is SAFE_RULES:
             parent.pass_on(head, body, ended=ended, trailers=trailers)
@@ -325,7 +325,7 @@ class UpstreamAttempt(Attempt):
     def report_failure(self, kind: FailureKind) -> None:
         """Count a failure against the attempt's endpoint."""
         target = self.parent.target
-        if target.watched:
+        if target.watched and (kind in _UNDELIVERED or not self.parent.is_truncated):
             target.failed(self, kind, self.sent_at)
 
     @staticmethod
@@ -358,8 +358,8 @@ class UpstreamRequest(UpstreamAttempt):
     """The upstream half of an `Exchange`: its own attempt, and the fields that all its attempts share."""
 
     __slots__ = (
-        "attempts", "borrowed_bytes", "far", "half_closed", "hosts_tried", "replayable", "request", "request_ended",
-        "response_head", "retry_state", "spare_attempts", "trailers", "tried", "upstream_failure",
+        "attempts", "borrowed_bytes", "far", "half_closed", "hosts_tried", "is_truncated", "replayable", "request",
+        "request_ended", "response_head", "retry_state", "spare_attempts", "trailers", "tried", "upstream_failure",
     )  # fmt: skip
 
     def __init__(self, request: RequestHead) -> None:
@@ -367,6 +367,7 @@ class UpstreamRequest(UpstreamAttempt):
         self.request = request  # as received
         self.request_ended = False
         self.half_closed = False  # by the caller
+        self.is_truncated = False  # it did so within the body, so no application is to blame for the outcome
         self.replayable = True  # the body so far is within the retry policy's buffer
         self.borrowed_bytes = 0  # of a larger body, which is retained only in case that it reaches no application
         self.attempts = 0
@@ -539,6 +540,8 @@ class RetryAttempts:
 
     def _verdict(self, kind: FailureKind | None) -> RetryVerdict:
         exchange = self._exchange
+        if exchange.is_truncated and kind not in _UNDELIVERED:
+            return "no"
         if 0.0 < exchange.rules.window_s <= exchange.clock.now - exchange.asked_at:
             return "no"
         # An unsent request added no load, so its retry bypasses the budget. Otherwise a dead host would exhaust the

@@ -249,7 +249,7 @@ class Exchange(UpstreamRequest):
     """
 
     __slots__ = (
-        "_buffered", "_capacity", "_details", "_gave_up", "_held", "_is_full_duplex", "_is_truncated", "_may_send_body",
+        "_buffered", "_capacity", "_details", "_gave_up", "_held", "_is_full_duplex", "_may_send_body",
         "_relay", "_request_trailers", "_retained", "_retained_bytes", "_work", "awaited_bytes", "awaited_s",
         "bytes_received", "bytes_sent", "context", "decision", "delayed_until", "dispatcher", "flags", "forwarded",
         "idle_s", "mirrors", "near", "plan", "progressed_at", "reply_body", "request_deadline", "request_ended_at",
@@ -302,7 +302,6 @@ class Exchange(UpstreamRequest):
         self._request_trailers: Headers = ()
         self._may_send_body = not request.expects_continue
         self._is_full_duplex = full_duplex or request.verbatim
-        self._is_truncated = False  # the caller has half-closed before its end
         self._capacity = capacity
         self._held = False  # reading from the caller is paused
 
@@ -559,7 +558,7 @@ class Exchange(UpstreamRequest):
         elif self.state not in (FORWARDING, RESPONDING) or self.request.upgrade:
             self._disconnect()
         else:
-            self._is_truncated = self.half_closed = True
+            self.is_truncated = self.half_closed = True
             self._gave_up = not self.response_started
             self.flag("DC")
             if self.channel is not None:
@@ -695,7 +694,7 @@ class Exchange(UpstreamRequest):
             if self.plan.retry.per_try_timeout_s:
                 self.start_try_timeout(channel)
         channel.write(data)
-        if self._is_truncated:
+        if self.is_truncated:
             self._truncate(channel)
         elif self.half_closed and self.request_ended:
             channel.shutdown_write()
@@ -852,7 +851,7 @@ class Exchange(UpstreamRequest):
         """
         request = self.request
         is_withheld = not (self._may_send_body or self.bytes_received)
-        return self._is_full_duplex and not (is_withheld or self._is_truncated or request.upgrade or is_grpc(request))
+        return self._is_full_duplex and not (is_withheld or self.is_truncated or request.upgrade or is_grpc(request))
 
     def complete(self) -> None:
         """End the exchange after the whole response, and give up any rest of the request."""
@@ -866,7 +865,7 @@ class Exchange(UpstreamRequest):
             self.complete()
         elif self.done or not self.response_started:
             super().channel_lost(kind, reason)
-        elif self.half_closed and kind == "reset":
+        elif self.is_truncated or (self.half_closed and kind == "reset"):
             self.follow_close()
         else:
             if kind == "too-large":

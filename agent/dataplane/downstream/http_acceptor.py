@@ -498,6 +498,9 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
             forwarded = router.routing.forwarded(plan, request, forwarded, accepted)
         target = plan.target
         assert isinstance(target, PooledTarget)
+        if self.is_edge and is_tunnel(forwarded) and target.config.plain and target.config.http2 == "always":
+            forwarded = forwarded.copy()
+            forwarded.upgrade, forwarded.hop_lines = b"", ()  # an HTTP/2 server cannot ignore an upgrade
         request_hash: int | None = None
         if target.request_hash is not None:
             client = accepted.peer if request.origin is None else request.origin.client

@@ -19,7 +19,7 @@ from agent.dataplane.upstream.endpoint import FAILURE_EWMA_S, Endpoint
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import MutualTls
 from mesh.proxy.access_log.connection import LoggedConnection
-from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_UNREACHED
+from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_OVERLOADED, RELAY_UNREACHED
 from mesh.proxy.capacity import STREAMS_LOAD
 from mesh.proxy.detection import client_protocol
 from mesh.proxy.failover import MOVES_MAX
@@ -32,7 +32,7 @@ from mesh.proxy.replies import OUTDATED_DETAILS, Reply
 from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, REPLAY_BYTES_MAX, FailureKind
 from mesh.proxy.unusual_requests import is_unusual
 from mesh.traffic.policy import PoolPolicy
-from mesh.traffic_metrics.instances import RESET, UNREACHABLE
+from mesh.traffic_metrics.instances import RESET
 
 IDLE_TIMEOUT_S = 3600.0  # no byte either way: Envoy's TCP proxy default
 BUSY_S = 1.0  # covers the pauses within a transaction
@@ -91,7 +91,7 @@ class TcpAccepted(Accepted):
         self._moves = 0
         self._retained = b""  # what the client has sent, until the next sidecar's status arrives
         self._owes_status = False  # to the calling sidecar
-        self.is_returned = False  # that status was RELAY_UNREACHED
+        self.is_returned = False  # that status was a rejection
         self.on_response: Callable[[TcpAccepted, float], None] | None = None  # for the server's first bytes
         self._awaits_first_bytes = True
         self._failure = ""  # of the last attempt
@@ -280,7 +280,7 @@ class TcpAccepted(Accepted):
         self.flags = flags
         if self._owes_status:
             self.is_returned, self._held = True, b""
-            self._send_status(RELAY_UNREACHED)
+            self._send_status(RELAY_OVERLOADED if flags in ("OM", "UO") else RELAY_UNREACHED)
         self.close(linger=self.is_returned)  # unread bytes would cause a reset, which can destroy the status
 
     def _send_status(self, status: bytes) -> None:
@@ -341,15 +341,13 @@ class TcpAccepted(Accepted):
             if not far.write_blocked:
                 self.resume_reading()
 
-    def far_unreached(self, far: "TcpDialed") -> None:
+    def far_unreached(self, far: "TcpDialed", reason: str) -> None:
         """Try another endpoint, because the next sidecar has delivered nothing."""
-        counted = self.target.metrics.endpoint(far.endpoint.place)
-        counted.failed(UNREACHABLE)
         if self._relay is not None:
-            counted.relays -= 1
+            self.target.metrics.endpoint(far.endpoint.place).relays -= 1
             self._relay = None
             self.pause_reading()
-        self.far_failed("the instance's sidecar cannot reach its application")
+        self.far_failed(reason)
 
     def far_spoke(self, data: bytes) -> None:
         """Handle the server's bytes before the relay has started, which only protocol detection delays."""
@@ -566,7 +564,10 @@ class TcpDialed(Dialed):
                 endpoint.ewma.observe(FAILURE_EWMA_S, now)
             endpoint.health.undelivered(self, now, probe=probe)
             self.abort()
-            self._downstream.far_unreached(self)
+            self._downstream.far_unreached(self, "the instance's sidecar cannot reach its application")
+        elif status == RELAY_OVERLOADED:
+            self.abort()
+            self._downstream.far_unreached(self, "the instance's sidecar is overloaded")
         else:
             self._lose("the sidecar sent an unknown relay status")
 

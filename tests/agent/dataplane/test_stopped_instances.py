@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from agent.dataplane.tls.contexts import server_context
-from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_UNREACHED
+from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_OVERLOADED, RELAY_UNREACHED
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.traffic.policy import RetryPolicy
 from tests.agent.dataplane.detecting_scene import OK, REQUEST
@@ -130,6 +130,16 @@ async def test_an_upload_above_the_retry_buffer_moves_to_a_running_instance(auto
         assert mesh.tables._reactor.capacity.retained_bytes == 0
 
 
+async def test_a_truncated_upload_is_not_retried(autojump_clock, world_of):
+    world = world_of(target={"retry": RetryPolicy(("5xx",))})
+    client = await world.connect()
+    await send_and_end(client, b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 9\r\n\r\npart")
+    app = await world.app()
+    await until_end(app)
+    await app.send_all(response(500))
+    assert (await client.receive_some()).startswith(b"HTTP/1.1 500")
+
+
 # ---- TCP
 
 
@@ -198,3 +208,17 @@ async def test_a_server_that_sends_no_status_is_relayed_unchanged(autojump_clock
     with trio.fail_after(10):
         await trio.SSLStream(await world.app(), context, server_side=True).send_all(RELAY_UNREACHED)
     assert await client.receive_some() == RELAY_UNREACHED
+
+
+async def test_a_tcp_connection_moves_from_an_overloaded_sidecar(autojump_clock, world_of):
+    world = world_of(protocol="tcp")
+    endpoints = tuple(EndpointConfig(name, world.address, 8080) for name in ("one", "two"))
+    world.apply(protocol="tcp", version=2, target={"endpoints": endpoints})
+    client = await world.connect()
+    await client.send_all(b"ping")
+    context = server_context(*AUTHORITY.leaf("api"), (AUTHORITY.root.root_cert_pem,), alpn_protocols=["mesh-tcp"])
+    for reply in (RELAY_OVERLOADED, RELAY_ACCEPTED + b"pong"):
+        sidecar = trio.SSLStream(await world.app(), context, server_side=True)
+        assert await sidecar.receive_some() == b"ping"
+        await sidecar.send_all(reply)
+    assert await client.receive_some() == b"pong"
