@@ -38,6 +38,7 @@ class Http1Session(Session, Caller):
         self._codec.head_bytes_max = accepted.acceptor.head_bytes_max
         self._codec.headers_max = accepted.headers_max
         self._codec.verbatim = accepted.verbatim
+        self._codec.passes_upgrades = accepted.tunnels is not None
         self._backlog: Sequence[RequestEvent] = ()
         self._processing = False
         self._head_began = False
@@ -163,19 +164,20 @@ class Http1Session(Session, Caller):
         accepted.close(linger=True)
 
     def ended(self) -> None:
-        """Forward a half-close after a verbatim request or an upgrade. Otherwise it is a disconnect, as in Envoy.
+        """Forward a half-close within a body, or after a verbatim request or an upgrade. Any other is a disconnect.
 
-        None is forwarded toward a sidecar of 0.4, which would take it for a disconnect. The client then gets a
-        response if its half-close follows immediately.
+        One after a request is not forwarded toward a sidecar of 0.4, which would take it for a disconnect. The client
+        then gets a response if its half-close follows immediately.
         """
         accepted, exchange = self._accepted, self._exchange
         if self._relay is not None:
             self._relay.ended(self)
         elif exchange is None:
             accepted.close()
-        elif exchange.response_ended:
-            exchange.complete()
-        elif not (exchange.request.verbatim and exchange.request_ended):
+        elif not exchange.request_ended:
+            accepted.await_reset()
+            exchange.request_truncated()
+        elif not exchange.request.verbatim:
             accepted.abort()
         elif accepted.tunnels is not None and accepted.tunnels.forwards_half_close:
             accepted.await_reset()

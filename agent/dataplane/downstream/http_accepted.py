@@ -164,7 +164,7 @@ class HttpAccepted(Accepted):
         self.hides_causes = False  # its gateway has error pages
         self.headers_max = HEADERS_MAX  # of a request
         self.verbatim = False  # see `HttpConfig`
-        self.tunnels: Tunnels | None = None  # set if it is verbatim
+        self.tunnels: Tunnels | None = None  # set if it is verbatim or passes upgrades
 
     @property
     def exchanges(self) -> tuple[Exchange, ...]:
@@ -181,7 +181,7 @@ class HttpAccepted(Accepted):
 
         A sidecar waits only in place of an HTTP/1.1 application, and nobody for a client that has already timed out.
         """
-        is_relayed = exchange.request.verbatim and not exchange.request.http2 and exchange.details == "via_upstream"
+        is_relayed = not exchange.request.http2 and exchange.details == "via_upstream"
         return (self.acceptor.is_edge or is_relayed) and not exchange.request_ended and exchange.status != 408
 
     def count_malformed(self, rejected: Rejected) -> None:
