@@ -2,8 +2,8 @@
 
 nginx sends the check wherever DNS leads. The gateway calls with its own identity, so it calls only what a route could:
 a service of the Ingress's namespace, one that a ReferenceGrant or the class shares, or the host of a ServiceEntry.
-If this gateway serves the URL to every client, the check goes straight to the backend of that path. A ServiceEntry
-keeps another namespace from becoming the provider by listing its host.
+If this gateway serves the URL to every client, the check goes straight to the backend of that path. At another
+namespace's host, the class must share the URL. Age proves nothing, since an old Ingress can be edited to list a host.
 """
 
 import re
@@ -96,10 +96,9 @@ def resolve_provider(
             raise ConfigError(f"{denial.message}; apply one, {_SHARE}")
         return Provider(replace(url.provider, target=NameScope(service.namespace, homes).service(name)), tls)
     site = own if host in OWN_HOST else sites.names.get(host)
-    if site is None or (site is not own and site.owners[0].source.namespace != namespace):
-        label = NameScope().host(host, "its host")
-        if site is None or sharing is None or sharing.is_external(label):
-            return Provider(replace(url.provider, target=label), tls and ClientTls("simple"))
+    is_foreign = site is not None and site is not own and site.owners[0].source.namespace != namespace
+    if site is None or (is_foreign and (sharing is None or sharing.is_external(_external(url).settings.target))):
+        return _external(url)
     found = _location(site, url.path, namespace)
     reads_only = url.provider.subrequest is not None and url.provider.subrequest.method in ("GET", "HEAD")
     if found.namespace != namespace and not (reads_only or is_shared):
@@ -112,9 +111,18 @@ def resolve_provider(
             raise ConfigError(
                 f"the policy {policy} may restrict {url.path} of {authority}; use the service's own URL, {_SHARE}"
             )
+    if is_foreign and not is_shared:
+        message = f"its auth-url does not lead to {found.ingress.source}; use the service's own URL, {_SHARE}"
+        sites.add_problem(ingress, "RefNotPermitted", message)
+        return _external(url)
     backend = found.path.backend
     settings = replace(url.provider, target=backend.target, port=backend.port, port_name=backend.port_name)
     return Provider(settings, UNVERIFIED_TLS if found.ingress.settings.backend_has_tls else None)
+
+
+def _external(url: AuthUrl) -> Provider:
+    label = NameScope().host(url.provider.service, "its host")
+    return Provider(replace(url.provider, target=label), ClientTls("simple") if url.has_tls else None)
 
 
 def _location(site: Site, path: str, namespace: str) -> Location:

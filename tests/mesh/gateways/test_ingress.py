@@ -286,6 +286,7 @@ def test_an_external_provider_is_a_backend_whose_certificate_is_verified():
     [
         ("login.default.svc.cluster.local", "login.default.svc.cluster.local", "other"),
         ("login", "login", "default"),
+        ("login.example.com", "login.example.com", "other"),
         ("login.example.com", "*.example.com", "default"),
     ],
 )
@@ -318,8 +319,16 @@ def test_a_url_that_cannot_be_shared_gets_a_note(url):
 GATE = ingress("login", host="gate.test", namespace="auth")
 
 
-def test_an_auth_url_at_a_host_of_the_gateway_needs_no_other_resource_unless_a_service_entry_has_the_host():
-    cluster = Cluster(ingress("web", auth_url="https://gate.test/check"), GATE)
+def test_an_older_ingress_cannot_become_a_provider_by_an_edit():
+    older = ingress("login", host="blog.test", namespace="auth")
+    cluster = Cluster(older, ingress("web", auth_url="https://gate.test/check"), GATE)
+    assert cluster.rule().ext_authz.target == host_label("gate.test")
+    assert "mesh/shared-auth-urls" in cluster.reported("web")
+
+
+def test_a_shared_auth_url_leads_to_a_host_of_the_gateway_unless_a_service_entry_has_the_host():
+    sharing = ingress_class(annotations={"mesh/shared-auth-urls": "https://gate.test/check"})
+    cluster = Cluster(sharing, ingress("web", auth_url="https://gate.test/check"), GATE)
     assert (cluster.rule().ext_authz.target, cluster.reported("web")) == ("auth/login", "")
 
     spec = {"hosts": ["gate.test"], "resolution": "DNS", "ports": [{"number": 443, "name": "tls", "protocol": "TLS"}]}
@@ -644,7 +653,8 @@ def test_the_oldest_caller_of_a_shared_backend_cannot_change_its_protocol_with_a
 
 def test_an_older_auth_url_does_not_disable_the_ingress_of_its_provider():
     gate = ingress("login", host="gate.test", namespace="auth", backend_protocol="GRPC")
-    cluster = Cluster(ingress("web", auth_url="http://gate.test/check"), gate)
+    sharing = ingress_class(annotations={"mesh/shared-auth-urls": "http://gate.test/check"})
+    cluster = Cluster(sharing, ingress("web", auth_url="http://gate.test/check"), gate)
     assert (cluster.served(host="gate.test"), cluster.served()) == ({"auth/login": 1}, 503)
 
 
