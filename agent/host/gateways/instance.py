@@ -195,4 +195,5 @@ class GatewayInstance:
         # Envoy serves without a stream, but not before its first one.
         if self.registration.is_external and not self._external.owners.was_served(proxy_id):
             return Report("critical", report.problems)
-        return report._replace(confirmations=tuple(filter(None, map(confirmation, delivery.accepted.values()))))
+        lines = (confirmation(one, wanted.withheld_challenges) for one in delivery.accepted.values())
+        return report._replace(confirmations=tuple(filter(None, lines)))

@@ -30,7 +30,7 @@ from agent.host.sidecars.tracing import Tracing
 from agent.host.workers.groups import HostWorkers
 from mesh.agent_levels import LEVEL_0_4
 from mesh.effective.config import EffectiveConfig
-from mesh.gateways.acme.challenges import challenges_of
+from mesh.gateways.acme.challenges import Responses, challenges_of, served_challenges
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.gateways.consul.leaf_names import leaf_dns_names
 from mesh.gateways.entitlement import UNRESTRICTED, Entitlement
@@ -114,6 +114,7 @@ class Wanted(NamedTuple):
     members: Mapping[tuple[str, int], tuple[Member, ...]] = {}
     until: float = float("inf")
     certificates: tuple[LoadedCertificate, ...] = ()  # those of listeners that are in files
+    withheld_challenges: Responses = ()  # those for other gateways
 
 
 class Waiting(NamedTuple):
@@ -254,7 +255,7 @@ class EdgeSource(GatewaySource):
             own,
             cluster.instances,
             lambda reference: credentials.get(reference) or Credential(problem=f"{reference} is still loading"),
-            challenges_of(config.documents.values()),
+            served_challenges(config.documents, service),
             entitlement=entitlement,
             registered=lambda name: cluster.value(ListServiceHealth(name), ()),
             named_leaf=named_leaf,
@@ -277,6 +278,7 @@ class EdgeSource(GatewaySource):
             (*result.warnings, *failed, *_other_kind_warnings(service, config), *warnings, *others),
             result.members,
             certificates=tuple(_file_certificates(result.members, credentials)),
+            withheld_challenges=tuple({*challenges_of(config.documents.values())} - {*inputs.acme_challenges}),
         )
 
     def close(self) -> None:

@@ -1,18 +1,27 @@
 """The challenges that gateways serve, and their confirmation.
 
 A failed validation counts against the CA's rate limits, and the CA may reach any gateway instance. Each instance
-therefore confirms its challenges in the output of its health check, and the leader waits for that.
+therefore confirms its challenges in the output of its health check, and the leader waits for that. It confirms all
+pending challenges, including those that it leaves to other gateways.
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+from mesh.errors import ConfigError
 from mesh.gateways.acme.orders import ORDER, order_in
+from mesh.gateways.compiler import serves
+from mesh.gateways.model import Gateway
 from mesh.gateways.reports import CHALLENGES
+from mesh.gateways.sites import SITE_PREFIX
+from mesh.model.catalog import Service
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.resources.document import Document
+from mesh.resources.gateway_api.parents import LISTENER_SET
+from mesh.resources.names import DEFAULT_NAMESPACE
 
 Responses = tuple[tuple[str, str], ...]  # the token and the response of each challenge
 
@@ -36,13 +45,34 @@ def challenges_of(documents: Iterable[Document]) -> Responses:
     return tuple(sorted({(one.token, one.response) for order in orders for one in order.challenges}))
 
 
-def confirmation(config: SidecarConfig) -> str:
-    """Return the line that confirms the challenges in a configuration that workers have accepted, or "" without any."""
-    if not config.acme_challenges:
+def served_challenges(documents: Mapping[str, Document], instance: Service) -> Responses:
+    """Return the challenges to which a gateway instance responds.
+
+    A host may order a certificate for any free name (`mesh.gateways.site_access`). Only the gateway of that site
+    responds, so the order succeeds only if the name leads there. Every other order is an operator's.
+    """
+    orders = (one for one in documents.values() if one.kind == ORDER)
+    return challenges_of(one for one in orders if _is_for(one, documents, instance))
+
+
+def _is_for(order: Document, documents: Mapping[str, Document], instance: Service) -> bool:
+    if order.namespace != DEFAULT_NAMESPACE or not order.name.startswith(SITE_PREFIX):
+        return True
+    with suppress(KeyError, ConfigError):
+        listeners = documents[Document(LISTENER_SET, order.name, order.namespace).key]
+        parent = listeners.table.table("parentRef")
+        namespace = parent.text("namespace") or order.namespace
+        return serves(instance, Gateway(listeners.origin, (), parent.text("name"), namespace))
+    return False
+
+
+def confirmation(config: SidecarConfig, withheld: Responses = ()) -> str:
+    """Return the line that confirms the challenges in an accepted configuration, and any `withheld` from it."""
+    if not (challenges := tuple(sorted({*config.acme_challenges, *withheld}))):
         return ""
     chains = (chain for listener in config.gateway for chain in listener.chains)
     has_http = any(one.protocol == "http" and one.tls is None and not one.mesh_tls for one in chains)
-    return _line(config.acme_challenges) + ("" if has_http else _NO_HTTP)
+    return _line(challenges) + ("" if has_http else _NO_HTTP)
 
 
 def confirmations(
