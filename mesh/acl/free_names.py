@@ -6,7 +6,7 @@ that asks. The exception is what the claiming host controls anyway, such as the 
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from mesh.acl.owners import FORMER, covers, name_of, owned, owner_row, owner_rows
@@ -25,9 +25,9 @@ _DNS_NAME: Final = re.compile(r"(?<![\w-])([\w-]+)\.(?:[\w-]+\.svc|service|virtu
 _TEXT_LENGTH_MAX: Final = 1024  # a longer string is a certificate or a page
 
 
-def owner_reason(store: Store, name: str) -> str:
-    """Return why a name is taken if it has, or has had, an owner, or if a grant reserves it. Otherwise return ""."""
-    rows = sorted(owner_rows(store.acl), key=lambda row: row.node)
+def owner_reason(store: Store, name: str, ignored: Collection[str] = ()) -> str:
+    """Return why a name is taken by an owner, a former owner or a grant, except those of the `ignored` nodes, or ""."""
+    rows = sorted((row for row in owner_rows(store.acl) if row.node not in ignored), key=lambda row: row.node)
     if owners := [row.node for row in rows if row.node != FORMER and name in owned(row)]:
         return f"it belongs to {', '.join(owners[:_OWNERS_SHOWN])}{', ...' if len(owners) > _OWNERS_SHOWN else ''}"
     if name in owner_row(store.acl, FORMER).claimed:

@@ -41,6 +41,11 @@ def is_service(name: str) -> bool:
     return "/" not in name
 
 
+def has_site(names: Iterable[str]) -> bool:
+    """Return whether a claim publishes a host name, whose key the owners of all its names can then obtain."""
+    return any(name.startswith(SITE) for name in names)
+
+
 def is_ownable(name: str) -> bool:
     """Return whether a case-folded name can belong to a host. A sidecar's name goes with that of its service."""
     if is_service(name):

@@ -123,7 +123,7 @@ def expose(
                 if chain and key
                 else contents.certificate(one, issuer or LETS_ENCRYPT_NAME)
             )
-        owners.claim(changes, api, [gateway, *(f"https://{one}" for one in hosts)])
+        owners.claim(changes, api, _claimed(gateway, hosts))
         for service in ports:
             _allow(changes, api, gateway, service)
         _start_gateway(changes, api, gateway, port_map)
@@ -151,10 +151,16 @@ def _default_gateway(api: Api, stored: Stored, hosts: Sequence[str]) -> str:
     """Return the gateway that has one of the host names, or else one that this host may run."""
     if serving := next((gateway for host in hosts for gateway, _ in _backends(stored, host)), ""):
         return serving
-    if ("Gateway", _GATEWAY) not in stored or owners.may_claim(api, _GATEWAY):
+    is_unused = ("Gateway", _GATEWAY) not in stored and _GATEWAY not in owners.owners_by_name(api)
+    runs_here = _GATEWAY in api.attempt("GET", "/v1/agent/services").json()
+    if is_unused or runs_here or owners.may_claim(api, _claimed(_GATEWAY, hosts)):
         return _GATEWAY
     node = api.attempt("GET", "/v1/agent/self").json()["Config"]["NodeName"]
     return re.sub(r"[^a-z0-9]+", "-", f"{_GATEWAY}-{node.lower()}")[:63].rstrip("-")
+
+
+def _claimed(gateway: str, hosts: Sequence[str]) -> list[str]:
+    return [gateway, *(f"https://{one}" for one in hosts)]
 
 
 def _port(api: Api, name: str) -> int:

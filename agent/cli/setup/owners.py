@@ -35,8 +35,8 @@ def claim(changes: Changes, api: Api, names: Sequence[str]) -> list[str]:
     return new
 
 
-def may_claim(api: Api, name: str) -> bool:
-    return api.attempt("PUT", _CLAIM, {"dry-run": ""}, body={"Names": [name]}, accept=(403,)).is_success
+def may_claim(api: Api, names: Sequence[str]) -> bool:
+    return api.attempt("PUT", _CLAIM, {"dry-run": ""}, body={"Names": [*names]}, accept=(403,)).is_success
 
 
 def owners_by_name(api: Api) -> dict[str, list[str]]:

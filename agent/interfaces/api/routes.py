@@ -197,7 +197,9 @@ class Api:
             *ForwardingApi(backend, datacenter, runtime).routes(),
             *ProxyOwnerApi(host).routes(),
             *ProxyStatusApi(host).routes(),
-            *AgentWorkloadsApi(host.workloads, NameOwnersApi(backend, cluster.acl.rights).ensure_owned).routes(),
+            *AgentWorkloadsApi(
+                host.workloads, NameOwnersApi(backend, cluster.acl.rights, config.node_name).ensure_owned
+            ).routes(),
             *AgentWorkersApi(host.workers).routes(),
             *AgentTokensApi(cluster.tokens, lambda: cluster.acl.mode).routes(),
             *EventsApi(events, backend, datacenter).routes(),
@@ -376,7 +378,7 @@ class Api:
             *LoginApi(backend, datacenter, runtime, mode=mode, login=backend.ask, logout=backend.ask).routes(),
             *OidcApi(backend, datacenter, runtime, mode=mode, ask=backend.ask).routes(),
             *ServiceTokenApi(self._config.node_name, lambda token, call: backend.on_behalf(token).ask(call)).routes(),
-            *NameOwnersApi(backend, self._cluster.acl.rights).routes(),
+            *NameOwnersApi(backend, self._cluster.acl.rights, self._config.node_name).routes(),
             *AclModeApi(backend, datacenter).routes(),
         )
 

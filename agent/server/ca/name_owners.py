@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import trio
@@ -10,7 +11,7 @@ from agent.common.rpc.calls import AdoptNamesCall, ClaimNamesCall, GrantNamesCal
 from mesh.acl import owners
 from mesh.acl.free_names import owner_reason, service_reason
 from mesh.acl.gateway_tokens import gateway_tokens
-from mesh.acl.host_tokens import confined_tokens, tokens_of_host
+from mesh.acl.host_tokens import confined_tokens, host_tokens, tokens_of_host
 from mesh.acl.owners import FORMER, NAMES_MAX, SITE, checked_names, covers, name_of, owned, owner_row, with_names
 from mesh.errors import LimitExceeded, MeshError, PermissionDenied, Refused
 from mesh.gateways.site_access import host_name_reason, running_names
@@ -53,7 +54,8 @@ class NameOwners:
     async def claim(self, call: ClaimNamesCall) -> tuple[str, ...]:
         """Give all names to the host whose token the call has, and return the new ones. Raises PermissionDenied.
 
-        A server controls all rules, so it needs a grant only for the names of other hosts.
+        A server controls all rules, so it needs a grant only for the names of other hosts. Servers store every key,
+        so they publish host names together without a grant.
         """
         names = checked_names(call.names, patterns=False)
         await self._verify()
@@ -62,7 +64,8 @@ class NameOwners:
         if owned(row).issuperset(names):
             return ()
         asked = [name for name in _ungranted(row, names) if owners.is_service(name) and not host.is_server]
-        remote, reason_of = await self._remote_reasons(asked), self._server_reason if host.is_server else self._reason
+        remote = await self._remote_reasons(asked)
+        reason_of = partial(self._server_reason, shares=owners.has_site(names)) if host.is_server else self._reason
         async with self._turn():
             row = owner_row(self._store.acl, self._host_of(call).node)
             new = tuple(name for name in names if name not in owned(row))
@@ -89,10 +92,11 @@ class NameOwners:
             raise PermissionDenied("Permission denied: only a host's own token can claim a name")
         return token.host
 
-    def _server_reason(self, name: str, node: str) -> str:
+    def _server_reason(self, name: str, node: str, *, shares: bool) -> str:
+        trusted = {node, *(fold(one.node) for _, one in host_tokens(self._store.acl) if shares and one.is_server)}
         instances = self._store.catalog.services.items()
-        others = (f"it is registered on {at}" for (at, _), one in instances if at != node and name_of(one) == name)
-        return owner_reason(self._store, name) or next(others, "")
+        others = (at for (at, _), one in instances if at not in trusted and name_of(one) == name)
+        return owner_reason(self._store, name, trusted) or next((f"it is registered on {at}" for at in others), "")
 
     def _reason(self, name: str, node: str) -> str:
         if reason := owner_reason(self._store, name):

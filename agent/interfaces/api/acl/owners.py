@@ -13,11 +13,12 @@ from agent.common.rpc.calls import AdoptNamesCall, ClaimNamesCall, GrantNamesCal
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import FLAG
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.acl.owners import FORMER, SITE, checked_names, has_site_permission, is_service, owned
-from mesh.errors import InvalidRequest, Unreachable
+from mesh.acl.owners import FORMER, SITE, checked_names, grant_command, has_site, has_site_permission, is_service, owned
+from mesh.errors import InvalidRequest, PermissionDenied, Unreachable
 from mesh.model.acl import AclOwner
 from mesh.model.host_workloads import WorkloadKind
 from mesh.model.query import ListAcl, ReadOptions
+from mesh.names import fold
 
 _SPREAD_S: Final = 30.0  # until this agent has the new permissions
 _POLL_S: Final = 0.02
@@ -40,10 +41,11 @@ class ClaimedNames(TypedDict):
 class NameOwnersApi(Endpoints):
     """The endpoints that list, claim, grant and revoke names."""
 
-    def __init__(self, backend: Datacenter, rights: Callable[[str], Awaitable[AclAuthorizer]]) -> None:
-        """Create the endpoints. `rights` returns a token's permissions as this agent knows them."""
+    def __init__(self, backend: Datacenter, rights: Callable[[str], Awaitable[AclAuthorizer]], node: str) -> None:
+        """Create the endpoints. `rights` returns a token's permissions as the agent of `node` knows them."""
         self._backend = backend
         self._rights = rights
+        self._node = node
 
     @route(
         "GET /v1/acl/owners",
@@ -96,13 +98,27 @@ class NameOwnersApi(Endpoints):
         if not rights.actual.host or rights.actual.allows("mesh", "write"):
             for name in filter(is_service, names):
                 rights.require("service", "write", name)
-            return ()
+            return await self._claim_site(request, names, dry_run=dry_run) if has_site(names) else ()
         new = await self._backend.on_behalf(request.token).ask(ClaimNamesCall(names=names, dry_run=dry_run))
         with trio.move_on_after(_SPREAD_S):
             while not (dry_run or _owns(await self._rights(request.token), names)):  # noqa: ASYNC110
                 await trio.sleep(_POLL_S)
             return new
         raise Unreachable("the names are claimed, but this agent has not received the permissions yet; try again")
+
+    async def _claim_site(self, request: ApiRequest, names: tuple[str, ...], *, dry_run: bool) -> tuple[str, ...]:
+        """Keep an operator from publishing through another host's gateway or host name, which would reveal the key."""
+        if request.rights.actual.host:
+            return await self._backend.on_behalf(request.token).ask(ClaimNamesCall(names=names, dry_run=dry_run))
+        rows = (await self._backend.read(ListAcl("owner"), ReadOptions())).value
+        by_node = {row.node: owned(row) for row in rows if isinstance(row, AclOwner) and row.node != FORMER}
+        foreign = set[str]().union(*by_node.values()) - by_node.get(fold(self._node), set())
+        if taken := [name for name in names if name in foreign]:
+            raise PermissionDenied(
+                f"Permission denied: another host owns {', '.join(taken)}, and would get the key. "
+                f"To allow that, run on a server: {grant_command(taken, self._node)}"
+            )
+        return ()
 
     @route(
         "PUT /v1/acl/owners/grant",
