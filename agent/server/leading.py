@@ -74,6 +74,7 @@ def make_duties(
             datacenter=config.datacenter,
             own_name=config.node_name,
             reconnect=server.gossip.reconnect,
+            responding=server.gossip.responding,
             reconnect_timeout_s=config.gossip_lan.reconnect_timeout_s,
         ),
         voters=server.voters,

@@ -10,7 +10,7 @@ from mesh.acl import entries
 from mesh.acl.addresses import moves_pod, require_own_addresses
 from mesh.acl.agents import AgentAuthorizer, is_agent_of, may_be_server
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.acl.host_addresses import added_claim, require_host_entry, require_host_instance
+from mesh.acl.host_addresses import added_claim, require_host_entry, require_host_instance, require_host_node
 from mesh.acl.transaction_reads import unseen_rows
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Service
@@ -143,6 +143,7 @@ def _require_node_written(store: Store, authorizer: AclAuthorizer, node: Node) -
     old name.
     """
     authorizer.require("node", "write", node.node)
+    require_host_node(store, authorizer, node)
     former = store.catalog.node_with_id(node.node_id) if node.node_id else None
     if former is not None and former != fold(node.node):
         authorizer.require("node", "write", store.catalog.nodes[former].node)

@@ -2,15 +2,24 @@
 
 Transparent callers send the connections to a claimed address to the claiming service. `service:write` allows any claim,
 so a host could otherwise take the calls for another host, or for an address outside the mesh.
+
+With an operator's `DialedDirectly`, the address of a host's node is a claim too. Only the leader then sets it, from
+gossip. A host can still advertise an address outside the catalog, but its callers dial that same address.
 """
 
+from collections.abc import Iterable
+
+from mesh.acl.agents import is_agent_of, may_be_server
 from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.host_tokens import is_pod
+from mesh.acl.owners import owned, owner_row
 from mesh.errors import PermissionDenied
 from mesh.model.acl import AclToken
-from mesh.model.catalog import DECLARED_TAGS, Service
+from mesh.model.catalog import DECLARED_TAGS, Node, Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.linked_services import destination_of
 from mesh.model.networks import canonical_address
+from mesh.model.node_ports import NODE_PORT_KEY
 from mesh.model.workload_ports import workload_ports
 from mesh.names import fold
 from mesh.state.store import Store
@@ -23,6 +32,28 @@ def require_host_instance(store: Store, rights: AclAuthorizer, node: str, new: S
         _require_operator(
             rights, host, added_claim(store, node, new, old) if host == fold(node) else f"the node {node}"
         )
+
+
+def require_host_node(store: Store, rights: AclAuthorizer, node: Node) -> None:
+    """Raise PermissionDenied if a host or its agent sets the address of a node that callers dial directly."""
+    is_host = (is_agent_of(rights, node.node) and not may_be_server(rights)) or _host_of(store, rights)
+    if is_host and _moves_dialed_host(store, node) and not rights.allows("mesh", "write"):
+        raise PermissionDenied(
+            f"Permission denied: callers dial {node.node} directly, so only the leader sets its address, from gossip. "
+            f"If {node.address[:64]} is its advertise_addr and this error stays, see the leader's log"
+        )
+
+
+def contests_address(store: Store, node: Node) -> bool:
+    """Return whether a host that callers dial directly would get the address of another node or of an instance."""
+    return _moves_dialed_host(store, node) and canonical_address(node.address) in store.catalog.holders_by_address()
+
+
+def _moves_dialed_host(store: Store, node: Node) -> bool:
+    old = store.catalog.nodes.get(fold(node.node))
+    if not store.agent_tls.host_tokens or is_pod(node.node) or (old is not None and old.address == node.address):
+        return False
+    return _is_direct_by_default(store, owned(owner_row(store.acl, node.node)))
 
 
 def require_host_entry(store: Store, rights: AclAuthorizer, entry: ConfigEntry | None) -> None:
@@ -52,12 +83,18 @@ def _claims(store: Store, node: str, instance: Service) -> set[str]:
         claims.add(f"DialedDirectly {at}")
     claims.update(f"the workload port {name.lstrip('_')} {at}" for name in ports.names)
     row = store.catalog.nodes.get(fold(node))
-    if address and (row is None or address != canonical_address(row.address)):
-        general = ProxyDefaults.of(store.config.get("proxy-defaults", "global"))
-        own = store.config.get("service-defaults", proxy.destination_service_name)
-        if general.transparent_proxy.dialed_directly or _dials_directly(own):
-            claims.add(f"the address {address}, which callers dial directly")
+    is_other = address and (row is None or address != canonical_address(row.address))
+    if is_other and _is_direct_by_default(store, (proxy.destination_service_name,)):
+        claims.add(f"the address {address}, which callers dial directly")
+    if NODE_PORT_KEY in instance.meta:  # it leads the calls for one address to another
+        claims.add(f"the metadata {NODE_PORT_KEY} {at}")
     return claims
+
+
+def _is_direct_by_default(store: Store, services: Iterable[str]) -> bool:
+    general = ProxyDefaults.of(store.config.get("proxy-defaults", "global"))
+    own = (store.config.get("service-defaults", name) for name in services)
+    return general.transparent_proxy.dialed_directly or any(map(_dials_directly, own))
 
 
 def _dials_directly(entry: ConfigEntry | None) -> bool:

@@ -246,11 +246,8 @@ class GossipDriver:
         self._node.announce_join(trio.current_time())
         self._flush()
 
-    async def reconnect(self, members: Sequence[Member]) -> set[str]:
-        """Ping failed members over TCP, and exchange state with those that respond. Return the names now alive.
-
-        A member that responds was declared failed by mistake, for example while this host was cut off.
-        """
+    async def responding(self, members: Sequence[Member]) -> list[Member]:
+        """Return the members that respond to a ping over TCP, under their names and at their addresses."""
         responding: list[Member] = []
         limiter = trio.CapacityLimiter(RECONNECT_PINGS_MAX)
 
@@ -266,6 +263,14 @@ class GossipDriver:
                 for member in members:
                     if not is_linked(member):
                         nursery.start_soon(ping, member)
+        return responding
+
+    async def reconnect(self, members: Sequence[Member]) -> set[str]:
+        """Ping failed members over TCP, and exchange state with those that respond. Return the names now alive.
+
+        A member that responds was declared failed by mistake, for example while this host was cut off.
+        """
+        responding = await self.responding(members)
         with trio.move_on_after(RECONNECT_TIMEOUT_S):
             # The first exchange makes a member refute its failure, and the second returns the refutation.
             for member in responding * 2:

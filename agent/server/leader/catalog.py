@@ -17,6 +17,7 @@ from agent.server.ca.node_names import is_revoked
 from agent.system.gate import Gate
 from agent.system.turn import Turn
 from mesh.acl.gateway_tokens import gateway_tokens
+from mesh.acl.host_addresses import contests_address
 from mesh.acl.host_tokens import host_tokens, tokens_of_host
 from mesh.anti_entropy import same_service
 from mesh.errors import MeshError, NotLeader, OutcomeUnknown
@@ -112,7 +113,9 @@ class CatalogReconciler:
         own_name: str,
         reconnect: Callable[[Sequence[Member]], Awaitable[set[str]]] | None = None,
         reconnect_timeout_s: float = LAN.reconnect_timeout_s,
+        responding: Callable[[Sequence[Member]], Awaitable[list[Member]]] | None = None,
     ) -> None:
+        self._responding = responding
         self._reconnect_timeout_s = reconnect_timeout_s
         self._reconnect = reconnect
         self._store = store
@@ -266,6 +269,12 @@ class CatalogReconciler:
         if existing is not None and existing.node == node and has_service and self._has_check(check):
             return
         if self._is_taken(node, names_by_id):
+            return
+        if contests_address(self._store, node) and self._responding and not await self._responding((member,)):
+            text = (
+                "%s does not get the address %s, which is in use: correct its advertise_addr, or open its gossip port"
+            )
+            _LOG.error(text, node.node, node.address)
             return
         # The agent owns the rest of its node's row (meta, tagged addresses) and may register it while this write is in
         # flight. skip_node_update creates a missing row but does not overwrite an existing one.

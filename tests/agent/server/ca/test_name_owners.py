@@ -32,6 +32,7 @@ from agent.common.rpc.calls import (
 )
 from agent.interfaces.api.acl.owners import NameOwnersApi
 from agent.server.ca.name_owners import NameOwners
+from agent.server.leader.catalog import CatalogReconciler
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.host_tokens import SHARED_POLICY
@@ -54,6 +55,7 @@ from mesh.model.command import (
 )
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
+from mesh.model.node_ports import NODE_PORT_KEY
 from mesh.model.remotes import Origin, RemoteCluster
 from mesh.model.workload_ports import WORKLOAD_PORTS
 from mesh.resources.document import document_of, entry_of
@@ -229,6 +231,7 @@ async def test_a_host_claims_no_address_from_transparent_callers():
         commands = [
             virtual,
             sidecar(good),
+            sidecar(meta={"external-source": "kubernetes", NODE_PORT_KEY: "192.0.2.7:61000"}),
             sidecar(proxy=replace(plain, transparent_proxy=TransparentProxy(dialed_directly=True))),
             sidecar(proxy=replace(plain, config={WORKLOAD_PORTS: {"all": True}})),
             ConfigEntrySet(ConfigEntry("service-defaults", "own", direct)),
@@ -247,6 +250,34 @@ async def test_a_host_claims_no_address_from_transparent_callers():
             with pytest.raises(PermissionDenied):
                 await backend.apply(sidecar(address="192.0.2.2"))
         assert isinstance(await own.apply(sidecar(address="127.0.0.1")), Applied)
+
+
+async def test_a_host_that_callers_dial_directly_gets_a_used_address_only_if_it_responds_there():
+    async with two_hosts() as (cluster, server, good, evil):
+        direct = ConfigEntry("proxy-defaults", "global", {"TransparentProxy": {"DialedDirectly": True}})
+        await server.write(ConfigEntrySet(direct), Register(Node("vm", "127.0.0.9")))
+        nodes, gossip = good.store.catalog.nodes, server.cluster.gossip
+        for backend in (evil.agent, evil.token):
+            with pytest.raises(PermissionDenied, match="only the leader sets its address"):
+                await backend.apply(Register(replace(nodes["evil"], address="127.0.0.9")))
+
+        leader = CatalogReconciler(
+            store=good.store,
+            commit=server.write,
+            members=tuple,
+            datacenter="dc1",
+            own_name="s1",
+            responding=gossip.responding,
+        )
+        member = next(one for one in gossip.members() if one.name == "evil")
+        await leader.reconcile(replace(member, address="127.0.0.9"))
+        assert nodes["evil"].address == member.address
+
+        await server.write(Register(replace(nodes["evil"], address="127.0.0.8")), Register(Node("vm", member.address)))
+        await leader.reconcile(member)
+        assert nodes["evil"].address == member.address
+        await cluster.start_client("new")
+        await until(lambda: "new" in nodes)
 
 
 async def test_tokens_from_the_shared_credential_work_only_for_the_names_of_their_hosts():
@@ -272,7 +303,7 @@ async def test_the_list_of_owners_has_only_the_names_and_nodes_that_the_caller_m
     async with two_hosts() as (_, server, _, _):
         rows = {"good": ("db", "web"), "evil": ("web",), FORMER: ("web-old",)}
         await server.write(*(AclSet(AclOwner(node=node, claimed=names)) for node, names in rows.items()))
-        api = NameOwnersApi(server.backend, server.cluster.acl.rights)
+        api = NameOwnersApi(server.backend, server.cluster.acl.rights, "s1")
 
         async def listed(*prefixes):
             rights = AclAuthorizer(Rule(kind, name, is_prefix=True, level="read") for kind, name in prefixes)
