@@ -5,6 +5,7 @@ from typing import Final
 
 # Only new connections are affected, so those that were open when a workload joined the mesh continue.
 SYN: Final = "tcp flags & (syn | ack) == syn"
+UDP_REPLIES: Final = "meta l4proto udp ct direction reply accept"
 NAT_OUTPUT: Final = "type nat hook output priority -101"  # before iptables, because the first translation wins
 
 

@@ -262,6 +262,7 @@ class Host:
             external=self.external,
             rule_index=self._rule_index,
             servers=self._servers,
+            addresses_file=self.data_dir and self.data_dir / "name-addresses",
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)

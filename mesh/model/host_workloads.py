@@ -62,9 +62,7 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     hosts: Annotated[
         dict[str, str] | None, Meta(description="The address of each name that it may call; null if not known yet")
     ] = None
-    wildcard_names: Annotated[
-        tuple[str, ...], Meta(description="The names that only `*` allows, which yield to local names")
-    ] = ()
+    wildcard_names: Annotated[tuple[str, ...], Meta(description="The names that only `*` allows")] = ()
     serving: Annotated[bool, Meta(description="True if its sidecar has all listeners")] = False
     ready: Annotated[bool, Meta(description="True if it is also healthy")] = False
     problems: Annotated[tuple[str, ...], Meta(description="The problems of its enrollment or its sidecar")] = ()
@@ -76,3 +74,4 @@ class WorkloadList(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     hash: Annotated[str, Meta(description="The value of `hash` for a blocking query")]
     workloads: Annotated[tuple[WorkloadStatus, ...], Meta(description="The workloads, sorted by ID")]
+    addresses: Annotated[dict[str, str], Meta(description="The address of each service's name on this host")] = {}

@@ -1,14 +1,14 @@
 """The names by which a container or unit calls services, and their addresses.
 
-An address derives from the service's name alone. An application can therefore resolve a name before the service exists,
-and keep the result. Servers assign virtual IPs from the other end of the range, and those keep working.
+An address derives from the service's name. An application can therefore resolve a name before the service exists, and
+keep the result. A tenant can search for a name with the same hash, so on each host the first name keeps an address.
+Servers assign virtual IPs from the other end of the range, and those keep working.
 """
 
 import hashlib
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
-from ipaddress import IPv4Network
+from itertools import count
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,16 +18,40 @@ from mesh.model.check import ServiceHealth
 from mesh.model.destinations import is_local, split_label
 from mesh.model.intention import WILDCARD, Intention
 from mesh.names import fold, is_mesh_name, short_name
-from mesh.proxyconfig.virtual import namespace_in
+from mesh.proxyconfig.virtual import NAME_NETWORK, namespace_in
 
-_NETWORK: Final = IPv4Network("248.0.0.0/6")
+NAMES_MAX: Final = 8192  # on one host; beyond it, the least recently used name loses its address
 
 
 @lru_cache(maxsize=4096)
 def name_address(name: str) -> str:
-    """Return the address of a service's name, which is the same on all hosts."""
+    """Return the address that a service's name gets, unless another name has it."""
     number = int.from_bytes(hashlib.sha256(fold(name).encode()).digest()[:8])
-    return str(_NETWORK[number % _NETWORK.num_addresses])
+    return str(NAME_NETWORK[number % NAME_NETWORK.num_addresses])
+
+
+class NameAddresses:
+    """The addresses of names on one host. `assigned` is by folded name, and `version` counts its changes."""
+
+    def __init__(self, assigned: Mapping[str, str]) -> None:
+        self.assigned = dict(assigned)
+        self.version = 0
+        self._taken = set(assigned.values())
+
+    def address_of(self, name: str) -> str:
+        """Return the address that a name has, or would get now."""
+        candidates = (name_address(f"{name}/{attempt}" if attempt else name) for attempt in count())
+        return self.assigned.get(fold(name)) or next(one for one in candidates if one not in self._taken)
+
+    def assign(self, name: str) -> str:
+        """Return the address of a name, and reserve it."""
+        address = self.address_of(name)
+        self.version += self.assigned.pop(fold(name), None) is None
+        self.assigned[fold(name)] = address
+        self._taken.add(address)
+        if len(self.assigned) > NAMES_MAX:
+            self._taken.discard(self.assigned.pop(next(iter(self.assigned))))
+        return address
 
 
 def awaited_services(rows: Iterable[VirtualIp], calls: Iterable[Intention]) -> tuple[VirtualIp, ...]:
@@ -41,16 +65,14 @@ def remote_choice(candidates: Iterable[tuple[str, Sequence[ServiceHealth]]]) -> 
     return next((label for label, instances in candidates if instances), "")
 
 
-def with_name_addresses(rows: Sequence[VirtualIp]) -> tuple[VirtualIp, ...]:
-    """Return the rows with the addresses of their names first. Names with the same address keep only a virtual IP."""
-    addresses = ["" if split_label(row.service)[1].peer else name_address(split_label(row.service)[0]) for row in rows]
-    counts = Counter(addresses)
-    return tuple(
-        replace(row, address=address, manual=(row.address, *row.manual))
-        if address not in ("", row.address) and counts[address] == 1
-        else row
-        for row, address in zip(rows, addresses, strict=True)
-    )
+def with_name_addresses(rows: Sequence[VirtualIp], addresses: NameAddresses) -> tuple[VirtualIp, ...]:
+    """Return the rows with the addresses of their names first. A peer's service has only its virtual IP."""
+    found = []
+    for row in rows:
+        name, origin = split_label(row.service)
+        others = row.manual if row.address == name_address(name) else (row.address, *row.manual)
+        found.append(row if origin.peer else replace(row, address=addresses.assign(name), manual=others))
+    return tuple(found)
 
 
 def host_names(rows: Iterable[VirtualIp], omitted: Collection[str]) -> dict[str, str]:

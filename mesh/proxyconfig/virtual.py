@@ -6,6 +6,7 @@ a connection waits for the service instead of leaving the mesh.
 
 import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from ipaddress import IPv4Network
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -42,6 +43,8 @@ from mesh.traffic.effective import Entries
 from mesh.traffic.ports import Port, application_port
 from mesh.traffic.service_ports import matched_ports
 
+NAME_NETWORK = IPv4Network("248.0.0.0/6")  # see `plain_names`
+_NAME_PREFIXES = tuple(f"{one[0].packed[0]}." for one in NAME_NETWORK.subnets(new_prefix=8))
 _HTTPS_PORT = 443
 
 
@@ -134,7 +137,8 @@ class VirtualListeners:
         The settings of a `declared` upstream apply to its virtual listener too. `former` are the current listeners by
         address; a service with invalid config entries keeps its listener. If several services claim an address, a
         virtual IP comes first, then an address that an operator assigned, then the first service whose registration
-        names it. The services in `deferred` get placeholders. No registration gets an address in `reserved`.
+        names it. The services in `deferred` get placeholders. No registration gets an address in `reserved`, that of
+        a name, or a port at another service's virtual IP.
         """
         if len(services) >= SERVICES_MAX:
             text = f"only the first {SERVICES_MAX} services get a virtual IP on this host"
@@ -182,11 +186,15 @@ class VirtualListeners:
                         rendered = rendered._replace(warnings=())  # peers also export services only for discovery
                 self._kept[service] = sources, rendered
             warnings.extend(rendered.warnings)
-            tagged = tuple(one for one in rendered.declared if one not in reserved and _claim_address(taken, one, 0))
+            claimable = (one for one in rendered.declared if one not in reserved and not one.startswith(_NAME_PREFIXES))
+            tagged = tuple(one for one in claimable if _claim_address(taken, one, 0))
             aliases = (*assigned.get(name, ()), *tagged)
             yield replace(rendered.listener, aliases=aliases, claimed=tagged) if aliases else rendered.listener
             for listener in rendered.further:
-                port = listener.bind_port
+                address, port = listener.bind_address, listener.bind_port
+                is_virtual = address in owned or (address.startswith(_NAME_PREFIXES) and listener.external is None)
+                if is_virtual and address != service.address and address not in service.manual:
+                    continue
                 if listener.claimed and listener.bind_address in assigned.get(name, ()):
                     listener = replace(listener, claimed=())
                 if owned.isdisjoint(listener.claimed) and _claim_address(taken, listener.bind_address, port):

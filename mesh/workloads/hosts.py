@@ -11,6 +11,20 @@ from mesh.names import is_mesh_name
 
 _MARK: Final = "# mesh"
 _NETWORK: Final = IPv4Network(VIRTUAL_NETWORK)
+_CONFLICTS_SHOWN: Final = 5
+
+
+def add_names(text: str, names: Mapping[str, str]) -> tuple[str, set[str]]:
+    """Return a hosts file with these names, and the names that are left out because it has its own entries for them."""
+    result = with_names(text, names, yielding=names)
+    return result, names.keys() - {line.split()[1] for line in result.splitlines() if line.endswith(f" {_MARK}")}
+
+
+def conflict_warnings(names: Collection[str], holder: str) -> tuple[str, ...]:
+    """Return the warning, if any, that `holder` keeps some names from leading to the services of those names."""
+    listed = ", ".join(sorted(names)[:_CONFLICTS_SHOWN]) + (", ..." if len(names) > _CONFLICTS_SHOWN else "")
+    text = f"its calls to {listed} go to {holder}, not to the service of that name; rename or remove one of the two"
+    return (text,) if names else ()
 
 
 def with_names(text: str, names: Mapping[str, str], yielding: Collection[str] = ()) -> str:

@@ -9,7 +9,7 @@ import msgspec
 
 from mesh.errors import ConfigError
 from mesh.names import is_service_label
-from mesh.nftables import NAT_OUTPUT, SYN, chain, guard_chain, set_rule
+from mesh.nftables import NAT_OUTPUT, SYN, UDP_REPLIES, chain, guard_chain, set_rule
 from mesh.redirection import OUTBOUND_PORT, table_script
 
 CONTAINER_TABLE: Final = "mesh-container"
@@ -18,9 +18,10 @@ SERVICE: Final = "mesh.service"
 PORT: Final = "mesh.port"
 CHECK: Final = "mesh.check"
 OPEN_PORTS: Final = "mesh.open-ports"
+FROM_IMAGE: Final = "mesh.from-image"
 META: Final = "mesh.meta."
 _ONE_OFF: Final = "com.docker.compose.oneoff"
-_KNOWN: Final = (SERVICE, PORT, CHECK, OPEN_PORTS, f"{META}KEY")
+_KNOWN: Final = (SERVICE, PORT, CHECK, OPEN_PORTS, FROM_IMAGE, f"{META}KEY")
 
 
 class Labels(msgspec.Struct, frozen=True, kw_only=True):
@@ -31,11 +32,34 @@ class Labels(msgspec.Struct, frozen=True, kw_only=True):
     check_path: str = ""
     open_ports: tuple[int, ...] = ()
     meta: dict[str, str] = {}
+    open_udp_ports: tuple[int, ...] = ()  # those that stay closed to TCP
 
 
 def is_labelled(labels: Mapping[str, str]) -> bool:
     """Return whether a container has a label for Mesh, valid or not."""
     return any(map(_is_ours, labels))
+
+
+def mesh_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in labels.items() if _is_ours(key)}
+
+
+def operator_labels(labels: Mapping[str, str], of_image: Mapping[str, str]) -> dict[str, str]:
+    """Return a container's labels, without those of its image that the operator has emptied. Raises ConfigError.
+
+    An engine merges the image's labels into the container's, so either may have set a label with the image's value.
+    Ignoring such a label could change the container's identity, so the operator must accept it by name.
+    """
+    own = {key: value for key, value in labels.items() if value or key not in of_image}
+    inherited = {key for key, value in mesh_labels(own).items() if of_image.get(key) == value}
+    accepted = () if FROM_IMAGE in inherited else map(str.strip, own.get(FROM_IMAGE, "").split(","))
+    if unconfirmed := inherited.difference(accepted):
+        keys = ",".join(sorted(unconfirmed))[:400]
+        raise ConfigError(
+            f"its image sets {keys}; give the container other or empty values, "
+            f"or accept the image's with the label {FROM_IMAGE}={keys}"
+        )
+    return own
 
 
 def parse_labels(labels: Mapping[str, str]) -> Labels:
@@ -57,7 +81,8 @@ def parse_labels(labels: Mapping[str, str]) -> Labels:
     meta = {key.removeprefix(META): value for key, value in labels.items() if key.startswith(META)}
     if labels.get(_ONE_OFF) == "True":  # `compose run` copies the labels, but its container is no replica
         ports, check_path = (), ""
-    return Labels(service=service, ports=ports, check_path=check_path, open_ports=_ports(labels, OPEN_PORTS), meta=meta)
+    both, udp = _ports(labels, OPEN_PORTS), _ports(labels, OPEN_PORTS, "/udp")
+    return Labels(service=service, ports=ports, check_path=check_path, open_ports=both, meta=meta, open_udp_ports=udp)
 
 
 def container_rules(labels: Labels) -> str:
@@ -66,15 +91,23 @@ def container_rules(labels: Labels) -> str:
     The sidecar connects to the application from inside the container, so no inbound connection is redirected.
     """
     outbound = chain("outbound", NAT_OUTPUT, f"ip daddr 240.0.0.0/4 {SYN} redirect to :{OUTBOUND_PORT}")
-    return table_script(CONTAINER_TABLE, outbound + guard_chain(set_rule("tcp dport {} accept", labels.open_ports)))
+    inbound = (
+        *set_rule("tcp dport {} accept", labels.open_ports),
+        *set_rule("udp dport {} accept", sorted({*labels.open_ports, *labels.open_udp_ports})),
+        UDP_REPLIES,
+        "meta l4proto udp reject",
+    )
+    return table_script(CONTAINER_TABLE, outbound + guard_chain(inbound))
 
 
 def _is_ours(key: str) -> bool:
     return key.lower().startswith("mesh.")
 
 
-def _ports(labels: Mapping[str, str], key: str) -> tuple[int, ...]:
+def _ports(labels: Mapping[str, str], key: str, suffix: str = "") -> tuple[int, ...]:
     parts = [part.strip() for part in labels[key].split(",")] if key in labels else []
+    if key == OPEN_PORTS:
+        parts = [part.removesuffix(suffix) for part in parts if part.endswith("/udp") == bool(suffix)]
     if not all(re.fullmatch("[0-9]{1,5}", part) and 0 < int(part) < 65536 for part in parts):
         raise ConfigError(f"the label {key} is {labels[key]!r}; use the container's ports, such as 8000 or 8000,9000")
     if OUTBOUND_PORT in (ports := tuple(dict.fromkeys(map(int, parts)))):

@@ -1,21 +1,20 @@
 """The names that an engine's DNS gives a container for its neighbours, and their place in its hosts file."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
 from mesh.names import is_mesh_name
-from mesh.proxyconfig.plain_names import name_address
+from mesh.proxyconfig.plain_names import NameAddresses
 from mesh.workloads.labels import Labels
 
-_Aliases = dict[str, tuple[str, str]]  # the service and its address, by name
+_Holders = dict[str, set[str]]  # the services of the containers that have each name; "" for one outside the mesh
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """A container, running or not, with its names in each of its networks. `labels` are its valid ones."""
 
     names: Mapping[str, frozenset[str]]
-    is_labelled: bool
     labels: Labels | None = None
 
 
@@ -24,50 +23,51 @@ class Neighbours:
 
     def __init__(self, members: Mapping[str, Member]) -> None:
         self._members = members
-        self._visible: dict[frozenset[str], tuple[set[str], _Aliases]] = {}  # a cache of `_names_in`
-        self._outside: dict[str, set[str]] = {}  # the names of unlabelled containers, by network
+        self._visible: dict[frozenset[str], tuple[_Holders, dict[str, str]]] = {}  # a cache of `_names_in`
+        self._holders: dict[str, list[tuple[str, str]]] = {}  # all names and their services, by network
         self._open: set[str] = set()  # the services with a port for plaintext
         shared: dict[tuple[str, str], frozenset[str]] = {}
         for one in members.values():
+            service = one.labels.service if one.labels else ""
             for network, names in one.names.items():
-                if not one.is_labelled:
-                    self._outside.setdefault(network, set()).update(names)
-                elif one.labels is not None and one.labels.ports:
-                    key, own = (network, one.labels.service), {one.labels.service}
-                    known = shared.get(key, names)  # the name of one replica must not lead to another
-                    shared[key] = (known & names) | ((known | names) & own)
-                    self._open.update([one.labels.service] if one.labels.open_ports else [])
-        self._aliases: dict[str, list[tuple[str, str]]] = {}  # names and their services, by network
+                self._holders.setdefault(network, []).extend((name, service) for name in names)
+                if one.labels is not None and one.labels.ports:
+                    known = shared.get((network, service), names)  # the name of one replica must not lead to another
+                    shared[network, service] = (known & names) | ((known | names) & {service})
+                    self._open.update([service] if one.labels.open_ports or one.labels.open_udp_ports else [])
+        self._aliases: dict[str, list[tuple[str, str]]] = {}  # the names that stand for a service, by network
         for (network, service), names in shared.items():
             self._aliases.setdefault(network, []).extend((name, service) for name in names if is_mesh_name(name))
 
     def host_names(
-        self, container_id: str, service: str, allowed: Mapping[str, str], wildcards: Collection[str]
-    ) -> tuple[dict[str, str], tuple[str, ...]]:
-        """Return the addresses for a container's hosts file, and the names that yield to the file's own entries.
+        self, container_id: str, service: str, allowed: Mapping[str, str], addresses: NameAddresses
+    ) -> dict[str, str]:
+        """Return the addresses for a container's hosts file.
 
-        `allowed` has the names that its service may call, of which only `*` allows the `wildcards`. A labelled
-        neighbour's names lead into the mesh even before an intention does, because programs such as nginx resolve
-        them only once.
+        `allowed` has the names that its service may call. Their owners decide that, so a neighbour keeps its name.
+        A labelled neighbour's names lead into the mesh even before an intention does, because programs such as nginx
+        resolve them only once. A container that the engine has not listed yet may be in any network.
         """
-        networks = frozenset(self._members[container_id].names if container_id in self._members else ())
+        member = self._members.get(container_id)
+        networks = frozenset(self._holders if member is None else member.names)
         if networks not in self._visible:
             self._visible[networks] = self._names_in(networks)
-        outside, aliases = self._visible[networks]
+        holders, aliases = self._visible[networks]
         local = {
-            name: allowed.get(callee, address)
-            for name, (callee, address) in aliases.items()
-            if callee != service and (callee in allowed or callee not in self._open)
+            name: allowed.get(callee) or addresses.address_of(callee)
+            for name, callee in aliases.items()
+            if member is not None and callee != service and (callee in allowed or callee not in self._open)
         }
-        exact = {name: address for name, address in allowed.items() if name not in wildcards}
-        weak = {name: at for name, at in {**allowed, **local}.items() if name not in exact and name not in outside}
-        return weak | exact, tuple(sorted(weak))
+        free = {name: address for name, address in allowed.items() if name in holders.get(name, (name,))}
+        return {name: address for name, address in (local | free).items() if "" not in holders.get(name, ())}
 
-    def _names_in(self, networks: frozenset[str]) -> tuple[set[str], _Aliases]:
-        """Return the names of unlabelled containers, and those that belong to only one service."""
+    def _names_in(self, networks: frozenset[str]) -> tuple[_Holders, dict[str, str]]:
+        """Return the holders of all names, and the service of each name that stands for only one."""
+        holders: _Holders = {}
         services: dict[str, str] = {}  # by name; "" if it is ambiguous
         for network in networks:
+            for name, holder in self._holders.get(network, ()):
+                holders.setdefault(name, set()).add(holder)
             for name, callee in self._aliases.get(network, ()):
                 services[name] = callee if services.get(name, callee) == callee else ""
-        outside = {name for network in networks for name in self._outside.get(network, ())}
-        return outside, {name: (callee, name_address(callee)) for name, callee in services.items() if callee}
+        return holders, {name: callee for name, callee in services.items() if callee}

@@ -1,11 +1,11 @@
 """The nftables rules of a host with units in the mesh. The kernel matches the cgroup that created a socket."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
 
-from mesh.nftables import SYN, chain
+from mesh.nftables import SYN, UDP_REPLIES, chain
 from mesh.redirection import require_between, table_script
 
 TABLE: Final = "mesh-units"
@@ -25,12 +25,17 @@ class Cgroup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UnitPorts(msgspec.Struct, frozen=True, kw_only=True):
-    """The ports of one unit, which has no cgroup while it is stopped. 0 means none."""
+    """The ports of one unit, which has no cgroup while it is stopped. 0 means none.
+
+    `activators` are the cgroups in which systemd listens for a unit with socket activation.
+    """
 
     cgroup: Cgroup | None = None
     application: int = 0
     outbound: int = 0
     upstreams: tuple[int, ...] = ()
+    is_open: bool = False  # anyone may connect to the application
+    activators: tuple[Cgroup, ...] = ()
 
 
 def unit_rules(units: Sequence[UnitPorts], sidecar_user: int, *, is_owned: bool = False) -> str:
@@ -38,26 +43,29 @@ def unit_rules(units: Sequence[UnitPorts], sidecar_user: int, *, is_owned: bool 
 
     An owned table survives `nft flush ruleset`, but not the process that wrote it. The other kind does the reverse.
     """
-    redirects, allowed, closed = [], [], set[int]()
+    redirects, allowed, udp, closed = [], [], [], set[int]()
     for unit in units:
         ports = {unit.application, unit.outbound, *unit.upstreams} - {0}
         require_between("port", ports, 1, 65535)
+        ports -= {unit.application} if unit.is_open else set()
         closed |= ports
         if unit.cgroup is None:
             continue
-        inside = f'socket cgroupv2 level {unit.cgroup.level} "{unit.cgroup.path}"'
-        comment = f'comment "cgroup {unit.cgroup.inode}"'  # the script must change with the cgroup
         if unit.outbound:
-            redirects.append(f"{_VIRTUAL} {inside} redirect to :{unit.outbound} {comment}")
+            redirects.append(f"{_VIRTUAL} {_inside(unit.cgroup, f'redirect to :{unit.outbound}')}")
         if ports:
-            allowed.append(f"tcp dport {_set(ports)} {inside} accept {comment}")
-    if applications := {unit.application for unit in units} - {0}:
+            allowed.append(f"tcp dport {_set(ports)} {_inside(unit.cgroup)}")
+        if unit.application in ports:
+            udp.append(f"udp dport {unit.application} {_inside(unit.cgroup)}")
+    remote: list[str] = []
+    if applications := {unit.application for unit in units if not unit.is_open} - {0}:
         allowed.append(f"tcp dport {_set(applications)} meta skuid {sidecar_user} accept")
-    local = ["tcp flags & (syn | ack) != syn accept", f"{_VIRTUAL} {_REJECT}"]
+        udp += (UDP_REPLIES, f"oif lo udp dport {_set(applications)} reject")
+        remote += (UDP_REPLIES, f"iif != lo udp dport {_set(applications)} reject")
+    local = ["tcp flags & (syn | ack) != syn accept", f"{_VIRTUAL} {_REJECT}", *udp]
     if listeners := {port for unit in units for port in (unit.outbound, *unit.upstreams)} - {0}:
         # While the workers are down, any user could listen at their ports, and get a unit's calls in plaintext.
         local.insert(0, f"{_SYN_ACK} tcp sport {_set(listeners)} meta skuid != {sidecar_user} drop")
-    remote = []
     if closed:
         local += (*allowed, f"tcp dport {_set(closed)} fib daddr type local {_REJECT}")
         remote.append(f"iif != lo tcp dport {_set(closed)} {SYN} {_REJECT}")
@@ -65,10 +73,30 @@ def unit_rules(units: Sequence[UnitPorts], sidecar_user: int, *, is_owned: bool 
         chain("outbound", "type nat hook output priority -103", *redirects)  # before `mesh redirect-traffic`
         + chain("local_guard", "type filter hook output priority -1", *local)
         + chain("remote_guard", "type filter hook input priority -1", *remote)
+        + chain("listener_guard", "type filter hook input priority -1", *_listener_rules(units))
     )
     if is_owned:
         return f"table inet {OWNED_TABLE} {{\nflags owner;\n{body}}}\n"
     return table_script(TABLE, body)
+
+
+def _listener_rules(units: Sequence[UnitPorts]) -> Iterator[str]:
+    """Yield the rules that keep a sidecar's calls from a program that has taken a unit's port.
+
+    They check every packet, because a SYN that replaces a connection in TIME_WAIT is not matched with its listener.
+    The last rule skips such sockets, and those of unfinished handshakes: they have no cgroup and no `wildcard`.
+    """
+    if ports := {unit.application for unit in units} - {0}:
+        yield f"tcp dport != {_set(ports)} return"
+        for unit in (one for one in units if one.application):
+            for cgroup in filter(None, (unit.cgroup, *unit.activators)):
+                yield f"tcp dport {unit.application} {_inside(cgroup)}"
+        yield f"ip daddr 127.0.0.1 meta l4proto tcp socket wildcard <= 1 {_REJECT}"
+
+
+def _inside(cgroup: Cgroup, action: str = "accept") -> str:
+    """Return the end of a rule for the sockets of a cgroup. The comment makes the script change with the cgroup."""
+    return f'socket cgroupv2 level {cgroup.level} "{cgroup.path}" {action} comment "cgroup {cgroup.inode}"'
 
 
 def _set(ports: set[int]) -> str:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.packages.machines import ROOT
-from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write, write_unit
+from tests.packages.workload_hosts import IMAGE, INSTALL, UDP, workload_hosts, write, write_unit
 
 STARTS = int(os.environ.get("CONTAINER_STARTS", "5"))
 CYCLES = int(os.environ.get("CONTAINER_CYCLES", "8"))
@@ -265,6 +265,42 @@ def test_a_container_that_cannot_be_enrolled_does_not_start(hosts, flags, messag
     assert status
     assert message in output
     assert "has started" not in output
+
+
+@pytest.mark.parametrize("run", ["docker run", PODMAN], ids=["docker", "podman"])
+def test_the_labels_of_an_image_count_only_if_the_operator_accepts_them(hosts, run):
+    app, _ = hosts
+    app.require(f"{run.split()[0]} import --change 'LABEL mesh.open-ports=8000' image.tar vendor")
+    status, output = app.run(f"{run} --rm {AS_WEB} vendor true")
+    assert (bool(status), "its image sets mesh.open-ports" in output) == (True, True), output
+    for label in ("mesh.open-ports=", "mesh.from-image=mesh.open-ports"):
+        app.require(f"{run} --rm {AS_WEB} --label {label} vendor true")
+
+
+def test_a_neighbour_and_a_hosts_entry_keep_their_names_and_are_reported(hosts):
+    app, _ = hosts
+    app.require("docker network create side && docker run -d --rm --name db --network side busybox sleep 1d")
+    app.require(f"docker run -d --rm --name caller --network side --add-host api:127.0.0.7 {AS_WEB} busybox sleep 1d")
+    assert "# mesh" not in app.require("docker exec caller cat /etc/hosts")
+    for text in ("its calls to db go to a container", "its calls to api go to an entry"):
+        app.eventually("mesh check || true", text)
+    app.require("docker kill db")
+    app.eventually("docker exec caller cat /etc/hosts", "db # mesh")
+    app.require("docker kill caller")
+
+
+def test_udp_reaches_only_open_ports_and_gets_its_replies(hosts):
+    app, _ = hosts
+    write(app, "/srv/udp.py", UDP)
+    app.require(f"docker run -d --rm --name udp {AS_WEB} -l mesh.open-ports=7001/udp busybox sleep 1d")
+    inside, udp = "nsenter --net --target $(docker inspect -f '{{.State.Pid}}' udp)", "python3 /srv/udp.py"
+    app.require(f"systemd-run -u echo-in {inside} {udp} serve 7001 7002; systemd-run -u echo-out {udp} serve 7003")
+    app.eventually(f"{udp} {address_of(app, 'udp')} 7001")
+    assert app.run(f"{udp} {address_of(app, 'udp')} 7002")[0]
+    app.require("ufw allow 7003/udp")
+    app.eventually(f"{inside} {udp} $(docker inspect -f '{{{{.NetworkSettings.Gateway}}}}' udp) 7003")
+    app.eventually("mesh check || true", "only replies at 7002/udp")
+    app.require("systemctl stop echo-in echo-out && docker kill udp")
 
 
 def test_a_label_cannot_claim_the_name_of_another_host(hosts):

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.packages.workload_hosts import INSTALL, workload_hosts, write, write_unit
+from tests.packages.workload_hosts import INSTALL, UDP, workload_hosts, write, write_unit
 
 # It exits at the signal, without finishing its requests, and listens on all addresses.
 API = """
@@ -228,6 +228,53 @@ def test_a_stop_while_the_agent_is_down_fails_only_the_call_in_flight(front, bac
         back.require("systemctl start api@8001")
         wait_for_calls(front)
     assert counted.total() - counted["8001"] - counted["8002"] <= 1  # none, unless the agent is slow to start
+
+
+@pytest.mark.parametrize("flags", ["", "-open-port"])
+def test_a_program_that_takes_a_units_port_gets_no_connection_and_is_reported(back, flags):
+    write_unit(back, "slow", "User=www-data\nExecStart=sleep 1d")
+    back.require(f"mesh service add slow -unit slow -port 8005 {flags} && systemctl start slow")
+    back.require("systemd-run -u taker -p User=www-data python3 /srv/api.py 8005")
+    back.eventually("mesh check || true", "the listener on port 8005 is not in the unit's cgroup")
+    assert back.run(f"runuser -u mesh -- {CURL} 127.0.0.1:8005")[0] == 7
+    back.require("systemctl stop slow taker && mesh service remove slow")
+
+
+def test_a_connection_to_a_unit_can_replace_one_in_time_wait(back):
+    script = """
+import socket
+for _ in range(5):
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1), sock.bind(("", 30001))
+        sock.connect(("127.0.0.1", 8001)), sock.send(b"GET / HTTP/1.0\\r\\n\\r\\n")
+        assert sock.makefile().read().endswith("8001")"""
+    write(back, "/srv/reuse.py", script)
+    back.require("runuser -u mesh -- python3 /srv/reuse.py")
+
+
+def test_a_unit_with_socket_activation_gets_its_calls(back):
+    write(back, "/etc/systemd/system/lazy.socket", "[Socket]\nListenStream=8006")
+    write_unit(back, "lazy", "ExecStart=/lib/systemd/systemd-socket-proxyd 127.0.0.1:8007")
+    back.require("systemd-run -u behind python3 /srv/api.py 8007; systemctl start lazy.socket")
+    back.require("mesh service add lazy -unit lazy -port 8006 -callers api")
+    for command in ("true", "systemctl restart lazy", "systemctl stop lazy lazy.socket; systemctl start lazy.socket"):
+        back.require(command)
+        back.eventually(f"mesh service run api {CURL} http://lazy", "8007")
+    back.require("mesh service remove lazy && systemctl stop lazy lazy.socket behind")
+
+
+def test_a_closed_port_is_closed_to_udp_and_reported(front, back):
+    senders = {front: back.address, back: "127.0.0.1"}
+    for host in senders:
+        write(host, "/srv/udp.py", UDP)
+    write_unit(back, "echo", "ExecStart=python3 /srv/udp.py serve 8008")
+    back.require("ufw allow 8008 && mesh service add echo -unit echo -port 8008 -open-port && systemctl start echo")
+    for host, address in senders.items():
+        host.eventually(f"python3 /srv/udp.py {address} 8008")
+    back.require("mesh service add echo -unit echo -port 8008")
+    assert all(host.run(f"python3 /srv/udp.py {address} 8008")[0] for host, address in senders.items())
+    back.eventually("mesh check || true", "UDP port 8008 is in use, but closed")
+    back.require("mesh service remove echo && systemctl stop echo")
 
 
 def test_a_port_can_stay_open_and_a_removed_unit_keeps_running(back):

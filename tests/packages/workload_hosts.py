@@ -27,6 +27,17 @@ IMAGE = """mkdir -p image/{bin,tmp,etc,var/lib/nginx} && cp /bin/busybox /usr/sb
 chroot image /bin/busybox --install -s /bin && grep -E '^(root|nobody|nogroup):' /etc/passwd >image/etc/passwd
 cp /etc/group image/etc && cp --parents $(ldd /usr/sbin/nginx | grep -o '/[^ ]*') image
 tar -C image -cf image.tar . && docker import image.tar busybox"""
+# `serve PORT...` echoes datagrams, and `ADDRESS PORT` fails unless it gets an echo.
+UDP = """
+import select, socket, sys
+sockets = {socket.socket(type=socket.SOCK_DGRAM): int(port) for port in sys.argv[2:]}
+for sock, port in sockets.items():
+    if sys.argv[1] != "serve":
+        sock.settimeout(3), sock.connect((sys.argv[1], port)), sock.send(b"x"), sock.recv(1), sys.exit()
+    sock.bind(("", port))
+while True:
+    for sock in select.select(sockets, [], [])[0]: sock.sendto(*sock.recvfrom(1))
+"""
 
 
 def write(host, path, text):

@@ -11,6 +11,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+from pathlib import Path
 from typing import NamedTuple
 
 import trio
@@ -36,6 +37,7 @@ from agent.host.sidecars.registered import ExposeChecks, Sidecar, exposed_checks
 from agent.host.sidecars.registrations import LocalServices, Registrations
 from agent.host.sidecars.render_cache import CachedRenderer
 from agent.host.sidecars.rule_index import RuleIndex
+from agent.host.sidecars.stored_addresses import StoredAddresses
 from agent.host.sidecars.tracing import Tracing
 from agent.host.workers.usage import ServiceUsage
 from agent.system.net.addresses import join_address
@@ -104,6 +106,7 @@ class SidecarManager:
         external: ExternalProxies | None = None,
         rule_index: RuleIndex | None = None,
         servers: ServerList | None = None,
+        addresses_file: Path | None = None,
     ) -> None:
         """Create the manager.
 
@@ -123,6 +126,7 @@ class SidecarManager:
         self._intention_default = intention_default
         self._expose_checks = expose_checks
         self._usage = usage
+        self.addresses = StoredAddresses(addresses_file)
         self._external = external
         self._isolation = isolation or Isolation(Tenants("", (), is_local), acls_enforced=bool)
         self._cluster = ClusterInputs(
@@ -383,6 +387,7 @@ class SidecarManager:
                 await self._stale.wait()
             self._stale = trio.Event()
             await self._reconcile()
+            self.addresses.save()
 
     async def _reconcile(self) -> None:
         """Watch exactly the queries, and hold exactly the leaves, that the sidecars need now."""
@@ -393,7 +398,9 @@ class SidecarManager:
             self._outdated.remove(proxy_id)
             # Envoy cannot ask for a service at its first use, so it gets all of them.
             used = None if self._usage is None or self._is_external(proxy_id) else self._usage.of(proxy_id)
-            sidecar = registered_sidecar(proxy_id, self._registrations.by_id, self._cluster, self._host, used)
+            sidecar = registered_sidecar(
+                proxy_id, self._registrations.by_id, self._cluster, self._host, self.addresses, used
+            )
             if sidecar is not None:
                 self._put(proxy_id, sidecar)
             elif proxy_id in self._sidecars:

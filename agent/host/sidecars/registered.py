@@ -34,6 +34,7 @@ from mesh.proxyconfig.external import egress_of
 from mesh.proxyconfig.inputs import ExposedCheck, HostInputs
 from mesh.proxyconfig.off_mesh import for_caller, registered_services
 from mesh.proxyconfig.plain_names import (
+    NameAddresses,
     awaited_services,
     host_names,
     name_address,
@@ -191,6 +192,7 @@ def registered_sidecar(
     services: Mapping[str, Service],
     cluster: ClusterInputs,
     host: HostInputs,
+    addresses: NameAddresses,
     used: Collection[str] | None = None,
 ) -> Sidecar | None:
     """Return the local sidecar with this ID, with the defaults from config entries, or None if there is none.
@@ -210,7 +212,8 @@ def registered_sidecar(
     sought: tuple[str, ...] = ()
     if proxy.is_host_workload:
         callable_services, sought = _located(callable_services, cluster)
-        callable_services = with_name_addresses(callable_services)
+        addresses.assign(proxy.destination_service_name)  # its neighbours resolve it before they may call it
+        callable_services = with_name_addresses(callable_services, addresses)
     named = callable_services
     labels = labels_of(proxy.destination_service_name, service.meta, service.tags)
     workload = cluster.chains.config.workload(proxy.destination_service_name, labels, service.kind)

@@ -98,6 +98,10 @@ class Workloads:
                 found[fold(status.id)] = status
         return tuple(found[key] for key in sorted(found))
 
+    def addresses(self) -> dict[str, str]:
+        """Return the address of each service's name on this host, sorted by name."""
+        return dict(sorted(self._sidecars.addresses.assigned.items()))
+
     def _status(self, workload_id: str) -> WorkloadStatus | None:
         service, proxy = self._state.service(workload_id), self._proxy_of(workload_id)
         if service is None or proxy is None:

@@ -13,6 +13,7 @@ from agent.common.http.api_client import AgentClient, ApiError, Params
 from agent.system.backoff import Backoff
 from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
 from mesh.model.host_workloads import WorkloadFailure, WorkloadList, WorkloadSpec, WorkloadStatus
+from mesh.proxyconfig.plain_names import NameAddresses
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -33,6 +34,7 @@ class AgentLink:
 
     def __init__(self, client: AgentClient, nursery: trio.Nursery) -> None:
         self.statuses: dict[str, WorkloadStatus] = {}
+        self.addresses = NameAddresses({})
         self.is_connected = False
         self.changed = trio.Event()  # it is set, and replaced, for each list
         self._lost_at = trio.current_time()
@@ -90,6 +92,7 @@ class AgentLink:
                 continue
             known, problem = listed.hash, ""
             self.statuses = {one.id: one for one in listed.workloads if one.enrolled}
+            self.addresses = NameAddresses(listed.addresses)
             present = {one.id for one in listed.workloads}
             # A restarted agent may have missed changes, so it gets everything again.
             for workload_id in present ^ self._wanted.keys() if self.is_connected else present | self._wanted.keys():

@@ -2,7 +2,7 @@
 
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -11,19 +11,18 @@ from typing import Final
 import msgspec
 import trio
 
+from agent.integrations.workloads.container_names import ContainerNames
 from agent.integrations.workloads.engine import Details
-from agent.integrations.workloads.hosts_file import write_hosts
 from agent.integrations.workloads.source import RUN_DIR
 from agent.system.netns.network import Network
 from agent.system.syscalls import pidfd_open
-from mesh.errors import LimitExceeded
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.redirection import OUTBOUND_PORT
 from mesh.workloads.labels import CONTAINER_TABLE, OPEN_PORTS, PORT, Labels
 
 RECORDS: Final = RUN_DIR / "containers"
 _WARNINGS_MAX: Final = 16  # a range of published ports has one for each
-_HOSTS_BYTES_MAX: Final = 1 << 20  # the container can write to the file
+_EPHEMERAL_PORT_MIN: Final = 32768  # a UDP socket above it usually waits for replies
 
 
 class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's reports
@@ -58,7 +57,10 @@ class Container:
         self.changed = trio.Event()  # the engine has reported an event
         self.drained_at: float | None = None
         self.stored = b""  # the record in its file
-        self._hosts_version: object = None
+        self.names = ContainerNames(record.hosts_file, record.hostname)
+        self.conflicts: tuple[str, ...] = ()  # the warnings about names that its neighbours have
+        self.label_warnings: tuple[str, ...] = ()
+        self._published_udp: set[int] = set()
         self.process = pidfd_open(record.pid)
         try:
             if start_time(record.pid) != record.started:
@@ -85,7 +87,8 @@ class Container:
             record.health = "paused"
         record.name = details.name.lstrip("/") or record.name
         record.stop_signal = str(details.config.stop_signal)
-        record.closed_ports = tuple(sorted(details.published_ports - set(record.labels.open_ports)))
+        record.closed_ports = tuple(sorted(details.published_ports("tcp") - set(record.labels.open_ports)))
+        self._published_udp = details.published_ports("udp")
 
     def spec(self) -> WorkloadSpec:
         """Return the registration. Raises OSError.
@@ -121,20 +124,17 @@ class Container:
             if any(one.port == port for one in listeners):
                 warnings.append(f"it listens on port {port} only at loopback; make it listen at 0.0.0.0")
             elif others := sorted(reachable - set(self.record.labels.ports)):
-                warnings.append(f"it listens on {', '.join(map(str, others))}, not on {port}; correct the label {PORT}")
-        return tuple(warnings[:_WARNINGS_MAX])
+                listed = ", ".join(map(str, others[:_WARNINGS_MAX]))
+                warnings.append(f"it listens on {listed}, not on {port}; correct the label {PORT}")
+        found = (*self.label_warnings, *self.conflicts, *self.names.warnings, *self._udp_warnings(), *warnings)
+        return found[:_WARNINGS_MAX]
 
-    def write_names(self, names: Mapping[str, str], yielding: tuple[str, ...] = ()) -> None:
-        """Make the hosts file match. Raises MeshError or OSError."""
-        status = os.stat(self.record.hosts_file)
-        if self._hosts_version == (status.st_mtime_ns, status.st_size, names, yielding):
-            return
-        if status.st_size > _HOSTS_BYTES_MAX:
-            raise LimitExceeded(f"its /etc/hosts is larger than {_HOSTS_BYTES_MAX} bytes")
-        # A program that listens at its own host name needs the container's address.
-        others = {name: address for name, address in names.items() if name != self.record.hostname}
-        write_hosts(self.record.hosts_file, others, yielding=yielding)
-        self._hosts_version = status.st_mtime_ns, status.st_size, names, yielding
+    def _udp_warnings(self) -> Iterator[str]:
+        labels, bound = self.record.labels, self.network.udp_listeners()
+        used = {one.port for one in bound if one.port < _EPHEMERAL_PORT_MIN and not ip_address(one.address).is_loopback}
+        if closed := sorted((used | self._published_udp) - {*labels.open_ports, *labels.open_udp_ports}):
+            ports = ",".join(f"{port}/udp" for port in closed[:_WARNINGS_MAX])
+            yield f"it receives only replies at {ports}; to accept all datagrams, add that to the label {OPEN_PORTS}"
 
 
 def _signal_number(name: str) -> int:

@@ -16,13 +16,15 @@ import trio
 
 from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.container import RECORDS, Container, Record, start_time
-from agent.integrations.workloads.engine import Bundle, Engine, Podman, RuntimeState, Summary, decode
+from agent.integrations.workloads.engine import Bundle, Details, Engine, Podman, RuntimeState, Summary, decode
+from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from agent.system.netns.broker import Broker
 from agent.system.netns.requests import Request, RequestHandler
 from mesh.errors import MeshError, ProtocolError, Refused
 from mesh.model.host_workloads import WorkloadFailure
-from mesh.workloads.labels import SERVICE, container_rules, is_labelled, parse_labels
+from mesh.workloads.hosts import conflict_warnings
+from mesh.workloads.labels import SERVICE, Labels, container_rules, is_labelled
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -30,6 +32,9 @@ CHECK_INTERVAL_S: Final = 5.0  # of a container's rules, which only a privileged
 DRAINED_S: Final = 60.0  # a container that ignores its stop signal for this long gets calls again
 LINGER_S: Final = 2.0  # for the sidecar to read what an exited container has sent
 SWEEP_INTERVAL_S: Final = 1.0, 10.0  # the shortest and the longest time between two lists of an engine's containers
+_INSPECT_BACKOFF_S: Final = 0.01, 2.0  # a container chooses how often its health changes
+_CHECK_INTERVAL_S_MAX: Final = 60.0  # while its checks fail
+_TEXT_CHARACTERS_MAX: Final = 512  # of a failure's parts, which can quote an image's labels
 _RECONNECT_S: Final = 1.0
 _NO_RUNTIME: Final = (
     "it has labels for Mesh, but runs outside the mesh; add `runtime: mesh` (or --runtime mesh), and create it again"
@@ -49,6 +54,7 @@ class Containers:
         self._running: dict[str, Container] = {}
         self._failed: dict[str, tuple[str, str]] = {}  # the engine and the reason, by container
         self._sweeps = {name: trio.Event() for name in self._engines}
+        self._repairing = trio.Event()
         self._checking = trio.Lock()  # all checks are due after a restart, and must leave threads for starts and units
 
     @property
@@ -74,9 +80,8 @@ class Containers:
 
     async def repair(self) -> None:
         """Update the hosts files. The engines edit them too, such as when a network is connected."""
-        for container in self._running.values():
-            with suppress(MeshError, OSError):  # the container's own check logs that
-                self._write_names(container)
+        self._repairing.set()
+        self._repairing = trio.Event()
 
     # ---- requests of the runtime
 
@@ -95,7 +100,7 @@ class Containers:
                 name=name,
                 pid=state.pid,
                 started=start_time(state.pid),
-                labels=parse_labels(labels),
+                labels=await engine.labels(details, bundle.hosts_file().parent),
                 hosts_file=str(bundle.hosts_file()),
                 hostname=bundle.hostname,
                 health="starting" if details.config.has_healthcheck else "",
@@ -114,7 +119,7 @@ class Containers:
             await container.network.set_rules(container_rules(container.record.labels))
             self._broker.add(container.namespace, container.network.descriptor)
             await self._agent.enroll(container.workload_id, container.spec())
-            self._write_names(container)
+            await self._write_names(container)
             self._track(container)
         except BaseException:
             self._agent.remove(container.workload_id)
@@ -168,18 +173,32 @@ class Containers:
             container.stored = data
         self._agent.keep(container.workload_id, container.spec())
 
-    def _write_names(self, container: Container) -> None:
+    async def _write_names(self, container: Container) -> None:
+        record = container.record
+        near = await self._engines[record.engine].neighbours(Path(record.hosts_file), self._labels_of)
         status = self._agent.statuses.get(container.workload_id)
         if status is not None and status.hosts is not None:
-            record = container.record
-            near = self._engines[record.engine].neighbours(Path(record.hosts_file))
-            names, yielding = near.host_names(record.id, record.labels.service, status.hosts, status.wildcard_names)
-            container.write_names(names, yielding)
+            names = near.host_names(record.id, record.labels.service, status.hosts, self._agent.addresses)
+            taken = [name for name, address in status.hosts.items() if names.get(name) != address]
+            container.conflicts = conflict_warnings(taken, "a container in its network")
+            await container.names.write(names)
+
+    def _labels_of(self, container_id: str) -> Labels | None:
+        return self._running[container_id].record.labels if container_id in self._running else None
+
+    async def _repair_names(self, container: Container) -> NoReturn:
+        while True:
+            due = self._repairing
+            if self._engines[container.record.engine].knows_neighbours:
+                with suppress(MeshError, OSError):  # its warnings report that
+                    await self._write_names(container)
+            await due.wait()
 
     async def _follow(self, container: Container) -> None:
         record = container.record
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._check_often, container)
+            nursery.start_soon(self._repair_names, container)
             nursery.start_soon(self._inspect_on_events, container)
             await trio.lowlevel.wait_readable(container.process)
             nursery.cancel_scope.cancel()
@@ -194,16 +213,17 @@ class Containers:
 
     async def _check_often(self, container: Container) -> NoReturn:
         logged, record = "", container.record
+        backoff = Backoff(CHECK_INTERVAL_S, _CHECK_INTERVAL_S_MAX)
         while True:
-            await trio.sleep(CHECK_INTERVAL_S)
+            await backoff.sleep()
             if container.drained_at is not None and trio.current_time() > container.drained_at + DRAINED_S:
                 container.drained_at, record.resumed = None, record.resumed + 1
             try:
                 async with self._checking:
                     if await container.network.set_rules(container_rules(record.labels)):
                         _LOG.warning("restored the nftables rules of the container %s", record.name)
-                self._write_names(container)
                 self._publish(container)
+                backoff.reset()
                 logged = ""
             except (MeshError, OSError) as error:
                 if str(error) != logged:
@@ -211,16 +231,27 @@ class Containers:
                 logged = str(error)
 
     async def _inspect_on_events(self, container: Container) -> NoReturn:
-        record = container.record
+        record, backoff = container.record, Backoff(*_INSPECT_BACKOFF_S, steady_s=_INSPECT_BACKOFF_S[1])
         while True:
             container.changed = trio.Event()
             try:
-                container.update(await self._engines[record.engine].inspect(record.id))
+                container.update(details := await self._engines[record.engine].inspect(record.id))
+                await self._check_labels(container, details)
                 self._publish(container)
             except (MeshError, OSError):
                 await trio.sleep(_RECONNECT_S)
             else:
+                inspected_at = trio.current_time()
                 await container.changed.wait()
+                await trio.sleep_until(inspected_at + backoff.fail(inspected_at))
+
+    async def _check_labels(self, container: Container, details: Details) -> None:
+        """Warn if an earlier release has enrolled a container with its image's labels."""
+        try:
+            await self._engines[container.record.engine].labels(details, Path(container.record.hosts_file).parent)
+            container.label_warnings = ()
+        except (MeshError, OSError) as error:
+            container.label_warnings = (f"its next start will fail: {error}",)
 
     # ---- the engines
 
@@ -272,6 +303,7 @@ class Containers:
             await engine.start(listed.id)  # Docker tries only once, and after a reboot the agent may not be ready yet
 
     def _fail(self, engine: Engine, container_id: str, name: str, service: str, reason: str) -> None:
+        name, service, reason = (text[:_TEXT_CHARACTERS_MAX] for text in (name, service, reason))
         if self._failed.get(container_id) != (engine.name, reason):
             _LOG.warning("container %s is not enrolled: %s", name, reason)
         self._failed[container_id] = engine.name, reason

@@ -6,7 +6,7 @@ Docker even starts containers before it serves its API.
 
 import json
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
@@ -16,18 +16,24 @@ import msgspec
 import trio
 
 from agent.common.http.api_client import AgentClient, Params
-from mesh.errors import ConfigError, NotFound, ProtocolError, Refused, Unreachable
-from mesh.workloads.labels import RUNTIME, is_labelled, parse_labels
+from agent.system.files import replace_file
+from mesh.errors import LimitExceeded, MeshError, NotFound, ProtocolError, Refused, Unreachable
+from mesh.workloads.labels import RUNTIME, Labels, is_labelled, mesh_labels, operator_labels, parse_labels
 from mesh.workloads.neighbours import Member, Neighbours
 
 T = TypeVar("T")
 
 _ENGINES_HOSTS_FILE: Final = re.compile(r".*/[0-9a-f]{64}/(userdata/)?hosts")
 _DOCKER_FILE: Final = "config.v2.json"
+_PODMAN_FILES: Final = "*containers.json"  # newer releases have a second one for `--rm`
+_IMAGE_LABELS_FILE: Final = "mesh-image-labels.json"  # beside the hosts file, so that the engine removes it
+FILE_BYTES_MAX: Final = 4 << 20  # an image chooses the size of its labels and its environment
+RESPONSE_BYTES_MAX: Final = 32 << 20
+_IMAGE_WAIT_S: Final = 10.0
 _WITHOUT_DNS: Final = ("bridge", "podman", "host", "none")
 _EVENTS: Final = {
     "type": ["container"],
-    "event": ["start", "health_status", "pause", "unpause", "rename", "die", "destroy", "remove"],
+    "event": ["create", "start", "health_status", "pause", "unpause", "rename", "die", "destroy", "remove"],
 }
 _JOURNAL_ATTEMPTS: Final = 20  # Podman's event passes through the journal
 _JOURNAL_RETRY_S: Final = 0.1
@@ -79,19 +85,14 @@ class _Endpoint(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 class _NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     networks: dict[str, _Endpoint | None] | None = None
 
-    def member(self, names: Iterable[str], labels: dict[str, str] | None) -> Member:
-        own = [name.lstrip("/") for name in names]
-        by_network = {
-            network: frozenset(name.lower() for name in (*own, *((one and one.aliases) or ())))
-            for network, one in (self.networks or {}).items()
-            if network not in _WITHOUT_DNS
-        }
-        if not is_labelled(labels or {}):
-            return Member(names=by_network, is_labelled=False)
-        try:
-            return Member(names=by_network, is_labelled=True, labels=parse_labels(labels or {}))
-        except ConfigError:  # its start reports that
-            return Member(names=by_network, is_labelled=True)
+
+class _Image(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    config: Config | None = None
+
+
+class _StoredContainer(msgspec.Struct, frozen=True, kw_only=True):
+    id: str
+    image: str = ""
 
 
 class Details(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -99,14 +100,24 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     name: str
     config: Config
+    image: str = ""  # its ID
     state: _State = msgspec.field(default_factory=_State)
     host_config: _HostConfig = msgspec.field(default_factory=_HostConfig)
     network_settings: _NetworkSettings | None = None
 
+    def published_ports(self, protocol: str) -> set[int]:
+        """Return the container's `tcp` or `udp` ports that the engine publishes on the host."""
+        found = (re.fullmatch(f"([0-9]+)/{protocol}", port) for port in self.host_config.port_bindings or ())
+        return {int(one[1]) for one in found if one}
+
     @property
-    def published_ports(self) -> set[int]:
-        """The container's TCP ports that the engine publishes on the host."""
-        return {int(port[:-4]) for port in self.host_config.port_bindings or () if re.fullmatch(r"[0-9]+/tcp", port)}
+    def dns_names(self) -> dict[str, frozenset[str]]:
+        """Its names in each network that has DNS."""
+        return {
+            network: frozenset(name.lower() for name in (self.name.lstrip("/"), *((one and one.aliases) or ())))
+            for network, one in ((self.network_settings or _NetworkSettings()).networks or {}).items()
+            if network not in _WITHOUT_DNS
+        }
 
     @property
     def should_run(self) -> bool:
@@ -121,6 +132,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     id: str
     state: str
+    image: str = msgspec.field(name="ImageID", default="")
     labels: dict[str, str] | None = None
     names: list[str] | None = None
     network_settings: _NetworkSettings | None = None
@@ -145,7 +157,7 @@ class RuntimeState(msgspec.Struct, frozen=True, kw_only=True):
 
     def read_bundle(self) -> "Bundle":
         """Return the container's configuration. Raises MeshError or OSError."""
-        return decode(Path(self.bundle, "config.json").read_bytes(), Bundle)
+        return _read(Path(self.bundle, "config.json"), Bundle)
 
 
 class _Mount(msgspec.Struct, frozen=True, kw_only=True):
@@ -190,6 +202,35 @@ def decode(data: bytes | str, as_type: type[T]) -> T:
         raise ProtocolError(f"invalid data from the container engine: {error}") from error
 
 
+def _read(path: Path, as_type: type[T]) -> T:
+    if path.stat().st_size > FILE_BYTES_MAX:
+        raise LimitExceeded(f"{path} has over {FILE_BYTES_MAX} bytes; shorten the labels or the environment")
+    return decode(path.read_bytes(), as_type)
+
+
+class _LimitedStream(httpx.AsyncByteStream):
+    """The body of a response, with a limit on each line. An engine sends each JSON value as one line."""
+
+    def __init__(self, stream: httpx.AsyncByteStream) -> None:
+        self._stream = stream
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        size = 0
+        async for chunk in self._stream:
+            size = len(chunk) + (0 if b"\n" in chunk else size)
+            if size > RESPONSE_BYTES_MAX:
+                raise LimitExceeded(f"a response of the container engine has over {RESPONSE_BYTES_MAX} bytes")
+            yield chunk
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+
+async def _limit_response(response: httpx.Response) -> None:
+    assert isinstance(response.stream, httpx.AsyncByteStream)
+    response.stream = _LimitedStream(response.stream)
+
+
 class Engine:
     """A client of Docker's API. Its methods raise MeshError.
 
@@ -201,29 +242,73 @@ class Engine:
         self._proof = Path(proof)
         transport = httpx.AsyncHTTPTransport(uds=socket, verify=False)
         self._http = httpx.AsyncClient(base_url="http://localhost", transport=transport, timeout=None, trust_env=False)
+        self._http.event_hooks["response"].append(_limit_response)
         self._client = AgentClient(self._http, name=name)
-        self._neighbours: Neighbours | None = None  # until a container starts, or all are listed
+        self._listed: list[Summary] | None = None
+        self._images: dict[str, dict[str, str]] = {}  # their labels for Mesh, by ID
+        self._neighbours = Neighbours({})
+        self._changes = 0  # counts starts and lists, which outdate the neighbours
+        self._loaded_at = -1
+        self._loading = trio.Lock()
 
     async def containers(self) -> list[Summary]:
         """Return all containers, running or not."""
-        listed = decode(await self._call("GET", "/containers/json", {"all": 1}), list[Summary])
-        self._note_list(listed)
+        self._changes += 1  # Docker's files are readable even if the list fails
+        listed = self._listed = decode(await self._call("GET", "/containers/json", {"all": 1}), list[Summary])
+        self._changes += 1
+        self._images = {one.image: self._images[one.image] for one in listed if one.image in self._images}
         return listed
 
-    def _note_list(self, _listed: list[Summary]) -> None:
-        self._neighbours = None  # Docker's list has no aliases
+    @property
+    def knows_neighbours(self) -> bool:
+        """False while `neighbours` would return none of the existing containers."""
+        return True
 
-    def neighbours(self, hosts_file: Path) -> Neighbours:
-        """Return the containers. `hosts_file` is that of any one. This works while a start is held."""
-        if self._neighbours is None:
-            members = {}
-            for path in hosts_file.parents[1].glob(f"*/{_DOCKER_FILE}"):
-                with suppress(OSError, ProtocolError):  # it is being created or removed
-                    one = decode(path.read_bytes(), Details)
-                    if one.network_settings is not None:
-                        members[path.parent.name] = one.network_settings.member((one.name,), one.config.labels)
-            self._neighbours = Neighbours(members)
-        return self._neighbours
+    async def neighbours(self, hosts_file: Path, enrolled: Callable[[str], Labels | None]) -> Neighbours:
+        """Return the containers, also while a start is held. `hosts_file` is that of any one.
+
+        `enrolled` returns the labels with which a container runs in the mesh, by its ID.
+        """
+        async with self._loading:
+            if (changes := self._changes) != self._loaded_at:
+                members = {}
+                for container_id, details, folder in self._all_details(hosts_file):
+                    labels = enrolled(container_id)
+                    if labels is None and is_labelled(details.config.labels or {}):
+                        with suppress(MeshError, OSError):  # its start reports that
+                            labels = await self.labels(details, folder)
+                    members[container_id] = Member(names=details.dns_names, labels=labels)
+                    await trio.lowlevel.checkpoint()
+                self._neighbours, self._loaded_at = Neighbours(members), changes
+            return self._neighbours
+
+    def _all_details(self, hosts_file: Path) -> Iterator[tuple[str, Details, Path | None]]:
+        """Yield the ID, the details and the folder of each container. Docker's list has no aliases."""
+        for folder in hosts_file.parents[1].iterdir():
+            with suppress(OSError, MeshError):  # it is being created or removed
+                yield folder.name, _read(folder / _DOCKER_FILE, Details), folder
+
+    async def labels(self, details: Details, folder: Path | None) -> Labels:
+        """Return the settings that the operator has given a container. Raises MeshError or OSError.
+
+        The container's `folder` stores its image's labels, for a start before Docker's API, or without the image.
+        """
+        of_image = None
+        with suppress(OSError, ProtocolError):
+            of_image = _read(folder / _IMAGE_LABELS_FILE, dict[str, str]) if folder else None
+        if of_image is None:
+            of_image = await self._image_labels(details.image) if details.image else {}
+            if folder:
+                replace_file(folder / _IMAGE_LABELS_FILE, msgspec.json.encode(of_image), durable=False)
+        return parse_labels(operator_labels(details.config.labels or {}, of_image))
+
+    async def _image_labels(self, image: str) -> dict[str, str]:
+        with trio.move_on_after(_IMAGE_WAIT_S):
+            if image not in self._images:
+                config = decode(await self._call("GET", f"/images/{image}/json"), _Image).config
+                self._images[image] = mesh_labels((config or Config()).labels or {})
+            return self._images[image]
+        raise Unreachable(f"{self.name} did not report the labels of its image in time; start it again")
 
     async def inspect(self, container_id: str) -> Details:
         """Return a container's details. This waits while the container starts or gets a signal."""
@@ -247,8 +332,8 @@ class Engine:
 
     async def describe(self, state: RuntimeState, hosts_file: Path) -> Details:
         """Return the name and the settings of a container whose start is held. Raises MeshError or OSError."""
-        self._neighbours = None
-        return decode((hosts_file.parents[1] / state.id / _DOCKER_FILE).read_bytes(), Details)
+        self._changes += 1
+        return _read(hosts_file.parents[1] / state.id / _DOCKER_FILE, Details)
 
     def _require_running(self) -> None:
         if not self._proof.exists():
@@ -262,14 +347,19 @@ class Engine:
 class Podman(Engine):
     """Podman, through the API that it shares with Docker."""
 
-    def _note_list(self, listed: list[Summary]) -> None:
-        self._neighbours = Neighbours(
-            {one.id: one.network_settings.member(one.names or (), one.labels) for one in listed if one.network_settings}
-        )
+    @property
+    def knows_neighbours(self) -> bool:
+        return self._listed is not None
 
-    def neighbours(self, hosts_file: Path) -> Neighbours:
-        """Return the containers of the latest list, because a new list would wait for a held start."""
-        return self._neighbours or Neighbours({})
+    def _all_details(self, hosts_file: Path) -> Iterator[tuple[str, Details, Path | None]]:
+        """Yield the containers of the latest list, because a new list would wait for a held start."""
+        for one in self._listed or ():
+            name, config = next(iter(one.names or ()), ""), Config(labels=one.labels)
+            yield (
+                one.id,
+                Details(name=name, config=config, image=one.image, network_settings=one.network_settings),
+                None,
+            )
 
     async def describe(self, state: RuntimeState, hosts_file: Path) -> Details:
         """Return the name and labels from the event `init`. Health counts as pending until the first `inspect`."""
@@ -278,6 +368,15 @@ class Podman(Engine):
             if events := (await self._call("GET", "/events", {"stream": "false", "filters": filters})).splitlines():
                 labels = decode(events[-1], _Event).actor.attributes
                 config = Config(labels=labels, healthcheck=_Healthcheck(test=["CMD"]))
-                return Details(name=labels.get("name", ""), config=config)
+                return Details(name=labels.get("name", ""), config=config, image=_podman_image(state))
             await trio.sleep(_JOURNAL_RETRY_S)
         raise NotFound("Podman logged no event with its labels; set events_logger to journald or file")
+
+
+def _podman_image(state: RuntimeState) -> str:
+    """Return the ID of a container's image, or "" for `--rootfs`. An event has only its name, which can move."""
+    for path in Path(state.bundle).parents[1].glob(_PODMAN_FILES):
+        for one in _read(path, list[_StoredContainer]):
+            if one.id == state.id:
+                return one.image
+    raise NotFound("Podman's storage does not list its image; do not use --transient-store")

@@ -1,21 +1,36 @@
-"""The hosts file of a workload."""
+"""The hosts file of a workload. A container can write to its own, and can hold a lease or a lock on it."""
 
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from mesh.workloads.hosts import with_names
+from mesh.errors import LimitExceeded
+from mesh.workloads.hosts import add_names, conflict_warnings
 
 _BYTES_MAX: Final = 1 << 24
+OWN_BYTES_MAX: Final = 1 << 20
+OWN_SEPARATORS_MAX: Final = 1 << 15  # of lines and words, which determine the time and the memory for parsing
+_SEPARATORS: Final = bytes(range(33))
 
 
-def write_hosts(path: str, names: Mapping[str, str], base: Path | None = None, yielding: Collection[str] = ()) -> None:
-    """Set the names in a file, in place, because it is mounted. The other lines are those of `base`, or its own."""
-    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b", buffering=0) as file:
-        former = file.read(_BYTES_MAX)
-        text = (base.read_bytes() if base else former).decode(errors="surrogateescape")
-        wanted = with_names(text, names, yielding).encode(errors="surrogateescape")
-        if wanted != former:
+def write_hosts(path: str, names: Mapping[str, str], base: Path | None = None) -> tuple[str, ...]:
+    """Set the names in a file, in place, because it is mounted. The other lines are those of `base`, or its own.
+
+    Returns the warnings about conflicts. Raises MeshError or OSError.
+    """
+    with open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NONBLOCK, 0o644), "r+b", buffering=0) as file:
+        former = file.read(_BYTES_MAX if base else OWN_BYTES_MAX + 1)
+        if base is None:
+            _require_small(former)
+        # ASCII has no separators other than those that were counted.
+        text, kept = add_names((base.read_bytes() if base else former).decode("ascii", "surrogateescape"), names)
+        if (wanted := text.encode("ascii", "surrogateescape")) != former:
             os.pwrite(file.fileno(), wanted.ljust(len(former), b"\n"), 0)  # no reader sees the rest of a line
             file.truncate(len(wanted))
+    return conflict_warnings(kept, "an entry in its /etc/hosts")
+
+
+def _require_small(data: bytes) -> None:
+    if len(data) > OWN_BYTES_MAX or len(data) - len(data.translate(None, _SEPARATORS)) > OWN_SEPARATORS_MAX:
+        raise LimitExceeded(f"it has over {OWN_BYTES_MAX} bytes, or over {OWN_SEPARATORS_MAX} spaces and line breaks")

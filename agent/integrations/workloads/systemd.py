@@ -41,6 +41,11 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     def is_active(self) -> bool:
         return self.active_state in ("active", "reloading", "refreshing")
 
+    @property
+    def sockets(self) -> list[str]:
+        """The socket units that activate it."""
+        return [name for name in self.triggered_by.split() if name.endswith(".socket")]
+
     def lacks_hosts_file(self, path: str) -> bool:
         """Return whether the unit runs with another file as its /etc/hosts."""
         try:
@@ -67,6 +72,13 @@ def show_units(names: Iterable[str]) -> dict[str, UnitState]:
     output = run_program("systemctl", "show", "--all", f"--property={properties}", "--", *patterns)
     blocks = (dict(line.split("=", 1) for line in block.splitlines()) for block in output.split("\n\n"))
     return {block["Id"]: msgspec.convert(block, UnitState) for block in blocks if block}
+
+
+def show_with_sockets(names: Iterable[str]) -> dict[str, UnitState]:
+    """Return the result of `show_units`, and the state of the socket units that activate those units."""
+    states = show_units(names)
+    sockets = [name for one in states.values() for name in one.sockets]
+    return states | (show_units(sockets) if sockets else {})
 
 
 def units_by_port() -> dict[int, set[str]]:

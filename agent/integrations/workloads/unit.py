@@ -1,12 +1,15 @@
 """One systemd unit in the mesh: its cgroup, its ports and its names."""
 
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from agent.integrations.workloads.hosts_file import write_hosts
 from agent.integrations.workloads.source import RUN_DIR
+from agent.system.net.addresses import LOOPBACK
+from agent.system.net.listening import Listener
 from mesh.errors import ConfigError
 from mesh.model.host_workloads import WorkloadFailure, WorkloadKind, WorkloadSpec
 from mesh.workloads.unit_rules import Cgroup, UnitPorts
@@ -29,7 +32,10 @@ class Unit:
         self.run = self.failure = ""
         self.is_ready = self.is_stopping = self.lacks_hosts_file = False
         self.cgroup: Cgroup | None = None
-        self._descriptor = -1
+        self.activators: tuple[Cgroup, ...] = ()
+        self._descriptors: dict[Cgroup, int] = {}
+        self._name_warnings: tuple[str, ...] = ()
+        self._port_warnings: list[str] = []
         self.outbound_port = 0
         self._names: dict[str, str] = {}
         self._hosts_version: object = None
@@ -39,22 +45,47 @@ class Unit:
     def set_cgroup(self, path: str) -> None:
         """Follow the cgroup that is now at a path, or none. Raises ConfigError."""
         if self.cgroup is not None:
-            os.close(self._descriptor)
+            os.close(self._descriptors.pop(self.cgroup))
             self.cgroup = None
+        self.cgroup = self._open_cgroup(path)
+
+    def set_activators(self, paths: Iterable[str]) -> None:
+        """Follow the cgroups in which systemd listens for it, also while it is stopped. Raises ConfigError."""
+        for cgroup in self.activators:
+            os.close(self._descriptors.pop(cgroup))
+        self.activators = tuple(filter(None, map(self._open_cgroup, paths)))
+
+    def _open_cgroup(self, path: str) -> Cgroup | None:
         if not path:
-            return
+            return None
         mount = next((one for one in _CGROUP_MOUNTS if (one / "cgroup.controllers").exists()), None)
         if mount is None:
             raise ConfigError("units need cgroup v2: boot this host with systemd.unified_cgroup_hierarchy=1")
         with suppress(FileNotFoundError):
-            self._descriptor = os.open(f"{mount}{path}", os.O_RDONLY | os.O_DIRECTORY)
+            descriptor = os.open(f"{mount}{path}", os.O_RDONLY | os.O_DIRECTORY)
             # nft rejects the whole script if a path is missing. This one outlives the cgroup, and needs no quoting.
-            link = f"../../../proc/{os.getpid()}/fd/{self._descriptor}"
-            self.cgroup = Cgroup(path=link, level=path.count("/"), inode=os.fstat(self._descriptor).st_ino)
+            link = f"../../../proc/{os.getpid()}/fd/{descriptor}"
+            cgroup = Cgroup(path=link, level=path.count("/"), inode=os.fstat(descriptor).st_ino)
+            self._descriptors[cgroup] = descriptor
+            return cgroup
+        return None
 
     def is_running(self) -> bool:
         """Return whether its cgroup still exists."""
-        return self.cgroup is not None and os.access("cgroup.procs", os.F_OK, dir_fd=self._descriptor)
+        return self.cgroup is not None and os.access("cgroup.procs", os.F_OK, dir_fd=self._descriptors[self.cgroup])
+
+    def has_foreign_listener(self, tcp: Iterable[Listener]) -> bool:
+        own = {0, *(one.inode for one in self._descriptors)}
+        return any(one.port == self.port and one.accepts(LOOPBACK) and one.cgroup not in own for one in tcp)
+
+    def check_port(self, tcp: Iterable[Listener], udp: Iterable[Listener], *, responds: bool) -> None:
+        """Warn of the sockets at its port that the rules cut off. One that `responds` may be in a nested cgroup."""
+        self._port_warnings = []
+        if not responds and self.has_foreign_listener(tcp):
+            text = f"the listener on port {self.port} is not in the unit's cgroup, and gets no calls; see `ss -ltnp`"
+            self._port_warnings.append(text)
+        if not self.definition.is_port_open and any(one.port == self.port for one in udp):
+            self._port_warnings.append(f"UDP port {self.port} is in use, but closed; add the unit with -open-port")
 
     def wanted(self) -> WorkloadSpec | WorkloadFailure:
         if self.failure:
@@ -65,6 +96,7 @@ class Unit:
 
     def spec(self) -> WorkloadSpec:
         warning = f"{self.name} does not resolve the names of services yet: run `systemctl restart {self.name}`"
+        of_names = (warning,) if self.lacks_hosts_file and self._names else self._name_warnings
         return WorkloadSpec(
             service=self.definition.service,
             kind=self._kind,
@@ -75,7 +107,7 @@ class Unit:
             check_path=self.definition.check_path,
             health="passing" if self.is_ready or not self.port else "critical",
             upstreams=self.definition.upstreams,
-            warnings=(warning,) if self.lacks_hosts_file and self._names else (),
+            warnings=(*of_names, *self._port_warnings),
         )
 
     @property
@@ -85,7 +117,9 @@ class Unit:
     def ports(self) -> UnitPorts:
         return UnitPorts(
             cgroup=self.cgroup,
-            application=0 if self.definition.is_port_open else self.port,
+            application=self.port,
+            is_open=self.definition.is_port_open,
+            activators=self.activators,
             outbound=self.outbound_port,
             upstreams=tuple(self.definition.upstreams.values()),
         )
@@ -99,9 +133,9 @@ class Unit:
         """Return whether it has a hosts file, which it gets at its first enrollment."""
         return os.path.exists(self.hosts_file)
 
-    def write_names(self, names: dict[str, str], yielding: tuple[str, ...]) -> None:
+    def write_names(self, names: dict[str, str]) -> None:
         """Make its hosts file a copy of the host's, with these names. Raises MeshError or OSError."""
-        version = HOSTS.stat().st_ctime_ns, names, yielding
+        version = HOSTS.stat().st_ctime_ns, names
         if version != self._hosts_version:
-            write_hosts(self.hosts_file, names, HOSTS, yielding)
+            self._name_warnings = write_hosts(self.hosts_file, names, HOSTS)
             self._hosts_version, self._names = version, names

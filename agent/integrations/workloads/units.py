@@ -16,7 +16,7 @@ import trio
 from agent.common.http.api_client import ApiError
 from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.hosts_file import write_hosts
-from agent.integrations.workloads.systemd import UnitState, read_definitions, run_program, show_units
+from agent.integrations.workloads.systemd import UnitState, read_definitions, run_program, show_with_sockets
 from agent.integrations.workloads.unit import HOSTS, PORTS_FOLDER, Unit
 from agent.system.net.owned_table import OwnedTable
 from agent.system.netns.network import Network
@@ -34,6 +34,8 @@ from mesh.workloads.units import (
 
 _LOG = logging.getLogger("mesh.workloads")
 
+_SYSTEMD_CGROUP: Final = "/init.scope"
+_PORT_CHECK_S: Final = 5.0
 _SIBLING_WAIT_S: Final = 4.0  # with the drain, less than TimeoutStopSec in mesh-unit@.service
 
 
@@ -50,6 +52,7 @@ class Units:
         self._owned: OwnedTable | None = None
         self._has_rules = False
         self._hosts_inode = 0
+        self._ports_due_at = trio.current_time()
 
     @property
     def commands(self) -> Mapping[str, RequestHandler]:
@@ -75,6 +78,14 @@ class Units:
         # Replacing a file detaches the mounts on it.
         if self._units and HOSTS.stat().st_ino != self._hosts_inode:
             await self._load()
+        if self._units and trio.current_time() >= self._ports_due_at:
+            self._ports_due_at = trio.current_time() + _PORT_CHECK_S
+            tcp, udp = self._network.listeners(), self._network.udp_listeners()
+            if any(one.activators and one.has_foreign_listener(tcp) for one in self._units.values()):
+                await self._load()  # a socket unit gets a new cgroup at each start
+            for unit in self._units.values():
+                status = self._agent.statuses.get(unit.id)
+                unit.check_port(tcp, udp, responds=status is not None and status.ready)
 
     async def _reload(self, request: Request) -> None:
         """Apply the changed drop-in of a unit or a template."""
@@ -125,7 +136,8 @@ class Units:
 
     async def _refresh(self, name: str) -> Unit:
         async with self._lock:
-            states = await trio.to_thread.run_sync(show_units, (name, companion_of(name.replace(".scope", ".service"))))
+            names = name, companion_of(name.replace(".scope", ".service"))
+            states = await trio.to_thread.run_sync(show_with_sockets, names)
             if name not in states or (unit := self._follow(states[name], states)) is None:
                 raise NotFound(f"{name} has no valid definition; run `mesh service add NAME -unit {name}` again")
             return unit
@@ -137,7 +149,7 @@ class Units:
             with suppress(FileNotFoundError):
                 self._hosts_inode = HOSTS.stat().st_ino
             names = (*self._definitions, companion_of("*"), "mesh-run-*.scope")
-            states = await trio.to_thread.run_sync(show_units, names)
+            states = await trio.to_thread.run_sync(show_with_sockets, names)
             for unit in [one for one in self._units.values() if one.defined_by]:
                 if self._definition_of(unit.name) != (unit.defined_by, unit.definition):
                     self._forget(unit)
@@ -168,6 +180,8 @@ class Units:
             return None
         unit = self._units.get(state.id) or Unit(state.id, *defined)
         unit.set_cgroup(state.control_group)
+        sockets = [states[name].control_group for name in state.sockets if name in states]
+        unit.set_activators((_SYSTEMD_CGROUP, *sockets) if sockets else ())
         companion = states.get(companion_of(unit.name), UnitState(id=""))
         unit.run = state.invocation + companion.invocation  # a start of the companion ends its earlier drain
         unit.is_ready = state.is_active and companion.active_state in ("activating", "active")
@@ -177,6 +191,7 @@ class Units:
     def _forget(self, unit: Unit) -> None:
         del self._units[unit.name]
         unit.set_cgroup("")
+        unit.set_activators(())
         self._agent.remove(unit.id)
         (PORTS_FOLDER / unit.id).unlink(missing_ok=True)
 
@@ -202,7 +217,7 @@ class Units:
                 HOSTS.touch(0o644)  # a minimal image has none, and a mount needs a file
             for unit, status in enrolled:
                 if status.hosts is not None:
-                    unit.write_names(status.hosts, status.wildcard_names)
+                    unit.write_names(status.hosts)
             for unit in self._units.values():
                 self._agent.keep(unit.id, unit.wanted())
 

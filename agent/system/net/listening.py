@@ -1,7 +1,9 @@
-"""Discovery of TCP listeners in this network namespace. It queries the kernel and opens no connections."""
+"""Discovery of listeners in this network namespace. It queries the kernel and opens no connections."""
 
+import math
 import socket
 import struct
+import sys
 from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
@@ -11,12 +13,14 @@ from agent.system.net.netlink import attributes, query
 _SOCK_DIAG: Final = 4  # this and the following constants and structs are from sock_diag(7)
 _BY_FAMILY: Final = 20
 _LISTEN: Final = 10  # TCP_LISTEN
+_UNCONNECTED: Final = 7  # TCP_CLOSE, the state of a UDP socket that receives from any address
 _REQUEST = struct.Struct("=BBBxI48x")  # inet_diag_req_v2: family, protocol, extensions, states, any socket
 _SOCKET = struct.Struct("!4xH2x16s16x12x12x")  # inet_diag_msg up to the user: local port and address
 _USER = struct.Struct("=I")
 _ADDRESS_BYTES: Final = {socket.AF_INET: 4, socket.AF_INET6: 16}
 _MESSAGE_BYTES: Final = 72  # the size of inet_diag_msg, which attributes follow
 _V6_ONLY: Final = 11  # INET_DIAG_SKV6ONLY
+_CGROUP: Final = 21  # INET_DIAG_CGROUP_ID
 
 
 class Listener(NamedTuple):
@@ -26,6 +30,7 @@ class Listener(NamedTuple):
     port: int
     user_id: int
     is_ipv6_only: bool = False
+    cgroup: int = 0  # the inode of the cgroup that created it, if the kernel reports that
 
     @property
     def accepts_ipv4(self) -> bool:
@@ -47,13 +52,16 @@ def _parse_unmapped(address: str) -> IPv4Address | IPv6Address:
     return (parsed.ipv4_mapped or parsed) if isinstance(parsed, IPv6Address) else parsed
 
 
-def listeners(family: socket.AddressFamily) -> Iterator[Listener]:
-    """Yield the TCP listeners of an address family. Raises OSError if the kernel does not support the query."""
-    for message in query(_SOCK_DIAG, _BY_FAMILY, _REQUEST.pack(family, socket.IPPROTO_TCP, 0, 1 << _LISTEN)):
+def listeners(family: socket.AddressFamily, *, is_udp: bool = False, limit: float = math.inf) -> Iterator[Listener]:
+    """Yield the TCP or UDP listeners of an address family. Raises OSError if the kernel does not support the query."""
+    protocol, state = (socket.IPPROTO_UDP, _UNCONNECTED) if is_udp else (socket.IPPROTO_TCP, _LISTEN)
+    for message in query(_SOCK_DIAG, _BY_FAMILY, _REQUEST.pack(family, protocol, 0, 1 << state), limit=limit):
         port, address = _SOCKET.unpack_from(message)
         (user_id,) = _USER.unpack_from(message, _SOCKET.size)
         bound = socket.inet_ntop(family, address[: _ADDRESS_BYTES[family]])
-        yield Listener(bound, port, user_id, any(attributes(message[_MESSAGE_BYTES:]).get(_V6_ONLY, b"")))
+        values = attributes(message[_MESSAGE_BYTES:])
+        cgroup = int.from_bytes(values.get(_CGROUP, b""), sys.byteorder)
+        yield Listener(bound, port, user_id, any(values.get(_V6_ONLY, b"")), cgroup)
 
 
 def without_listener(addresses: Iterable[tuple[str, int]]) -> frozenset[tuple[str, int]]:

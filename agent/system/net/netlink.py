@@ -1,5 +1,6 @@
 """Queries to the kernel over netlink(7), in the calling thread's network namespace."""
 
+import math
 import os
 import socket
 import struct
@@ -13,9 +14,9 @@ _HEADER = struct.Struct("=IHHII")  # nlmsghdr: length, type, flags, sequence, po
 _ATTRIBUTE = struct.Struct("=HH")  # rtattr: length, type
 
 
-def query(protocol: int, kind: int, request: bytes, *, is_dump: bool = True) -> list[bytes]:
-    """Send a request, and return the payloads of the response's messages. Raises OSError."""
-    return _exchange(protocol, kind, request, _DUMP if is_dump else 0)
+def query(protocol: int, kind: int, request: bytes, *, is_dump: bool = True, limit: float = math.inf) -> list[bytes]:
+    """Send a request, and return the payloads of the response's messages, up to about `limit`. Raises OSError."""
+    return _exchange(protocol, kind, request, _DUMP if is_dump else 0, limit)
 
 
 def command(protocol: int, kind: int, request: bytes, flags: int = 0) -> None:
@@ -23,12 +24,12 @@ def command(protocol: int, kind: int, request: bytes, flags: int = 0) -> None:
     _exchange(protocol, kind, request, _ACK | flags)
 
 
-def _exchange(protocol: int, kind: int, request: bytes, flags: int) -> list[bytes]:
+def _exchange(protocol: int, kind: int, request: bytes, flags: int, limit: float = math.inf) -> list[bytes]:
     header = _HEADER.pack(_HEADER.size + len(request), kind, _REQUEST | flags, 0, 0)
     messages: list[bytes] = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, protocol) as kernel:
         kernel.sendto(header + request, (0, 0))
-        while flags == _DUMP or not messages:
+        while (flags == _DUMP and len(messages) < limit) or not messages:
             data = kernel.recv(_RESPONSE_BYTES)
             while data:
                 size, found, *_ = _HEADER.unpack_from(data)

@@ -1,5 +1,6 @@
 """The addresses, listeners and nftables table of one network namespace."""
 
+import math
 import os
 import socket
 import struct
@@ -21,6 +22,7 @@ T = TypeVar("T")
 
 _THREADS_MAX: Final = 4  # each may run one `nft`, which takes several MiB
 _LIMITER = trio.CapacityLimiter(_THREADS_MAX)
+_ROWS_MAX: Final = 1024  # of one query; a container can create any number of sockets and addresses
 
 _GET_ADDRESSES: Final = 22  # RTM_GETADDR
 _ADDRESS = struct.Struct("=BxxB4x")  # ifaddrmsg: family, scope
@@ -59,7 +61,7 @@ class Network:
     def addresses(self) -> tuple[str, ...]:
         """Return the addresses that other hosts can reach, IPv4 first. A pod that was deleted has none."""
         with enter_namespace(self.descriptor):
-            messages = query(socket.NETLINK_ROUTE, _GET_ADDRESSES, bytes(_ADDRESS.size))
+            messages = query(socket.NETLINK_ROUTE, _GET_ADDRESSES, bytes(_ADDRESS.size), limit=_ROWS_MAX)
         found = []
         for message in messages:
             family, scope = _ADDRESS.unpack_from(message)
@@ -68,14 +70,21 @@ class Network:
                 found.append(socket.inet_ntop(family, values.get(_LOCAL) or values[_PEER]))
         return tuple(sorted(found, key=lambda address: ":" in address))
 
-    def listeners(self) -> list[Listener]:
-        """Return the listening TCP sockets."""
+    def listeners(self, *, is_udp: bool = False, limit: float = _ROWS_MAX) -> list[Listener]:
+        """Return the listening TCP sockets, or the unconnected UDP sockets."""
+        families = socket.AF_INET, socket.AF_INET6
         with enter_namespace(self.descriptor):
-            return [one for family in (socket.AF_INET, socket.AF_INET6) for one in listeners(family)]
+            return [one for family in families for one in listeners(family, is_udp=is_udp, limit=limit)]
+
+    def udp_listeners(self) -> list[Listener]:
+        """Return the unconnected UDP sockets, or none if the kernel cannot list them."""
+        with suppress(OSError):
+            return self.listeners(is_udp=True)
+        return []
 
     def listening_ports(self) -> set[int]:
         """Return the TCP ports that have a listener."""
-        return {one.port for one in self.listeners()}
+        return {one.port for one in self.listeners(limit=math.inf)}
 
     def route_virtual_ips(self) -> None:
         """Route virtual IPs to loopback unless they have another route. Without one, no rule sees their packets."""

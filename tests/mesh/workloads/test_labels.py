@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.errors import ConfigError
-from mesh.workloads.labels import Labels, is_labelled, parse_labels
+from mesh.workloads.labels import Labels, is_labelled, operator_labels, parse_labels
 
 WEB = {"mesh.service": "web"}
 
@@ -46,3 +46,30 @@ def test_a_misspelled_label_counts_as_one_for_mesh():
 def test_an_invalid_label_is_rejected_with_its_fix(labels, message):
     with pytest.raises(ConfigError, match=message):
         parse_labels(labels)
+
+
+@pytest.mark.parametrize(
+    "of_image",
+    [
+        {"mesh.open-ports": "80"},
+        {"mesh.meta.namespace": "finance"},
+        {"mesh.service": "web"},
+        {"mesh.open-ports": "80", "mesh.from-image": "mesh.open-ports,mesh.from-image"},
+    ],
+)
+def test_a_label_with_the_value_of_the_image_is_rejected(of_image):
+    with pytest.raises(ConfigError, match="its image sets"):
+        operator_labels(of_image | {"mesh.service": "web"}, of_image)
+
+
+def test_the_operator_replaces_empties_or_accepts_each_label_of_the_image():
+    of_image = {"mesh.service": "db", "mesh.port": "80", "mesh.open-ports": "80", "vendor": "a"}
+    given = {"mesh.service": "web", "mesh.open-ports": "", "mesh.from-image": "mesh.port"}
+    assert parse_labels(operator_labels(of_image | given, of_image)) == Labels(service="web", ports=(80,))
+
+
+def test_only_an_open_port_can_be_for_udp_alone():
+    labels = parse_labels({"mesh.service": "web", "mesh.open-ports": "80, 53/udp"})
+    assert (labels.open_ports, labels.open_udp_ports) == ((80,), (53,))
+    with pytest.raises(ConfigError):
+        parse_labels({"mesh.service": "web", "mesh.port": "53/udp"})

@@ -6,7 +6,7 @@ from datetime import datetime
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.traffic import BLOCKED_AGE_MAX, ObservedEgress
 from mesh.model.host_workloads import WorkloadList
-from mesh.proxyconfig.plain_names import name_address
+from mesh.proxyconfig.plain_names import NameAddresses
 
 _LOG_ADVICE = "correct that, and start it again; see also: journalctl -u mesh-workloads"
 
@@ -27,7 +27,8 @@ def check_workloads(found: WorkloadList, reported: Collection[str]) -> Iterator[
 
 def check_missing_intentions(found: WorkloadList, observed: ObservedEgress, now: datetime) -> Iterator[Finding]:
     """Report recent calls between this host's workloads that the caller's own sidecar closed, and would still close."""
-    callees = {name_address(one.service): one.service for one in found.workloads if one.ports}
+    addresses = NameAddresses(found.addresses)
+    callees = {addresses.address_of(one.service): one.service for one in found.workloads if one.ports}
     allowed = {one.service: one.hosts for one in found.workloads if one.hosts is not None}
     recent = (one for one in observed.hosts if one.outcome == "denied" and now - one.last_at < BLOCKED_AGE_MAX)
     calls = {(one.service, callees[one.host]) for one in recent if one.host in callees and one.service in allowed}

@@ -74,9 +74,9 @@ class AgentWorkloadsApi(Endpoints):
         return json_response(found, headers=(("X-Consul-ContentHash", found.hash),))
 
     def _current(self) -> WorkloadList:
-        statuses = self._workloads.statuses()
-        digest = hashlib.sha256(msgspec.json.encode(statuses)).hexdigest()
-        return WorkloadList(hash=digest[:_HASH_CHARACTERS], workloads=statuses)
+        statuses, addresses = self._workloads.statuses(), self._workloads.addresses()
+        digest = hashlib.sha256(msgspec.json.encode((statuses, addresses))).hexdigest()
+        return WorkloadList(hash=digest[:_HASH_CHARACTERS], workloads=statuses, addresses=addresses)
 
     @route(
         "PUT /v1/agent/workload/:id",

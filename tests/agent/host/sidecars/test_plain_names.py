@@ -3,14 +3,15 @@
 import pytest
 from msgspec.structs import replace
 
+from agent.host.sidecars.stored_addresses import StoredAddresses
 from agent.host.workers.usage import ServiceUsage
-from mesh.model.catalog import Node, ServiceAddress, TransparentProxy, VirtualIp
+from mesh.model.catalog import Node, ServiceAddress, TransparentProxy
 from mesh.model.command import Deregister, IntentionUpsert, Register, VirtualIpsBegin
 from mesh.model.host_workloads import KIND_KEY
 from mesh.model.intention import Intention
 from mesh.proxy.resources import listeners
 from mesh.proxy.sidecar_config import ListenerKey
-from mesh.proxyconfig.plain_names import name_address, with_name_addresses
+from mesh.proxyconfig.plain_names import name_address
 from tests.agent.host.sidecars.remote_clusters import DC2, DC3, EAST, imports, row
 from tests.support.sidecars.managed_sidecars import WEB, Agent, proxy_of, register, register_api, running, settle
 
@@ -26,8 +27,8 @@ async def cluster(backend):
     return backend
 
 
-def web(backend, *, default_allow=False):
-    return running(Agent(backend, WEB, container(), default_allow=default_allow, usage=ServiceUsage()))
+def web(backend, *, default_allow=False, **options):
+    return running(Agent(backend, WEB, container(), default_allow=default_allow, usage=ServiceUsage(), **options))
 
 
 async def allow(backend, *callees, action="allow"):
@@ -121,12 +122,22 @@ async def test_the_names_that_only_a_wildcard_allows_are_marked(autojump_clock, 
         assert agent.manager.wildcard_names("web-sidecar-proxy") == ()
 
 
-def test_names_with_the_same_address_keep_their_virtual_ips():
+async def test_the_first_of_two_names_with_one_hash_keeps_its_address_after_a_restart(
+    autojump_clock, cluster, tmp_path
+):
     seen, number = {}, 0
     while (address := name_address(f"s{number}")) not in seen:
         seen[address], number = f"s{number}", number + 1
-    rows = (VirtualIp(seen[address], "240.0.0.1"), VirtualIp(f"s{number}", "240.0.0.2"))
-    assert with_name_addresses(rows) == rows
+    second, first = sorted((seen[address], f"s{number}"))
+    await register(cluster, proxy_of(first), proxy_of(second))
+    stored = StoredAddresses(tmp_path / "addresses")
+    stored.assign(first)
+    stored.save()
+    await allow(cluster, first, second)
+    async with web(cluster, addresses_file=tmp_path / "addresses") as agent:
+        assert await destinations(agent) == {first: ["10.0.0.1"], second: ["10.0.0.2"]}
+        assert agent.manager.host_names("web-sidecar-proxy")[first] == address
+    assert StoredAddresses(tmp_path / "addresses").assigned.keys() == {"web", first, second}
 
 
 async def test_a_restarted_container_gets_new_listeners_and_reuses_the_shared_counters(autojump_clock, cluster):

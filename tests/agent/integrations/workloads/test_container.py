@@ -1,13 +1,16 @@
 """The root process's conclusions from an engine's reports about a container."""
 
+import fcntl
 import json
 import os
+import signal
 from contextlib import closing
 
 import pytest
 
 from agent.integrations.workloads.container import Container, Record, start_time
 from agent.integrations.workloads.engine import Details, decode
+from mesh.errors import LimitExceeded
 from mesh.workloads.labels import Labels
 
 CHECKED = {"Healthcheck": {"Test": ["CMD", "true"]}}
@@ -74,9 +77,41 @@ def test_published_tcp_ports_are_closed_unless_a_label_opens_them(container):
     assert container.record.closed_ports == (80,)
 
 
-def test_the_containers_own_host_name_keeps_its_address(container, tmp_path):
-    container.write_names({"web": "240.0.0.1", "db": "240.0.0.2"})
+async def test_the_containers_own_host_name_keeps_its_address(container, tmp_path):
+    await container.names.write({"web": "240.0.0.1", "db": "240.0.0.2"})
     assert (tmp_path / "hosts").read_text() == "240.0.0.2 db # mesh\n172.18.0.2 web\n"
+
+
+async def test_an_existing_entry_keeps_its_name_and_is_reported(container, tmp_path):
+    (tmp_path / "hosts").write_text("240.0.0.2 db # mesh\n# mesh: 192.0.2.1 db # é\n")  # as 0.5.0 left it
+    await container.names.write({"db": "240.0.0.2"})
+    assert (tmp_path / "hosts").read_text() == "192.0.2.1 db # é\n"
+    assert "its calls to db go to an entry" in container.names.warnings[0]
+
+
+@pytest.mark.parametrize("piece", ["\n", "\x1c", "a ", "x" * 20])
+async def test_a_huge_hosts_file_is_reported_and_read_again_with_a_back_off(mock_clock, container, tmp_path, piece):
+    (tmp_path / "hosts").write_text(piece * 100_000)
+    attempts = 0
+    for number in range(1, 61):
+        mock_clock.jump(1)
+        try:
+            await container.names.write({"db": f"240.0.0.{number}"})
+        except LimitExceeded:
+            attempts += 1
+    assert (attempts, "cannot be updated" in container.names.warnings[0]) == (7, True)
+    (tmp_path / "hosts").write_text("")
+    mock_clock.jump(30)
+    await container.names.write({"db": "240.0.0.2"})
+    assert ((tmp_path / "hosts").read_text(), container.names.warnings) == ("240.0.0.2 db # mesh\n", ())
+
+
+async def test_a_lease_on_the_hosts_file_fails_the_write_without_a_wait(container, tmp_path):
+    with (tmp_path / "hosts").open() as file:
+        fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which is ignored
+        fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        with pytest.raises(BlockingIOError):
+            await container.names.write({"db": "240.0.0.2"})
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,48 @@
+"""The names in one container's hosts file. Whatever the container does with that file delays only its own names."""
+
+import math
+import os
+from collections.abc import Mapping
+from typing import Final
+
+import trio
+
+from agent.integrations.workloads.hosts_file import write_hosts
+from agent.system.backoff import Backoff
+from mesh.errors import MeshError
+
+BACKOFF_S: Final = 0.5, 30.0
+
+
+class ContainerNames:
+    """The writer of a hosts file. `warnings` has the conflicts or the failure of the latest write."""
+
+    def __init__(self, path: str, hostname: str) -> None:
+        self.warnings: tuple[str, ...] = ()
+        self._path, self._hostname = path, hostname
+        self._names: Mapping[str, str] | None = None  # those in the file, unless the write has failed
+        self._version: object = None
+        self._backoff = Backoff(*BACKOFF_S, steady_s=BACKOFF_S[1])
+        self._due_at = -math.inf
+        self._thread = trio.CapacityLimiter(1)  # so that a blocked write takes no thread from other containers
+
+    async def write(self, names: Mapping[str, str]) -> None:
+        """Write new names now, but repair the file and retry with a back-off. Raises MeshError or OSError."""
+        is_new = self._names is not None and names != self._names
+        if not is_new and trio.current_time() < self._due_at:
+            return
+        status = os.stat(self._path)  # it takes no lock
+        version = status.st_mtime_ns, status.st_size
+        if (names, version) == (self._names, self._version):
+            return
+        if is_new:
+            self._backoff.reset()
+        self._names, self._due_at = None, trio.current_time() + self._backoff.fail(self._due_at)
+        # A program that listens at its own host name needs the container's address.
+        others = {name: address for name, address in names.items() if name != self._hostname}
+        try:
+            self.warnings = await trio.to_thread.run_sync(write_hosts, self._path, others, limiter=self._thread)
+        except (MeshError, OSError) as error:
+            self.warnings = (f"its /etc/hosts cannot be updated, so its names may be outdated: {error}",)
+            raise
+        self._names, self._version = names, version
