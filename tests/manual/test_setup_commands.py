@@ -267,6 +267,26 @@ def test_another_owner_publishes_through_a_gateway_of_its_own(cluster):
     cluster["server1"].require("mesh get gateway edge-host2 -format yaml | mesh delete -f -")
 
 
+def test_servers_publish_together_but_not_through_a_clients_gateway_or_host_name(cluster):
+    first, second = cluster["server1"], cluster["server2"]
+    files = make_certificate(first, "admin.example", "shop.example")
+    for token in ("", "-token-file /etc/mesh.d/operator/token"):
+        for flags in ("-host shop.example", "-host admin.example -gateway edge"):
+            fails(first, f"mesh expose api {flags} {files} {token}", "mesh service grant edge=server1", "mesh get")
+    first.require(f"mesh expose api -host admin.example {files}")
+    second.require(f"mesh expose api -host admin.example {make_certificate(second, 'admin.example')}")
+    see(second, https("admin.example", "127.0.0.1"), "api")
+    second.require("mesh expose api -host admin.example -remove && mesh gateway edge-server1 -stop")
+    first.require("mesh gateway edge-server1 -stop && mesh get gateway edge-server1 -format yaml | mesh delete -f -")
+
+
+def test_check_reports_a_servers_gateway_that_a_client_owns(cluster):
+    shell = cluster["server1"]
+    shell.require("mesh gateway edge")
+    see(shell, "mesh check || true", "...this gateway belongs to host3...")
+    shell.require("mesh gateway edge -stop")
+
+
 def test_a_host_gets_nothing_of_another_hosts_service(cluster):
     shell = cluster["host1"]
     for command in ("add api -port 7000", "token api", "token edge"):

@@ -255,6 +255,7 @@ def _check_access(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[F
         if not queries.is_host_token:  # the check on a server covers them
             yield from _check_auth_methods(queries)
         yield from _check_credential(queries)
+        yield from _check_gateway_owners(queries, config.get("NodeName", ""), members)
     yield from settings.check_server_settings(members)
     if own:
         yield cluster.check_calls(own)
@@ -268,6 +269,14 @@ def _check_credential(queries: Queries) -> Iterator[Finding]:
     policy = queries.optional(POLICY_PATH, membership.Named)
     if is_own or policy is not None:
         yield membership.shared_credential(POLICY)
+
+
+def _check_gateway_owners(queries: Queries, node: str, members: Sequence[cluster.Member]) -> Iterator[Finding]:
+    services = (queries.cached("/v1/agent/services", dict) or {}).values()
+    if gateways := {one["Service"].lower() for one in services if one.get("Kind") == "api-gateway"}:
+        names = queries.optional("/v1/acl/owners", tuple[membership.OwnedName, ...]) or ()
+        trusted = {one.name.lower() for one in members if one.tags.get("role") == "consul"}
+        yield from membership.check_gateway_owners(gateways, names, node.lower(), trusted)
 
 
 def _check_auth_methods(queries: Queries) -> Iterator[Finding]:

@@ -1,6 +1,6 @@
-"""Findings of `mesh check` about what lets a host in: join tokens, revocations and the shared credential."""
+"""Findings of `mesh check` about what lets a host in: join tokens, revocations, shared gateways and credentials."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -8,6 +8,7 @@ import msgspec
 
 from agent.interfaces.analysis.checks.cluster import AgentsTls, list_names
 from agent.interfaces.analysis.checks.finding import Finding
+from mesh.acl.owners import grant_command
 from mesh.model.agent_tls import CONTROLLER_NODES
 
 IDLE: Final = timedelta(hours=4)  # since the last use; hosts that are set up together join within minutes
@@ -70,6 +71,24 @@ def check_compromised(tls: AgentsTls) -> Iterator[Finding]:
     if gone := [node for node in tls.knows_gossip_key if node not in alive]:  # `check_revoked` reports the others
         text = f"{list_names(gone)}: compromised, with a gossip key that is still in use"
         yield Finding("access", "compromised", "warning", text, "mesh tls renew-secrets")
+
+
+class OwnedName(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """An item of /v1/acl/owners."""
+
+    name: str
+    nodes: tuple[str, ...]
+
+
+def check_gateway_owners(
+    gateways: Collection[str], names: Sequence[OwnedName], node: str, servers: Collection[str]
+) -> Iterator[Finding]:
+    """Report the gateways of `node` that belong to clients and not to it. Until 0.6.0, a server joined them unasked."""
+    for one in names:
+        if one.name in gateways and node not in one.nodes and (clients := set(one.nodes).difference(servers)):
+            text = f"this gateway belongs to {list_names(sorted(clients))}, which can obtain all its keys"
+            fix = f"publish with another -gateway and new keys, or accept that: {grant_command((one.name,), node)}"
+            yield Finding("access", one.name, "warning", text, fix)
 
 
 def shared_credential(policy: str) -> Finding:
