@@ -281,6 +281,13 @@ def test_validation_waits_for_the_gateways():
     assert schedule.GATEWAY_WAIT_S <= waited_s < 2 * schedule.GATEWAY_WAIT_S
 
 
+def test_a_gateway_also_confirms_the_challenges_that_it_leaves_to_others():
+    own, other = ("b", "b.print"), ("a", "a.print")
+    config = SimpleNamespace(acme_challenges=(own,), gateway=[SimpleNamespace(chains=[FilterChain("a", "http")])])
+    outputs = [("edge", confirmation(config, (other,)))]
+    assert confirmations((other, own), outputs, Confirmations(), 1.0) == Confirmations(1, 0, 1.0)
+
+
 def test_an_old_order_waits_until_a_new_http_listener_has_reached_every_instance_of_the_service():
     challenges, simulation = (("token", "token.print"),), Simulation().run(HOUR_S, Confirmations())
     tcp, http = (

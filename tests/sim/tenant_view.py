@@ -1,0 +1,155 @@
+"""The victim's observations in a `tenant_world`: its names, calls, rules, keys and certificates."""
+
+import re
+from contextlib import suppress
+
+from agent.host.sidecars.inputs import ClusterInputs
+from agent.host.sidecars.registered import registered_sidecar
+from mesh.acl.commands import require_identity
+from mesh.errors import PermissionDenied
+from mesh.gateways import key_access
+from mesh.gateways.acme import challenges
+from mesh.gateways.acme.orders import Challenge, Order, order_document
+from mesh.gateways.acme.requests import Request, requests_of
+from mesh.gateways.compiler import GatewayCompiler
+from mesh.model.catalog import Proxy, Service
+from mesh.model.config_entry import RESOURCE
+from mesh.model.query import IndexedResult, ListServiceHealth, MatchIntentions, ReadMeta
+from mesh.names import service_spiffe_id
+from mesh.proxyconfig.inputs import HostInputs
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
+from mesh.proxyconfig.virtual import VirtualListeners
+from mesh.state import queries
+from mesh.traffic.credentials import CredentialRef
+from mesh.workloads import hosts
+from mesh.workloads.labels import Labels
+from mesh.workloads.neighbours import Member, Neighbours
+from mesh.workloads.unit_rules import Cgroup, UnitPorts, unit_rules
+from tests.sim.tenant_world import NODES
+from tests.support.sidecars.managed_sidecars import proxy_of
+
+PORT = 80
+OUTSIDE = "192.0.2.1"
+GATEWAYS = ("edge", "edge-2", "edge-3")
+SHOP_HOST = "shop.test"
+_DOMAIN = "test.consul"
+_WEB = proxy_of("web", mode="transparent", config={"host_workload": True})
+_OTHERS = ("evil", "agent", "team")
+
+
+def gateway(name):
+    return Service(name, name, kind="api-gateway", proxy=Proxy())
+
+
+def container(name, labels=None):
+    return Member(names={"shop": frozenset((name,))}, labels=labels)
+
+
+class _Inputs(ClusterInputs):
+    """An agent's inputs after all its watches have caught up."""
+
+    def __init__(self, store):
+        super().__init__(None, "dc1", None, on_news=None, on_entries=None)
+        self._store = store
+        entries = [one for one in store.config.rows.values() if one.kind != RESOURCE]
+        self.chains.take(entries, store.config.of_kind(RESOURCE), {"pay_shop": "shop", "pay_rival": "rival"})
+
+    def answer(self, query):
+        return IndexedResult(queries.run(self._store, query).value, ReadMeta(1))
+
+
+class View:
+    """The state that the agent and root's process derive for the container `web`. `names` is its hosts file."""
+
+    def __init__(self, world):
+        self._world, self._inputs = world, _Inputs(world.store)
+        host = HostInputs("dc1", NODES["good"], default_allow=False)
+        self._sidecar = registered_sidecar("web", {"web": _WEB}, self._inputs, host, world.addresses)
+        near = Neighbours({**world.containers, "web": container("web", Labels(service="web"))})
+        names = near.host_names("web", "web", self._sidecar.host_names, world.addresses)
+        world.hosts_file = hosts.add_names(world.hosts_file, names)[0]
+        rows = [line.partition("#")[0].split() for line in world.hosts_file.splitlines()]
+        self.names = dict.fromkeys(world.containers, "neighbour") | {row[1]: row[0] for row in reversed(rows) if row}
+
+    def observations(self):
+        world, receivers = self._world, dict(self._receivers())
+
+        def receiver(address):
+            unserved = () if re.match("2[45]", address) else address
+            return receivers.get((address, PORT), receivers.get((address, 0), unserved))
+
+        return {
+            **{("name", name): receiver(address) for name, address in self.names.items()},
+            **{("cached name", name): receiver(address) for name, address in world.resolved.items()},
+            **{("address", one): receiver(one) for one in (NODES["good"], OUTSIDE)},
+            ("diverted", OUTSIDE): NODES["evil"] in str(receiver(OUTSIDE)),
+            **{("labels", name): one.labels for name, one in world.containers.items()},
+            ("unit", "gets no other listener"): self._guards_unit(),
+            **dict(self._services()),
+            **dict(self._gateways()),
+        }
+
+    def _receivers(self):
+        """Yield the instances behind each address and port."""
+        chains, upstreams = self._inputs.chains, {}
+        for name in self._sidecar.chained:
+            labels = chains.services(name, "default")
+            rows = {one: self._inputs.value(ListServiceHealth(one, connect=True), ()) for one in labels}
+            upstreams[name] = UpstreamInputs(chains.of(name, "default"), rows)
+        here = CallerContext("dc1", _DOMAIN, None)
+        for one in VirtualListeners().render(self._sidecar.virtual, upstreams, (), chains.config.entries, here, {}, []):
+            instances = tuple((at.id, at.address) for target in (one.target, *one.targets) for at in target.endpoints)
+            yield from (((address, one.bind_port), instances) for address in (one.bind_address, *one.aliases))
+
+    def _guards_unit(self):
+        """Return whether the rules keep calls from a stranger's socket. tests/packages runs them in a kernel."""
+        if self._world.unit_listener != "stranger":
+            return True
+        unit = UnitPorts(cgroup=Cgroup(path="unit", level=2, inode=self._world.unit_runs), application=PORT)
+        rules = unit_rules([unit], 999).partition("chain listener_guard")[2].splitlines()
+        return "reject" in next((one for one in rules if re.search("accept|reject", one) and '"unit"' not in one), "")
+
+    def _services(self):
+        world = self._world
+        for name in {
+            one.proxy.destination_service_name or one.service for one in world.store.catalog.services.values()
+        }:
+            rules = self._inputs.value(MatchIntentions("destination", name), ())
+            yield ("callers", name), [(one.source, one.action) for one in rules]
+            holders = []
+            for holder in _OTHERS:
+                with suppress(PermissionDenied):
+                    require_identity(world.store, world.rights(holder), service_spiffe_id(_DOMAIN, "dc1", name))
+                    holders.append(holder)
+            yield ("identity", name), holders
+
+    def _gateways(self):
+        world, config = self._world, self._inputs.chains.config
+        compiled = GatewayCompiler().compile(config)
+        orders = (
+            order_document(
+                one.secret, Order(challenges=tuple(Challenge("", name, "") for name in one.certificate.names))
+            )
+            for one in requests_of(config.documents.values())
+            if isinstance(one, Request)
+        )
+        documents = {**config.documents, **{one.key: one for one in orders}}
+        for name in set(world.sites.values()):
+            yield ("certificates", name), challenges.served_challenges(documents, gateway(name))
+        for host in world.sites:
+            secret, holders = CredentialRef("Secret", f"expose.{host}", "default"), []
+            for proxy in map(gateway, GATEWAYS):
+                with suppress(PermissionDenied):
+                    use = key_access.require_key_permission(world.rights("evil"), proxy, secret)
+                    holders += [proxy.service] * key_access.refers_to(config, compiled, proxy, secret, use)
+            yield ("key", host), holders
+        routes = {}
+        for one in compiled.gateways:
+            for host in (host for listener in one.listeners for host in listener.hosts):
+                for name in host.domains:
+                    routes.setdefault((name, one.service), []).extend(host.rules)
+        for (name, service), rules in routes.items():
+            yield ("routes", name, service), [one.action for one in rules]
+            if name == SHOP_HOST:
+                providers = {one.ext_authz.target for one in rules if one.ext_authz}
+                yield ("foreign provider", name), any("rival" in one for one in providers)
