@@ -270,7 +270,7 @@ def test_another_owner_publishes_through_a_gateway_of_its_own(cluster):
 def test_servers_publish_together_but_not_through_a_clients_gateway_or_host_name(cluster):
     first, second = cluster["server1"], cluster["server2"]
     files = make_certificate(first, "admin.example", "shop.example")
-    for token in ("", "-token-file /etc/mesh.d/operator/token"):
+    for token in ("", "-token-file /var/lib/mesh/host-token"):
         for flags in ("-host shop.example", "-host admin.example -gateway edge"):
             fails(first, f"mesh expose api {flags} {files} {token}", "mesh service grant edge=server1", "mesh get")
     first.require(f"mesh expose api -host admin.example {files}")

@@ -64,7 +64,7 @@ class View:
     def __init__(self, world):
         self._world, self._inputs = world, _Inputs(world.store)
         host = HostInputs("dc1", NODES["good"], default_allow=False)
-        self._sidecar = registered_sidecar("web", {"web": _WEB}, self._inputs, host, world.addresses)
+        self._sidecar = registered_sidecar("web", {"web": _WEB}, self._inputs, host, addresses=world.addresses)
         near = Neighbours({**world.containers, "web": container("web", Labels(service="web"))})
         names = near.host_names("web", "web", self._sidecar.host_names, world.addresses)
         world.hosts_file = hosts.add_names(world.hosts_file, names)[0]

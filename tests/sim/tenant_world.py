@@ -5,7 +5,7 @@ token, the namespace `rival`, and on `good` a local user and the images of the c
 """
 
 import json
-from functools import cache
+from functools import cache, partial
 from types import SimpleNamespace
 
 import msgspec
@@ -14,7 +14,7 @@ from agent.cli.setup import contents
 from agent.cluster.acl.resolver import ServerResolver
 from agent.cluster.state.guard import AuthorizerLookup, Guard
 from agent.common.definitions.resources import read_resources
-from agent.common.rpc.calls import ClaimNamesCall, Principal
+from agent.common.rpc.calls import Principal
 from agent.interfaces.api.acl.owners import NameOwnersApi
 from agent.server.ca.name_owners import NameOwners
 from agent.system.cluster_time import ClusterTime
@@ -124,8 +124,8 @@ class World:
     async def claim(self, holder, *names):
         """Claim names as the setup commands do. The operator's token is used on the server."""
 
-        async def ask(call):
-            return await self._owners.claim(ClaimNamesCall(names=call.names, speaker=Principal(holder)))
+        async def ask(token, call):
+            return await self._owners.claim(call.said_by(Principal(token)))
 
         async def read(query, _options):
             return queries.run(self.store, query)
@@ -133,9 +133,9 @@ class World:
         async def rights(token):
             return self.rights(token)
 
-        rpc = SimpleNamespace(ask=ask, read=read, on_behalf=lambda _token: rpc)
+        rpc = SimpleNamespace(read=read, on_behalf=lambda token: SimpleNamespace(ask=partial(ask, token)))
         request = SimpleNamespace(rights=self.rights(holder), token=holder)
-        await NameOwnersApi(rpc, rights, "s1")._claim_names(request, names, dry_run=False)
+        await NameOwnersApi(rpc, rights, "s1", lambda: "s1")._claim_names(request, names, dry_run=False)
 
 
 async def _is_current():

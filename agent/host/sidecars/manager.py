@@ -399,7 +399,7 @@ class SidecarManager:
             # Envoy cannot ask for a service at its first use, so it gets all of them.
             used = None if self._usage is None or self._is_external(proxy_id) else self._usage.of(proxy_id)
             sidecar = registered_sidecar(
-                proxy_id, self._registrations.by_id, self._cluster, self._host, self.addresses, used
+                proxy_id, self._registrations.by_id, self._cluster, self._host, used, self.addresses
             )
             if sidecar is not None:
                 self._put(proxy_id, sidecar)

@@ -192,8 +192,8 @@ def registered_sidecar(
     services: Mapping[str, Service],
     cluster: ClusterInputs,
     host: HostInputs,
-    addresses: NameAddresses,
     used: Collection[str] | None = None,
+    addresses: NameAddresses | None = None,
 ) -> Sidecar | None:
     """Return the local sidecar with this ID, with the defaults from config entries, or None if there is none.
 
@@ -212,6 +212,7 @@ def registered_sidecar(
     sought: tuple[str, ...] = ()
     if proxy.is_host_workload:
         callable_services, sought = _located(callable_services, cluster)
+        addresses = addresses or NameAddresses({})
         addresses.assign(proxy.destination_service_name)  # its neighbours resolve it before they may call it
         callable_services = with_name_addresses(callable_services, addresses)
     named = callable_services

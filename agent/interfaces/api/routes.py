@@ -378,9 +378,12 @@ class Api:
             *LoginApi(backend, datacenter, runtime, mode=mode, login=backend.ask, logout=backend.ask).routes(),
             *OidcApi(backend, datacenter, runtime, mode=mode, ask=backend.ask).routes(),
             *ServiceTokenApi(self._config.node_name, lambda token, call: backend.on_behalf(token).ask(call)).routes(),
-            *NameOwnersApi(backend, self._cluster.acl.rights, self._config.node_name).routes(),
+            *NameOwnersApi(backend, self._cluster.acl.rights, self._config.node_name, self._server_token).routes(),
             *AclModeApi(backend, datacenter).routes(),
         )
+
+    def _server_token(self) -> str:
+        return self._cluster.host_token.secret if self._config.server else ""
 
     def _views(self, backend: Datacenter, datacenter: str) -> tuple[Route, ...]:
         """Build the dashboard routes: overview, traffic and history."""

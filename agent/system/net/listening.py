@@ -9,6 +9,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from agent.system.net.netlink import attributes, query
+from mesh.model.tuples import unpacks_as
 
 _SOCK_DIAG: Final = 4  # this and the following constants and structs are from sock_diag(7)
 _BY_FAMILY: Final = 20
@@ -23,6 +24,7 @@ _V6_ONLY: Final = 11  # INET_DIAG_SKV6ONLY
 _CGROUP: Final = 21  # INET_DIAG_CGROUP_ID
 
 
+@unpacks_as(4)
 class Listener(NamedTuple):
     """A listening socket and the user ID of its owner. `is_ipv6_only` is the socket option IPV6_V6ONLY."""
 

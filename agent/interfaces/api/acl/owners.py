@@ -41,11 +41,21 @@ class ClaimedNames(TypedDict):
 class NameOwnersApi(Endpoints):
     """The endpoints that list, claim, grant and revoke names."""
 
-    def __init__(self, backend: Datacenter, rights: Callable[[str], Awaitable[AclAuthorizer]], node: str) -> None:
-        """Create the endpoints. `rights` returns a token's permissions as the agent of `node` knows them."""
+    def __init__(
+        self,
+        backend: Datacenter,
+        rights: Callable[[str], Awaitable[AclAuthorizer]],
+        node: str,
+        server_token: Callable[[], str] = str,
+    ) -> None:
+        """Create the endpoints. `rights` returns a token's permissions as the agent of `node` knows them.
+
+        `server_token` returns the host's own token if it is a server.
+        """
         self._backend = backend
         self._rights = rights
         self._node = node
+        self._server_token = server_token
 
     @route(
         "GET /v1/acl/owners",
@@ -108,8 +118,8 @@ class NameOwnersApi(Endpoints):
 
     async def _claim_site(self, request: ApiRequest, names: tuple[str, ...], *, dry_run: bool) -> tuple[str, ...]:
         """Keep an operator from publishing through another host's gateway or host name, which would reveal the key."""
-        if request.rights.actual.host:
-            return await self._backend.on_behalf(request.token).ask(ClaimNamesCall(names=names, dry_run=dry_run))
+        if request.rights.actual.allows("mesh", "write") and (token := self._server_token()):
+            return await self._backend.on_behalf(token).ask(ClaimNamesCall(names=names, dry_run=dry_run))
         rows = (await self._backend.read(ListAcl("owner"), ReadOptions())).value
         by_node = {row.node: owned(row) for row in rows if isinstance(row, AclOwner) and row.node != FORMER}
         foreign = set[str]().union(*by_node.values()) - by_node.get(fold(self._node), set())
