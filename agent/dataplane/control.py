@@ -203,6 +203,8 @@ class Pong(msgspec.Struct, frozen=True, tag=True):
     draining: bool = False
     protocol: int = 1  # the version of workers that omit this field
     met_unknown_key: bool = False  # since the last Ping, a request had a JWT signed with an unknown key
+    sandbox_gaps: str = ""  # what the kernel cannot deny the worker, and why
+    has_lost_helper: bool = False  # it can no longer resolve names or open files
 
 
 class StatsReply(msgspec.Struct, frozen=True, tag=True):

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from agent.system.sandbox.client import discard
 from mesh.proxy.host_counts import WORDS, WORKERS_MAX, HostCounts
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -41,6 +42,11 @@ class _Turn:
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, _TURNS_FROM + at)
 
 
+def memory_path(place: Path, folder: Path = FOLDER) -> Path:
+    """Return the file of the workers whose sockets are in the directory `place`."""
+    return folder / f"mesh-{os.getuid()}-{hashlib.sha256(os.fsencode(place.resolve())).hexdigest()[:16]}"
+
+
 class HostMemory:
     """This worker's access to the shared memory. Without it, `counts` is None and limits apply per worker."""
 
@@ -49,8 +55,7 @@ class HostMemory:
         self.counts: HostCounts | None = None
         self._descriptor = -1
         _remove_stale_files(folder)
-        digest = hashlib.sha256(os.fsencode(place.resolve())).hexdigest()[:16]
-        self._path = folder / f"mesh-{os.getuid()}-{digest}"
+        self._path = memory_path(place, folder)
         try:
             column = self._open()
             memory = mmap.mmap(self._descriptor, _BYTES)
@@ -111,7 +116,7 @@ class HostMemory:
             own = -1 if self.counts is None else self.counts.column
             others = [column for column in range(WORKERS_MAX) if column != own]
             if own >= 0 and all(_lock(self._descriptor, column) for column in others) and self._file_exists():
-                self._path.unlink(missing_ok=True)
+                discard(self._path)
             os.close(self._descriptor)  # also releases every lock
             self._descriptor = -1
         self.counts = None

@@ -2,6 +2,7 @@
 
 A worker receives its configuration on the control socket (`control`), and keeps serving it when its agent exits. With
 `--exit-with-agent` it drains and exits instead. With several control sockets, it forks one worker for each.
+With `--confine`, each enters its sandbox before it reads any input. Only agents since 0.6.0 can serve such a worker.
 """
 
 import atexit
@@ -44,6 +45,7 @@ from agent.dataplane.io.reactor import Reactor, system_clock
 from agent.dataplane.io.trio_watch import watch_trio
 from agent.dataplane.memory import FreedMemory
 from agent.dataplane.process.agent_requests import AgentRequests
+from agent.dataplane.process.confinement import confine, first_grants
 from agent.dataplane.process.control_socket import bind_control_socket, is_same_file, remove_control_socket
 from agent.dataplane.process.responder import Responder
 from agent.dataplane.process.shutdown import DEFAULT_DRAIN, Shutdown
@@ -53,6 +55,7 @@ from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_
 from agent.system.garbage import GrowthCollector, postpone_old_objects
 from agent.system.logs.lines import TextFormatter
 from agent.system.net.spare_descriptors import WORKER_SPARES, hold_spares
+from agent.system.sandbox.client import start_helper
 from agent.system.ticks import tick_after
 from agent.system.worker_code import worker_code
 from mesh.errors import ConfigError, MeshError
@@ -68,7 +71,15 @@ MEMORY_INTERVAL_S = 10.0
 class Worker:
     """One worker process, inside a Trio run."""
 
-    def __init__(self, *, exit_with_agent: bool, host_memory: HostMemory, data_dir: str = "", code: str = "") -> None:
+    def __init__(
+        self,
+        *,
+        exit_with_agent: bool,
+        host_memory: HostMemory,
+        data_dir: str = "",
+        code: str = "",
+        sandbox_gaps: str = "",
+    ) -> None:
         """`code` is the result of `worker_code`, if the caller has it already."""
         self._host_memory = host_memory
         self._exit_with_agent = exit_with_agent
@@ -84,7 +95,7 @@ class Worker:
             ask_agent=self._requests.ask,
         )
         self._shutdown = Shutdown(self._tables)
-        self._responder = Responder(self._reactor, self._tables, self._shutdown, code)
+        self._responder = Responder(self._reactor, self._tables, self._shutdown, code, sandbox_gaps)
         self._current: trio.CancelScope | None = None  # the connection of the current agent
         self._metrics_export = MetricsExport(socket.gethostname(), interval_from_environment())
         self._export_due = trio.Event()
@@ -268,13 +279,22 @@ class Worker:
             frames.discard()
 
 
-async def _run(path: Path, forked: Set[int], data_dir: str, code: str, *, exit_with_agent: bool) -> None:
+async def _run(
+    path: Path, forked: Set[int], data_dir: str, code: str, *, exit_with_agent: bool, confines: bool
+) -> None:
     listener = bind_control_socket(path)
     host_memory = HostMemory(path.parent)
+    gaps = confine(data_dir) if confines else "they were started without a sandbox"
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reap_children, forked)
-            worker = Worker(exit_with_agent=exit_with_agent, host_memory=host_memory, data_dir=data_dir, code=code)
+            worker = Worker(
+                exit_with_agent=exit_with_agent,
+                host_memory=host_memory,
+                data_dir=data_dir,
+                code=code,
+                sandbox_gaps=gaps,
+            )
             await worker.run(listener)
             nursery.cancel_scope.cancel()
     finally:
@@ -285,7 +305,7 @@ def main(arguments: list[str]) -> int:
     """Run a worker and return its exit status."""
     controls: list[Path] = []
     lifelines: list[int] = []
-    exit_with_agent, data_dir = False, ""
+    exit_with_agent, confines, data_dir = False, False, ""
     rest = list(arguments)
     while rest:
         match rest.pop(0):
@@ -297,6 +317,8 @@ def main(arguments: list[str]) -> int:
                 data_dir = rest.pop(0)
             case "--exit-with-agent":
                 exit_with_agent = True
+            case "--confine":
+                confines = True
             case unknown:
                 print(f"unknown or incomplete option {unknown}", file=sys.stderr)
                 return 1
@@ -304,7 +326,14 @@ def main(arguments: list[str]) -> int:
         print("--control <socket path> is required", file=sys.stderr)
         return 1
     code = worker_code()  # before the fork, so that the workers share the memory that it leaves behind
+    try:
+        helper = start_helper(controls, first_grants(controls, data_dir)) if confines else None
+    except OSError as error:
+        print(f"the workers' helper process cannot be started: {error}", file=sys.stderr)
+        return 1
     control, forked = fork_workers(controls, lifelines)
+    if helper is None:
+        code += "-unconfined"  # so that an upgraded agent replaces the workers that its predecessor started
     log = logging.StreamHandler()
     log.setFormatter(TextFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[log])
@@ -312,7 +341,7 @@ def main(arguments: list[str]) -> int:
     raise_descriptor_limit()
     try:
         with postpone_old_objects(), hold_spares(WORKER_SPARES):
-            trio.run(lambda: _run(control, forked, data_dir, code, exit_with_agent=exit_with_agent))
+            trio.run(lambda: _run(control, forked, data_dir, code, exit_with_agent=exit_with_agent, confines=confines))
     except ConfigError as error:
         print(error, file=sys.stderr)
         return 1

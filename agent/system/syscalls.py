@@ -16,24 +16,25 @@ def memfd_create(name: str) -> int:
     """Create an anonymous file in memory, which child processes do not inherit."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, _MFD_CLOEXEC)
-    return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
+    return call_libc("memfd_create", name.encode(), _MFD_CLOEXEC)
 
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that refers to a process, and becomes readable when the process exits."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _call("syscall", _PIDFD_OPEN, pid, 0)
+    return call_libc("syscall", _PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(descriptor: int, number: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(descriptor, number)
     else:
-        _call("syscall", _PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+        call_libc("syscall", _PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
-def _call(name: str, *arguments: int | bytes) -> int:
+def call_libc(name: str, *arguments: int | bytes) -> int:
+    """Call a function of the C library that returns -1 on failure."""
     import ctypes  # only here, since most builds do not need it
 
     function = getattr(ctypes.CDLL(None, use_errno=True), name, None) if sys.platform == "linux" else None

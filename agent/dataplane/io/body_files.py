@@ -9,13 +9,14 @@ limit, and leaves room for the others.
 
 import errno
 import os
-import tempfile
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import IO, Final
 
+from agent.system.sandbox.client import open_path
+from agent.system.sandbox.helper import TEMPORARY
 from mesh.filters.forwarding.buffer import BodyFile, BodyStore
 
 STORED_BYTES_MAX: Final = 4 << 30  # of one worker
@@ -133,7 +134,7 @@ class _File(BodyFile):
     def _write(self, data: bytes, share_bytes: int) -> bytes:
         file = self._file
         if file is None:
-            file = self._file = tempfile.TemporaryFile(buffering=0, dir=self._store.directory or None)  # noqa: SIM115
+            file = self._file = os.fdopen(open_path(TEMPORARY, self._store.directory), "r+b", buffering=0)
         disk = os.fstatvfs(file.fileno())
         reserve_bytes = min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // 10)
         if disk.f_bavail * disk.f_frsize < reserve_bytes + share_bytes or file.write(data) < len(data):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import trio
 
+from agent.system.sandbox.client import discard, grants_socket
 from mesh.errors import ConfigError
 
 
@@ -23,7 +24,8 @@ def is_same_file(path: str, made: os.stat_result) -> bool:
 def remove_control_socket(path: str, made: os.stat_result) -> None:
     """Delete the socket file, unless it belongs to another worker by now."""
     if is_same_file(path, made):
-        Path(path).unlink(missing_ok=True)
+        discard(grants_socket(Path(path)))
+        discard(Path(path))
 
 
 def bind_control_socket(path: Path) -> trio.SocketListener:

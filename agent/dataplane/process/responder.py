@@ -42,6 +42,7 @@ from agent.dataplane.process.shutdown import Shutdown
 from agent.dataplane.tables import Tables
 from agent.dataplane.telemetry.exposition import Exposition
 from agent.dataplane.telemetry.metrics import Sample
+from agent.system.sandbox.client import has_lost_helper
 from agent.system.worker_code import worker_code
 from mesh.errors import ConfigError, LimitExceeded
 from mesh.proxy.description import Refusal
@@ -61,7 +62,10 @@ SimpleRequest = (
 class Responder:
     """The handler of control requests. `Worker` reads them from the agent's connection and sends the replies."""
 
-    def __init__(self, reactor: Reactor, tables: Tables, shutdown: Shutdown, code: str = "") -> None:
+    def __init__(
+        self, reactor: Reactor, tables: Tables, shutdown: Shutdown, code: str = "", sandbox_gaps: str = ""
+    ) -> None:
+        self._sandbox_gaps = sandbox_gaps
         self._reactor = reactor
         self._tables = tables
         self._shutdown = shutdown
@@ -179,6 +183,8 @@ class Responder:
             draining=self._shutdown.draining,
             protocol=PROTOCOL,
             met_unknown_key=self._tables.met_unknown_key(),
+            sandbox_gaps=self._sandbox_gaps,
+            has_lost_helper=has_lost_helper(),
         )
 
     def _own_samples(self) -> list[Sample]:

@@ -15,6 +15,9 @@ import stat
 import threading
 import time
 
+from agent.system.sandbox.client import open_path
+from agent.system.sandbox.helper import APPEND
+
 _LOG = logging.getLogger("mesh.dataplane")
 
 QUEUED_BYTES_MAX = 16 * 1024 * 1024  # not yet written; further lines are dropped and counted
@@ -24,7 +27,6 @@ BLOCKED_WAIT_S = 1.0  # wait on a blocked non-blocking stream before checking fo
 
 _LINE_FEED = 10
 _STREAMS = {"/dev/stdout": 1, "/dev/stderr": 2}  # by number, because systemd's socket cannot be opened by path
-_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOCTTY | os.O_NONBLOCK
 
 
 def _end_of_piece(data: bytes, start: int) -> int:
@@ -35,7 +37,7 @@ def _end_of_piece(data: bytes, start: int) -> int:
     return data.rfind(b"\n", start, start + select.PIPE_BUF) + 1 or data.index(b"\n", start) + 1
 
 
-def _is_agents_file(path: str, data_dir: str) -> bool:
+def is_agents_file(path: str, data_dir: str) -> bool:
     """Return whether a path leads into the data directory, except to a file `*.log` at its top.
 
     `mesh:write` chooses a log's path and text, and could otherwise write `acl-bootstrap-reset` or damage Raft's files.
@@ -73,11 +75,11 @@ class LineFile:
         try:
             if self.path in _STREAMS:
                 descriptor = os.dup(_STREAMS[self.path])
-            elif _is_agents_file(self.path, self._data_dir):
+            elif is_agents_file(self.path, self._data_dir):
                 self._log_failure("is in the data directory, where only a name such as access.log is allowed")
                 return
             else:
-                descriptor = os.open(self.path, _FLAGS, 0o640)
+                descriptor = open_path(APPEND, self.path)
         except OSError as error:
             self._log_failure(f"cannot be opened: {error.strerror}")
             return

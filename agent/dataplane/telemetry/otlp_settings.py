@@ -6,6 +6,8 @@ import ssl
 from typing import Literal
 from urllib.parse import unquote
 
+from agent.dataplane.tls.system_cas import trust_system_cas
+from agent.system.sandbox.client import readable_copy
 from mesh.errors import ConfigError
 
 Signal = Literal["traces", "metrics", "logs"]
@@ -72,6 +74,12 @@ def _host_has_cas() -> bool:
     return bool(paths.capath and os.access(paths.capath, os.R_OK) and os.listdir(paths.capath))
 
 
+def tls_files() -> set[str]:
+    """Return the paths of the configured certificates and keys."""
+    names = "CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"
+    return {_setting(signal, name) for signal in ("traces", "metrics", "logs") for name in names} - {""}
+
+
 def tls(signal: Signal) -> ssl.SSLContext | bool:
     """Return the TLS context for the collector, which trusts the configured CAs, or by default the host's.
 
@@ -82,13 +90,19 @@ def tls(signal: Signal) -> ssl.SSLContext | bool:
     if not trusted and not chain and not _host_has_cas():
         return True
     try:
-        context = ssl.create_default_context(cafile=trusted or None)
+        if trusted:
+            with readable_copy(trusted) as path:
+                context = ssl.create_default_context(cafile=path)
+        else:
+            context = ssl.create_default_context()
+            trust_system_cas(context)
     except OSError as error:
         raise ConfigError(f"OTEL_EXPORTER_OTLP_CERTIFICATE: {trusted} cannot be used: {error}") from error
     if chain:
         key = _setting(signal, "CLIENT_KEY")
         try:
-            context.load_cert_chain(chain, key or None)
+            with readable_copy(*([chain, key] if key else [chain])) as path:
+                context.load_cert_chain(path)
         except OSError as error:
             files = f"{chain} and {key}" if key else chain
             raise ConfigError(f"OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE: {files} cannot be used: {error}") from error

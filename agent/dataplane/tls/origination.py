@@ -3,6 +3,7 @@
 import ssl
 from weakref import WeakValueDictionary
 
+from agent.dataplane.tls.system_cas import trust_system_cas
 from agent.system.memory_files import as_path
 from mesh.errors import ConfigError
 from mesh.proxy.sidecar_config import OriginatedTls
@@ -31,7 +32,7 @@ def _new_context(config: OriginatedTls, alpn_protocols: tuple[str, ...]) -> ssl.
     if config.verification == "none":
         context.verify_mode = ssl.CERT_NONE
     elif config.ca is None:
-        context.set_default_verify_paths()
+        trust_system_cas(context)
     else:
         _load_trust(context, config.ca)
     if config.client is not None:

@@ -10,6 +10,7 @@ from agent.dataplane.control import USAGE_PROTOCOL, Drain
 from agent.host.workers.configurator import Configurator
 from agent.host.workers.control_client import connect
 from agent.host.workers.drainer import Drainer
+from agent.host.workers.grants import Grants
 from agent.host.workers.place import FoundWorker, Worker, WorkerSlot, query_worker
 from agent.host.workers.process import WorkerDirectory
 from agent.host.workers.socket_table import SocketTable
@@ -112,6 +113,8 @@ class Adoption:
             return None
         await nursery.start(client.run)
         found = await query_worker(path, client)
+        if found is not None:
+            found.worker.grants = Grants(path, self._directory.data_dir)
         if found is not None and found.pong.protocol >= USAGE_PROTOCOL:
             await nursery.start(self._usage.follow, client)
         return found

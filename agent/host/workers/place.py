@@ -27,6 +27,7 @@ from agent.dataplane.control import (
 )
 from agent.dataplane.descriptors import SOCKETS_PER_FRAME_MAX
 from agent.host.workers.control_client import ControlClient
+from agent.host.workers.grants import Grants
 from agent.host.workers.socket_table import SocketTable
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.proxy.resources import ListenerKey, difference, listener_changes
@@ -54,6 +55,8 @@ class Worker:
     examples: dict[str, Example] = field(default_factory=dict)  # exemplars for `last_statistics`
     failure: str = ""  # why it is being replaced, if it has stopped responding
     is_released: bool = False  # left to the next agent, so a call that this agent's stop interrupts is no failure
+    grants: Grants | None = None
+    pong: Pong | None = None  # its latest status
 
     @property
     def pid(self) -> int:
@@ -88,6 +91,8 @@ class Worker:
             given = [own[key] for key in batch]
             if not isinstance(await self.client.call(Adopt(batch), timeout_s=HUNG_S, sockets=given), Ack):
                 raise Unreachable(f"worker {self.pid} did not take over its listening sockets")
+        if self.grants is not None:
+            self.grants.extend((change or config).sidecars, config.netns_broker)
         request = Configure(config) if change is None else Reconfigure(change)
         reply = await self.client.call(request, timeout_s=CONFIGURE_TIMEOUT_S)
         match reply:

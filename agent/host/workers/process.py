@@ -23,6 +23,8 @@ import trio
 from agent.host.workers.control_client import ControlClient, connect
 from agent.system import program
 from agent.system.cgroups import GROUPS, OWN_GROUPS, own_groups, read_setting
+from agent.system.sandbox.client import grants_socket
+from agent.system.variables import without_credentials
 from mesh.errors import ConfigError, Unreachable
 
 _LOG = logging.getLogger("mesh.supervisor")
@@ -97,7 +99,8 @@ class WorkerDirectory:
         return self.path / f"{self._last}.sock"
 
     def forget(self, path: Path) -> None:
-        """Delete the control socket of a worker that has exited."""
+        """Delete the sockets of a worker that has exited."""
+        grants_socket(path).unlink(missing_ok=True)
         path.unlink(missing_ok=True)
 
     def remove(self) -> None:
@@ -194,7 +197,7 @@ class WorkerStarter:
 
     def __init__(self, directory: WorkerDirectory, *, exit_with_agent: bool) -> None:
         self._directory = directory
-        self._flags = ["--exit-with-agent"] if exit_with_agent else []
+        self._flags = ["--confine", "--exit-with-agent"] if exit_with_agent else ["--confine"]
         if directory.data_dir is not None:
             self._flags += ["--data-dir", str(directory.data_dir.absolute())]
         self._requested: list[_Start] = []
@@ -248,7 +251,7 @@ class WorkerStarter:
             process = await trio.lowlevel.open_process(
                 program.command("agent.dataplane.worker", *arguments, *self._flags),
                 stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-                pass_fds=[start.given for start in starts],
+                pass_fds=[start.given for start in starts], env=without_credentials(os.environ),
             )  # fmt: skip
             nursery.start_soon(_reap, process)
         except OSError as error:

@@ -21,6 +21,7 @@ from agent.host.workers.adoption import Adoption
 from agent.host.workers.configurator import Configurator
 from agent.host.workers.control_client import ControlClient
 from agent.host.workers.drainer import BeforeDrain, Drainer
+from agent.host.workers.grants import Grants
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Worker, WorkerSlot
 from agent.host.workers.process import WorkerDirectory, WorkerStarter
@@ -303,7 +304,7 @@ class WorkerSupervisor:
                     self._sockets.close_all()  # the next agent gets copies from the workers
 
     async def _keep_files(self) -> None:
-        """Periodically rotate the workers' log, and replace the workers if a control socket file was deleted.
+        """Periodically rotate the workers' log, and replace the workers if they lack a socket file or their helper.
 
         Replacing them creates new socket files. Without one, the agent would not find its worker after a restart.
         """
@@ -313,15 +314,20 @@ class WorkerSupervisor:
                     await trio.to_thread.run_sync(self._directory.trim_log)
             except OSError as error:
                 _LOG.warning("cannot rotate the worker log: %s", error)
-            if self._configurator.accepted is not None and not all(worker.path.exists() for worker in self.workers):
-                _LOG.warning(
-                    "proxy worker control sockets in %s were deleted; replacing the workers", self._directory.path
-                )
+            if self._configurator.accepted is not None and (damage := self._damage()):
+                _LOG.warning("%s; replacing the workers", damage)
                 try:
                     await self.replace_workers()
                 except (Refused, Unreachable) as error:
-                    _LOG.warning("cannot replace the proxy workers whose control sockets were deleted: %s", error)
+                    _LOG.warning("cannot replace the proxy workers: %s", error)
             await trio.sleep_until(tick_after(FILES_INTERVAL_S))
+
+    def _damage(self) -> str:
+        if any(worker.pong and worker.pong.has_lost_helper for worker in self.workers):
+            return "the helper process of the proxy workers has exited"
+        if not all(worker.path.exists() for worker in self.workers):
+            return f"proxy worker control sockets in {self._directory.path} were deleted"
+        return ""
 
     async def _keep(self, place: WorkerSlot, nursery: trio.Nursery) -> None:
         """Keep a proxy worker process running in the slot `place`, restarting it with backoff when it exits."""
@@ -410,7 +416,7 @@ class WorkerSupervisor:
         nursery.start_soon(self.usage.follow_started, client)
         self._relay(client)
         _LOG.info("started worker %d", client.pid)
-        return Worker(client, path)
+        return Worker(client, path, grants=Grants(path, self._directory.data_dir))
 
     def _relay(self, client: ControlClient) -> None:
         if self.filter_requests is not None and self._nursery is not None:
@@ -422,8 +428,12 @@ class WorkerSupervisor:
         while not worker.failure:
             ping = Ping(self._clock_ahead_s(), self._tickets.current(trio.current_time()))
             pong = await worker.client.call(ping, timeout_s=PING_TIMEOUT_S)
-            if isinstance(pong, Pong) and pong.met_unknown_key:
-                self._on_unknown_key()
+            if isinstance(pong, Pong):
+                if pong.sandbox_gaps and worker.pong is None:
+                    _LOG.warning("proxy workers are not fully confined: %s", pong.sandbox_gaps)
+                worker.pong = pong
+                if pong.met_unknown_key:
+                    self._on_unknown_key()
             with trio.move_on_at(tick_after(PING_INTERVAL_S)):
                 await worker.client.over.wait()
                 return

@@ -91,6 +91,10 @@ class WorkerViews:
         self._external = external
         self._supervisor = supervisor
 
+    def sandbox_gaps(self) -> list[str]:
+        """Return what the kernel cannot deny the workers, and why."""
+        return sorted({worker.pong.sandbox_gaps for worker in self._supervisor.workers if worker.pong} - {""})
+
     @property
     def _workers(self) -> tuple[Worker, ...]:
         workers = self._supervisor.workers

@@ -20,6 +20,8 @@ from typing import Literal
 
 import msgspec
 
+from agent.system.sandbox.client import open_path
+from agent.system.sandbox.helper import CONNECT
 from mesh.causes import Cause, Caused
 from mesh.errors import ProtocolError
 from mesh.wire import Codec
@@ -136,14 +138,9 @@ def receive(sock: socket.socket) -> tuple[Message, list[int]]:
 
 
 def connect(path: str) -> socket.socket:
-    """Return a non-blocking connection to a broker. This never waits, and raises OSError if none accepts."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    try:
-        sock.settimeout(0)
-        sock.connect(path)
-    except OSError:
-        sock.close()
-        raise
+    """Return a non-blocking connection to a broker. This never waits for it, and raises OSError if none accepts."""
+    sock = socket.socket(fileno=open_path(CONNECT, path))
+    sock.settimeout(0)
     return sock
 
 

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from agent.dataplane.control import REPLIES, Configure, Demand, Drain, Ping, Stats, frame
+from agent.host.workers.grants import Grants
 from mesh.ca import authority
 from mesh.ca.leaf import create_csr
 from mesh.names import service_spiffe_id
@@ -107,6 +108,9 @@ class WorkerProcess:
         """`checkout`: other sources than these. `python`: the command of another interpreter."""
         self.path = Path(directory) / "worker.sock"
         command = [*(python or [sys.executable]), "-m", "agent.dataplane.worker", "--control", str(self.path)]
+        self._grants = None if checkout else Grants(self.path, None)
+        if self._grants:
+            command.append("--confine")
         if exit_with_agent:
             command.append("--exit-with-agent")
         if affinity is not None:
@@ -155,6 +159,8 @@ class WorkerProcess:
         return self.receive_reply() if isinstance(reply, Demand) else reply
 
     def ask(self, request):
+        if self._grants and isinstance(request, Configure):
+            self._grants.extend(request.config.sidecars, request.config.netns_broker)
         self._control.sendall(frame(request))
         return self.receive_reply()
 

@@ -222,6 +222,7 @@ class Proxies(msgspec.Struct, rename="pascal", frozen=True):
 
     problems: tuple[Problem, ...]
     envoys: tuple[Envoy, ...] = ()
+    sandbox_gaps: tuple[str, ...] = ()
 
 
 class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
@@ -592,6 +593,9 @@ def check_proxies(proxies: Proxies) -> Iterator[Finding]:
         # Every call through a listener without its port fails. Envoy keeps a previous version with outdated rules.
         is_down = cause in (Cause.PORT_IN_USE, Cause.ENVOY_REJECTED, Cause.ENVOY_DENIED)
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
+    for gap in proxies.sandbox_gaps:
+        fix = "use Linux 5.13 or later with Landlock enabled, and allow seccomp and landlock_* in the unit or container"
+        yield Finding("agent", "sandbox", "warning", f"the proxy workers are not fully confined: {gap}", fix)
     for envoy in proxies.envoys:
         for text in envoy.approximations:
             fix = "if the difference matters, use the built-in proxy, or change the setting that needs this feature"

@@ -63,10 +63,13 @@ class HeldConfiguration(TypedDict):
     Workers: Annotated[tuple[endpoint_json.Description, ...], "The configuration of each worker"]
     Envoys: Annotated[list[EnvoyShape], "The external proxies"]
     Problems: Annotated[list[ProblemShape], "The current configuration problems"]
+    SandboxGaps: Annotated[list[str], "What the kernel cannot deny the workers, and why"]
 
 
 class Views(Protocol):
     """The interface for reading the configuration of the proxy worker processes and tapping their requests."""
+
+    def sandbox_gaps(self) -> list[str]: ...
 
     async def describe(self, service: str) -> tuple[Description, ...]: ...
 
@@ -130,6 +133,7 @@ class AgentProxyApi(Endpoints):
             "Workers": described,
             "Envoys": envoys,
             "Problems": problems,
+            "SandboxGaps": self._views.sandbox_gaps(),
         }
         return json_response(json_form)
 

@@ -1,0 +1,87 @@
+"""The files that a worker may use, and its entry into the sandbox (`agent.system.sandbox`)."""
+
+import contextlib
+import os
+import ssl
+import sys
+import sysconfig
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from agent.dataplane.host_memory import memory_path
+from agent.dataplane.telemetry.otlp_settings import tls_files
+from agent.dataplane.tls.system_cas import bundle_path
+from agent.system.cgroups import usable_memory_bytes
+from agent.system.sandbox.client import grants_socket
+from agent.system.sandbox.helper import READ, TEMPORARY, UNLINK
+from agent.system.sandbox.landlock import restrict_files
+from agent.system.sandbox.seccomp import restrict_calls
+from agent.system.syscalls import call_libc
+
+_NO_NEW_PRIVILEGES: Final = 38  # prctl(2)
+_ROOT: Final = Path(__file__).parents[3]
+_SYSTEM: Final = (
+    "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/etc/ld.so.cache",  # for late imports
+    "/usr/share/ca-certificates", "/usr/local/share/ca-certificates", "/etc/localtime",
+    "/dev/null", "/dev/urandom", "/proc/self/statm",
+)  # fmt: skip
+
+
+def first_grants(controls: Sequence[Path], data_dir: str) -> list[str]:
+    """Return what the helper does for workers with any configuration."""
+    own = (*controls, *map(grants_socket, controls), memory_path(controls[0].parent))
+    read = (f"{READ}={path}" for path in (bundle_path(), *tls_files()))
+    return [f"{TEMPORARY}={data_dir}", *read, *(f"{UNLINK}={path}" for path in own)]
+
+
+def confine(data_dir: str) -> str:
+    """Confine this process as far as the system can, and return what is still possible and why, or ""."""
+    try:
+        if len(os.listdir("/proc/self/task")) > 1:  # without /proc, OpenSSL would also need real files for its keys
+            return "they have no sandbox, because a preloaded library has started a thread"
+        call_libc("prctl", _NO_NEW_PRIVILEGES, 1, 0, 0, 0)
+    except OSError as error:
+        return f"they have no sandbox ({error})"
+    usable_memory_bytes()  # reads the cgroup's limit, once
+    gaps = []
+    try:
+        restrict_files(part for path in {*_SYSTEM, *_code(), *_ca_directories()} for part in _without(path, data_dir))
+    except OSError as error:
+        gaps.append(f"they can read the agent's keys and tokens, because Landlock is unavailable ({error.strerror})")
+    try:
+        restrict_calls()
+    except OSError as error:
+        gaps.append(f"they can reach the agent and other workers, because seccomp is unavailable ({error.strerror})")
+    return "; ".join(gaps)
+
+
+def _code() -> Iterator[str]:
+    """Yield the directories of Python and of installed packages. Others in `sys.path` may hold anything."""
+    yield from (os.path.join(sys.base_prefix, "lib"), sysconfig.get_path("stdlib"))
+    yield from (str(_ROOT / "agent"), str(_ROOT / "mesh"))
+    for folder in sys.path:
+        with contextlib.suppress(OSError):
+            if any(name.endswith((".dist-info", ".egg-info")) for name in os.listdir(folder)):
+                yield folder
+
+
+def _ca_directories() -> Iterator[str]:
+    """Yield the directories in which OpenSSL looks up a CA by its hash, and the targets of their links."""
+    defaults = ssl.get_default_verify_paths()
+    for folder in os.environ.get(defaults.openssl_capath_env, defaults.openssl_capath).split(":"):
+        with contextlib.suppress(OSError):
+            yield from (os.path.join(folder, name) for name in os.listdir(folder) if name.endswith(".0"))
+            yield folder
+
+
+def _without(path: str, data_dir: str) -> Iterator[str]:
+    """Yield a path, or its other parts if the data directory is below it."""
+    if (
+        not data_dir
+        or not os.path.isdir(path)
+        or not (data := Path(data_dir).resolve()).is_relative_to(real := Path(path).resolve())
+    ):
+        yield path
+    elif data != real:
+        yield from (part for one in real.iterdir() if not one.is_symlink() for part in _without(str(one), data_dir))

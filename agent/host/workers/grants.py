@@ -1,0 +1,40 @@
+"""The paths that a confined worker's helper may open for it: those of the configurations that the worker gets."""
+
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+
+from agent.dataplane.telemetry.log_files import is_agents_file
+from agent.system.sandbox.client import send_grants
+from agent.system.sandbox.helper import APPEND, CONNECT
+from mesh.proxy.sidecar_config import SidecarConfig
+
+_LOG = logging.getLogger("mesh.supervisor")
+
+
+class Grants:
+    """The grants of the worker with the control socket `control`. They last until it exits."""
+
+    def __init__(self, control: Path, data_dir: Path | None) -> None:
+        self._control = control
+        self._data_dir = str(data_dir or "")
+        self._logs = {"", "otlp"}  # the destinations that need no further grant
+        self._broker = ""
+        self._unsent: set[str] = set()
+
+    def extend(self, sidecars: Iterable[SidecarConfig], broker: str) -> None:
+        """Grant the access logs of these sidecars, and the broker's socket."""
+        logs = {sidecar.access_log.path for sidecar in sidecars} - self._logs
+        self._logs |= logs
+        self._unsent |= {
+            f"{APPEND}={one}" for one in logs if "\0" not in one and not is_agents_file(one, self._data_dir)
+        }
+        if broker and broker != self._broker:
+            self._broker = broker
+            self._unsent.add(f"{CONNECT}={broker}")
+        if self._unsent:
+            try:
+                send_grants(self._control, self._unsent)
+                self._unsent.clear()
+            except OSError as error:
+                _LOG.warning("cannot grant a proxy worker %s: %s", ", ".join(sorted(self._unsent)), error)
