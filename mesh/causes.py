@@ -22,6 +22,7 @@ class Cause(StrEnum):
     NO_VIRTUAL_IP = auto()
     PORT_IN_USE = auto()
     REMOTE_UPSTREAM = auto()
+    REVOKED = auto()
     SEVERAL_ENVOYS = auto()
     STARTING = auto()
     UNKNOWN_NAMESPACE = auto()

@@ -16,6 +16,7 @@ from agent.dataplane.downstream.port_selector import PortSelector, RedirectSelec
 from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.downstream.transparent import TransparentAcceptor, is_on_demand, usage_key
 from agent.dataplane.gateways import AcceptorKey, Gateways
+from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.listener import Listener
 from agent.dataplane.io.listeners import Listeners
 from agent.dataplane.io.namespaces import Namespace, Namespaces
@@ -154,6 +155,7 @@ class Tables:
             former_tracer.shutdown()
         if self._redirects or any(sidecar.inbound_redirect_port for sidecar in change.after):
             self._join_redirected(config.sidecars)
+        self._close_revoked(change.after, config.sidecars)
         compile_routes.cache_clear()  # acceptors hold their own
         self.config = config
 
@@ -176,6 +178,17 @@ class Tables:
         tracer = Tracer(self._rng, endpoint=endpoint, sampling=sampling, follows_callers=follows_callers, form=form)
         former, self._tracer, self._tracing = self._tracer, tracer, tracing
         return former
+
+    def _close_revoked(self, changed: tuple[SidecarConfig, ...], current: tuple[SidecarConfig, ...]) -> None:
+        """Reset the connections of revoked sidecars, and those to and from peers with a revoked certificate."""
+        stopped = {sidecar.proxy_id for sidecar in changed if sidecar.is_revoked}
+        for acceptor, departure in list(self._drained.items()):
+            if departure.item.sidecar.proxy_id in stopped:
+                acceptor.abort_all()
+        if self._identities.follow_revocations(changed, current):
+            for handler in self._reactor.handlers():
+                if isinstance(handler, Connection):
+                    handler.close_if_revoked(self._identities.epochs)
 
     def _name_moved(self, name: str) -> None:
         for acceptor in self._acceptors.values():

@@ -110,6 +110,7 @@ def _host_inputs(config: AgentConfig) -> HostInputs:
         default_allow=config.own_intention_policy == "allow",
         locality=locality_of(config.node_meta),
         ipv6=has_ipv6(),
+        node=config.node_name,
     )
 
 
@@ -340,6 +341,7 @@ class Host:
             root_change_spread_s=self._config.root_change_spread_s,
             unix_time_s=time.unix_time_s,
             token_for=self.state.token_for,
+            node=self._config.node_name,
         )
 
     def _make_credentials(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests | None) -> Credentials:

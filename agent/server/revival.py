@@ -85,6 +85,7 @@ def write_data_dir(
         cluster_id=store.cluster_id,
         serial_number=runtime.random_source("restore").getrandbits(120) | 1,
         now_s=now_s,
+        admitted_at_s=now_s,
     )
 
     raft = folder / "raft"

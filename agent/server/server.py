@@ -64,6 +64,7 @@ from agent.server.bootstrap import Bootstrapper
 from agent.server.ca.agent_authority import AgentAuthority
 from agent.server.ca.join_check import JoinChecker, shared_settings
 from agent.server.ca.node_names import is_revoked, require_name_holder
+from agent.server.ca.revocations import marks_for
 from agent.server.departure import REMOVAL_DEADLINE_S as REMOVAL_DEADLINE_S
 from agent.server.departure import REMOVAL_POLL_S as REMOVAL_POLL_S
 from agent.server.departure import RPC_DRAIN_S as RPC_DRAIN_S
@@ -488,11 +489,14 @@ class ServerCluster(Cluster):
         async def sign(call: SignLeafCall) -> IssuedLeaf:
             if is_revoked(self.store, call.asker.agent):  # a follower that lags may have forwarded the call
                 raise Refused(f"the certificate of {call.asker.agent} was revoked")
-            service = requested_identity(call.csr_der)[0].service if call.with_dns_names else None
+            requested = requested_identity(call.csr_der)[0].service
+            service = requested if call.with_dns_names else None
             zones = [".".join(labels) for labels in config.dns.zones]
             names = leaf_dns_names(service, self.store.config.of_kind, config.datacenter, zones) if service else ()
             if service and runs_mesh_gateway(self.store.catalog.services, call.asker.agent, service):
                 names += (API_SERVER_NAME,)
+            if requested:  # before any wait, so that a revocation during the wait covers this certificate
+                names += marks_for(self.store, config.datacenter, requested, call)
             return await duties.authority.sign(call.csr_der, call.namespace, call.service_account, names)
 
         async def settings(_: ServerSettingsCall) -> ServerSettings:

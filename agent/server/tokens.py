@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -31,6 +32,7 @@ from agent.common.rpc.calls import (
     ResolveTokenCall,
 )
 from agent.server.ca.name_owners import NameOwners
+from agent.server.ca.revocations import revoke_certificates
 from agent.server.leader.gateway_tokens import GatewayTokenIssuer
 from agent.server.leader.host_tokens import HostTokenIssuer
 from agent.server.leader.logins import Logins
@@ -133,6 +135,7 @@ class ServerTokens:
             writes.apply_here,
             verify=self._verify,
             ask_remote=lambda name, call: backend().in_datacenter(name).ask(call),
+            revoke=partial(revoke_certificates, store, writes.apply_here, own, time.unix_time_s),
         )
         self._hosts = HostTokenIssuer(
             store,

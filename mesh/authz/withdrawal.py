@@ -37,6 +37,13 @@ def withdraws_access(before: Access, after: Access) -> bool:
     return not (_policy_rules(after, "deny") or set()) <= (_policy_rules(before, "deny") or set())
 
 
+def may_admit(access: Access, name: str) -> bool:
+    """Return whether a service or a service account may have open calls. In doubt, the result is True."""
+    if "/" in name or _policy_rules(access, "allow"):
+        return True
+    return _permissions(access, deciding_intentions(access.rules), name) != _DENY_ALL
+
+
 def _permissions(access: Access, deciding: dict[str, SourceRule], source: str) -> tuple[Permission, ...]:
     """Return the permissions that decide the calls of a source. The last one matches every call."""
     rule = deciding.get(source) or deciding.get(wildcard_for(source))

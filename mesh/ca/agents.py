@@ -23,7 +23,8 @@ from mesh.ca.authority import hex_pairs, key_usage, trust_domain, utc
 from mesh.ca.parsing import converting_errors
 from mesh.ca.svid import load_certificate
 from mesh.errors import InvalidIdentity, Refused
-from mesh.model.agent_tls import AgentRole, AgentRoot
+from mesh.model.agent_tls import AgentRole, AgentRoot, AgentTrust
+from mesh.model.tuples import unpacks_as
 from mesh.names import is_datacenter_name, is_node_name
 
 ROOT_NAME = "Mesh Agent CA"
@@ -32,13 +33,17 @@ LEAF_LIFE_S = 30 * 86400.0
 RENEWAL_SHARE = 0.6  # the fraction of its lifetime after which a certificate is renewed
 _LOOPBACK = (x509.IPAddress(ip_address("127.0.0.1")), x509.IPAddress(ip_address("::1")))
 _WORKLOAD_ID = re.compile(r"spiffe://[^/]+/(ns/default/dc/[^/]+/svc|user/login)/[^/]+")
+_ADMISSION = re.compile(r"([0-9]{1,12})\.admitted\.invalid")
 _PEM, DER = serialization.Encoding.PEM, serialization.Encoding.DER
 
 
+@unpacks_as(5)
 class AgentIdentity(NamedTuple):
     """The role, node and datacenter of the agent that a certificate identifies, and the certificate's validity.
 
-    `node` is empty if an operator created the certificate to be shared by all servers.
+    `node` is empty if an operator created the certificate to be shared by all servers. A server renews its own
+    certificate, and copies `admitted_at_s`: the time at which another server last certified it, or 0 if none has.
+    Certificates of clients, of operators and of releases before 0.6.0 have None.
     """
 
     role: AgentRole
@@ -46,6 +51,18 @@ class AgentIdentity(NamedTuple):
     datacenter: str
     made_at_s: float
     ends_at_s: float
+    admitted_at_s: float | None = None
+
+    @property
+    def member_since_s(self) -> float:
+        """The time that a revocation must precede if the certificate is to be valid."""
+        return self.made_at_s if self.admitted_at_s is None else self.admitted_at_s
+
+    def is_revoked(self, trust: AgentTrust, *, may_be_operators: bool = False) -> bool:
+        """Return whether the agent was revoked, and has not joined with a join token since."""
+        revoked_at_s = trust.revoked.get(self.node, -1.0)
+        is_unproven = self.role == "server" and self.admitted_at_s is None and not may_be_operators
+        return self.member_since_s <= revoked_at_s or (is_unproven and 0 < trust.admissions_since_s <= revoked_at_s)
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
@@ -137,6 +154,7 @@ def sign(
     cluster_id: str,
     serial_number: int,
     now_s: float,
+    admitted_at_s: float | None = None,
 ) -> str:
     """Issue an agent certificate for the CSR's key, and return it as PEM.
 
@@ -151,6 +169,8 @@ def sign(
     assert isinstance(public_key, ec.EllipticCurvePublicKey), "load_request lets no other pass"
     uri = f"spiffe://{trust_domain(cluster_id)}/agent/{role}/dc/{datacenter}/id/{node}"
     hosts = [x509.DNSName(f"{role}.{datacenter}.consul"), x509.DNSName("localhost"), *_LOOPBACK]  # for HTTPS
+    if role == "server" and admitted_at_s is not None:
+        hosts.append(x509.DNSName(f"{int(admitted_at_s)}.admitted.invalid"))
     certificate = (
         _builder(x509.Name([]), issuer.subject, public_key, serial_number, now_s, LEAF_LIFE_S)
         .add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *hosts]), critical=True)
@@ -188,10 +208,13 @@ def read_agent(der: bytes) -> AgentIdentity:
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         hosts = names.get_values_for_type(x509.DNSName)
         dates = certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+    admitted_at_s = next((float(found[1]) for found in map(_ADMISSION.fullmatch, hosts) if found), None)
     for uri in uris:
         match uri.removeprefix("spiffe://").split("/")[1:]:
             case ["agent", ("server" | "client") as role, "dc", datacenter, "id", node]:
-                return AgentIdentity("server" if role == "server" else "client", node, datacenter, *dates)
+                return AgentIdentity(
+                    "server" if role == "server" else "client", node, datacenter, *dates, admitted_at_s
+                )
     for host in hosts:
         match host.split("."):
             case [*labels, ("server" | "client" | "cli") as kind, datacenter, _]:

@@ -16,14 +16,13 @@ from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import subject_of, subject_problem, user_subject
 from mesh.ca.svid import key_weakness
 from mesh.errors import ConfigError, InvalidIdentity, Refused
+from mesh.model.ca import BACKDATE_S as BACKDATE_S
 from mesh.model.ca import CaRoot, IssuedLeaf
 from mesh.model.users import User
 from mesh.names import SpiffeId, parse_spiffe_id, user_spiffe_id
 
 IdentityKind = Literal["service", "agent", "server"]
 SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
-
-BACKDATE_S = 60.0  # a leaf is valid from a minute before it was issued, to allow for clock skew
 
 CSR_BYTES_MAX = 16 * 1024
 

@@ -196,7 +196,8 @@ def with_new_root(roots: Sequence[CaRoot], new: CaRoot, *, now_s: float) -> tupl
         for root in _roots_below_limit(roots, now_s)
         if root.root_id != new.root_id
     )
-    return (*former, new)
+    revoked = tuple(one for root in roots if root.root_id == new.root_id for one in root.revoked)
+    return (*former, replace(new, revoked=revoked) if revoked else new)
 
 
 def with_pending_root(roots: Sequence[CaRoot], pending: CaRoot, *, now_s: float) -> tuple[CaRoot, ...]:

@@ -84,6 +84,8 @@ class AgentTls(msgspec.Struct, frozen=True):
     gossip_digests: dict[str, str] = {}  # folded node -> a digest of the gossip key when it was found compromised
     host_tokens: bool = False  # each agent obtains an ACL token for its host
     primary: str = ""  # the primary datacenter, if an operator has set it for all servers
+    # The first revocation by servers that all record admissions (`mesh.ca.agents.AgentIdentity`), in Unix seconds.
+    admissions_since_s: float = 0.0
 
     @property
     def guards_servers(self) -> bool:
@@ -104,3 +106,4 @@ class AgentTrust(msgspec.Struct, frozen=True):
     datacenters: dict[str, OtherDatacenter] = {}
     index: int = 0
     host_tokens: bool = False
+    admissions_since_s: float = 0.0

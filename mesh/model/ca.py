@@ -4,9 +4,22 @@ import msgspec
 
 LEAF_LIFETIME_S = 72 * 3600.0  # Consul's LeafCertTTL; also limits how long sidecars work without servers
 ROOT_LIFETIME_S = 10 * 365 * 24 * 3600.0  # Consul's RootCertTTL
+BACKDATE_S = 60.0  # a leaf is valid from a minute before it was issued, to allow for clock skew
 OWN_KEY = "hidden"  # shown in place of an operator's private key; sending it back keeps that key
 
 CaSetting = str | int | float
+
+
+class Revocation(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's loss of the service or service account `name`. Its certificates expire by the Unix time `until_s`.
+
+    See `mesh.ca.holders`.
+    """
+
+    holder: str
+    name: str
+    epoch: int
+    until_s: float
 
 
 class CaRoot(msgspec.Struct, frozen=True):
@@ -31,6 +44,7 @@ class CaRoot(msgspec.Struct, frozen=True):
     leaf_s_max: float = LEAF_LIFETIME_S  # the longest lifetime of any leaf that this root has signed
     issuer_chain_pem: tuple[str, ...] = ()  # an external CA's certificate for this key, and its issuers but the root
     is_pending: bool = False  # trusted, but not signing yet; see `mesh.ca.intermediate`
+    revoked: tuple[Revocation, ...] = ()  # those that were made while this root was active
 
     def __repr__(self) -> str:
         """Return a representation without the private key, which must not appear in logs or assertion messages."""

@@ -122,6 +122,10 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "SharedSource",
     "IntentionEntry.shared",  # with it, single intentions and an owner's entry can share a destination
     "AclToken.user",
+    "Revocation",
+    "CaRoot.revoked",
+    "RemoteCluster.revoked",
+    "AgentTls.admissions_since_s",
 )
 
 LEVEL: Final = len(ADDITIONS)

@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from mesh.model.ca import Revocation
 from mesh.model.check import ServiceHealth
 from mesh.model.last_resort import as_last_resort
 from mesh.model.mesh_gateways import is_authorized
@@ -60,6 +61,7 @@ class RemoteCluster(msgspec.Struct, frozen=True):
     peering_addresses: tuple[str, ...] = ()
     exported: tuple[str, ...] = ()
     cause: str = ""
+    revoked: tuple[Revocation, ...] = ()  # only of a datacenter
 
 
 class ImportedService(msgspec.Struct, frozen=True):

@@ -12,13 +12,14 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from mesh.agent_levels import HARMLESS_0_4, HARMLESS_0_5, LEVEL_0_4, STORED_AS_DENIAL, FailsClosed, Restricts
+from mesh.agent_levels import HARMLESS_0_4, HARMLESS_0_5, LEVEL_0_4, LEVEL_0_6, STORED_AS_DENIAL, FailsClosed, Restricts
 from mesh.authz.rules import SourceRule as SourceRule
 from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
 from mesh.filters.login import LoginProvider
 from mesh.http.path import PathPolicy
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.jwt.rules import TokenRule
+from mesh.model.ca import Revocation
 from mesh.model.permission import Permission as Permission
 from mesh.model.users import UserLogin
 from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
@@ -56,6 +57,7 @@ LOCAL_APPLICATION = "local_app"  # Consul's name for the only target of an inbou
 
 _AS_TCP = FailsClosed(since=LEVEL_0_4, how="it relays TCP, and denies the calls that need HTTP conditions")
 _ALLOWED_ADDRESSES = Restricts(since=LEVEL_0_4, inputs=("terminating-gateway:Services.AllowedAddresses",))
+_REVOCATION = Restricts(since=LEVEL_0_6, inputs=())  # never rejected; `mesh service revoke` names the older agents
 _HEAD_LIMIT = Restricts(since=LEVEL_0_4, inputs=("service-defaults:MaxRequestHeadersKB",), is_older=True)
 _EXTENSIONS = Restricts(  # a CUSTOM policy is stored as a denial
     since=LEVEL_0_4,
@@ -495,6 +497,8 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     # Its inbound listener and its mTLS connections are not in `network_namespace`, which other hosts cannot reach.
     mtls_on_host: Annotated[bool, ProxySettings.host_workload] = False
     workload_slot: Annotated[int, HARMLESS_0_5] = 0  # a number that a later container or unit gets again
+    revoked: Annotated[tuple[Revocation, ...], _REVOCATION] = ()  # see `mesh.ca.holders`
+    is_revoked: Annotated[bool, _REVOCATION] = False  # its own certificate is, so it has no listeners
 
     def inbound_key(self, listener: InboundListener) -> ListenerKey:
         """Return the key of the socket for one of this sidecar's inbound ports."""

@@ -58,6 +58,7 @@ class HostInputs(msgspec.Struct, frozen=True):
     locality: str = ""
     ipv6: bool = False
     has_agents_before_0_5: bool = False  # in the datacenter
+    node: str = ""
 
 
 def _no_keys(_source: KeySource) -> str:

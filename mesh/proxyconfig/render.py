@@ -1,8 +1,12 @@
 """Rendering of one sidecar's `SidecarConfig`. The same facts always give the same value."""
 
+from typing import Final
+
 import msgspec
 from msgspec.structs import replace
 
+from mesh.ca.holders import holder_of, is_own_revoked, revocations_of
+from mesh.causes import Cause, Caused
 from mesh.effective.workload import MESH_ENTRY
 from mesh.filters.ext_authz.render import with_sidecar_providers
 from mesh.http.receiver import VERBATIM_HEAD_BYTES_MAX
@@ -25,6 +29,8 @@ from mesh.proxyconfig.remote_trust import remote_bundles
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.entries.defaults import MeshEntry
 from mesh.traffic.mesh_tls import mesh_tls_of
+
+REVOKED: Final = Caused("the proxy is stopped, because its name was revoked from this host", Cause.REVOKED)
 
 
 class Rendered(msgspec.Struct, frozen=True):
@@ -52,6 +58,8 @@ def render(
     assert proxy is not None, "only proxies are rendered"
     warnings = list(facts.workload.warnings)
     common = without_listeners(facts, former, warnings)
+    if common.is_revoked:
+        return Rendered(common, (REVOKED,))
     inbound = inbound_listener(facts, proxy, warnings)
     issuers = token_issuers(facts, inbound, warnings)
     if inbound is not None:
@@ -76,6 +84,8 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
     logs, logged_sides = sidecar_access_log(facts, former, warnings)
     tls = mesh_tls_of(MeshEntry.of(facts.config.entries.get(MESH_ENTRY)))
     warnings += (f"the mesh config entry is not applied as written: {one}" for one in tls.errors)
+    revoked = revocations_of(facts.roots.roots)
+    holder = holder_of(facts.host.datacenter, facts.host.node, proxy.destination_service_name)
     return SidecarConfig(
         proxy_id=facts.service.service_id,
         service=proxy.destination_service_name,
@@ -110,11 +120,15 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
         remote_bundles=remote_bundles(facts.remotes, facts.host.datacenter, facts.roots, warnings),
         incoming_tls=tls.incoming,
         outgoing_tls=tls.outgoing,
+        revoked=(*revoked, *(one for remote in facts.remotes for one in remote.revoked)),
+        is_revoked=is_own_revoked(facts.certificate_chain_pem, holder, revoked),
     )
 
 
 def with_rules(former: SidecarConfig, wanted: SidecarConfig) -> SidecarConfig:
     """Return `former` with the authorization rules of `wanted`, so that an error elsewhere never delays a deny."""
+    if former.revoked != wanted.revoked:
+        former = replace(former, revoked=wanted.revoked)
     before, now = former.inbound, wanted.inbound
     if before is None or now is None:
         return former

@@ -19,7 +19,9 @@ def keep_credentials(backup: Store, current: Store, index: int) -> None:
     for origin, now in sorted(current.remotes.clusters.items()):
         former = backup.remotes.clusters.get(origin)
         if former is not None and former.trust_domain == now.trust_domain and now.roots_pem:
-            backup.remotes.apply(RemoteClusterSet(replace(former, roots_pem=now.roots_pem)), index, set())
+            backup.remotes.apply(
+                RemoteClusterSet(replace(former, roots_pem=now.roots_pem, revoked=now.revoked)), index, set()
+            )
     revoked = set(map(fold, current.agent_tls.revoked))
     for accessor, row in sorted(backup.acl.of_kind("token")):
         if isinstance(row, AclToken) and (

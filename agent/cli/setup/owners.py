@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final, cast
 
 import click
 
@@ -11,6 +11,9 @@ from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.setup.changes import Changes, transaction
+from agent.cluster.gossip.servers import is_below
+from agent.interfaces.analysis.checks.finding import list_names
+from mesh.agent_levels import LEVEL_0_6
 from mesh.errors import Refused
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
@@ -90,15 +93,19 @@ def grant(*, names: dict[str, list[Json]], running: bool, **_: object) -> None:
 @click.argument("names", nargs=-1, required=True, callback=_by_node, metavar="NAME=HOST[,HOST]...")
 @api_flags
 def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
-    """Take names from hosts, with their instances and ACL tokens there. Run it on a server.
+    """Take names from hosts, with their instances, ACL tokens and certificates there. Run it on a server.
 
-    The names stay reserved, so their next host needs a grant. A host keeps the certificates that it has until they
-    expire. If you no longer trust it, use `mesh tls revoke -compromised` instead.
+    The names stay reserved, so their next host needs a grant. The host's sidecars for them stop, and other sidecars
+    reject their certificates. If you no longer trust the host at all, use `mesh tls revoke -compromised` instead.
     """
     api = connect()
     for node, of_node in names.items():
         api.put(f"{_PATH}/revoke", body={"Node": node, "Names": of_node})
         click.echo(f"Revoked {', '.join(map(str, of_node))} from {node}.")
+    members = cast(list[dict[str, Any]], api.aside("/v1/agent/members") or [])
+    if older := [one["Name"] for one in members if one["Status"] == 1 and is_below(LEVEL_0_6, one["Tags"])]:
+        text = f"sidecars on {list_names(older)} accept the revoked certificates until you upgrade those agents"
+        click.echo(printable(f"Warning: {text}"), err=True)
 
 
 @click.command("list", cls=FreeCommand)

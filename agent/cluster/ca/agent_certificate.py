@@ -200,6 +200,9 @@ class AgentCertificate:
         authority = self._source.authority()
         if authority is not None:
             trust = await self._source.next(self._port.trust, trio.current_time()) or self._port.trust
+            admitted_at_s = self._admitted_at_s()
+            if admitted_at_s <= trust.revoked.get(self._node, -1.0):
+                raise Refused(f"{self._node} was revoked: it can rejoin only with a join token")
             chain_pem = agents.sign(
                 authority,
                 agents.load_request(csr_der),
@@ -209,11 +212,18 @@ class AgentCertificate:
                 cluster_id=trust.cluster_id,
                 serial_number=self._rng.getrandbits(120) | 1,
                 now_s=self._unix_time_s(),
+                admitted_at_s=admitted_at_s,
             )
         else:
             chain_pem, trust = await self._request_certificate(csr_der)
         self._port.change(shown=Shown(chain_pem, self._saved.key_pem, is_certified=True), trust=trust)
         _LOG.info("this agent has obtained a new certificate from the cluster's CA")
+
+    def _admitted_at_s(self) -> float:
+        shown = self._port.shown
+        if not shown.is_certified:
+            return 0.0
+        return agents.read_agent(agents.load_pem(shown.chain_pem).public_bytes(agents.DER)).member_since_s
 
     async def _request_certificate(self, csr_der: bytes) -> tuple[str, AgentTrust]:
         """Request a certificate from a server, and return it with the cluster's CA roots and revocations.

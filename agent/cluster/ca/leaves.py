@@ -11,6 +11,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -28,6 +29,7 @@ from agent.system.backoff import backoff_s, denial_backoff_s
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.turn import Turn
+from mesh.ca.holders import holder_of, is_own_revoked, revocations_of
 from mesh.ca.leaf import OUTAGE_S, check_issued, create_csr, renewal_at_s, renewal_window_s, stated_in
 from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import subject_problem
@@ -55,6 +57,7 @@ RENEWAL_PAUSE_S = 10.0  # minimum per service; prevents a renewal loop if the le
 RETRY_S_MIN = 0.25
 RETRY_S_MAX = 30.0
 DENIED_RETRY_S = 2.0, 4.0  # first retry delay after an ACL denial, which an operator may fix at any time
+REVOKED_RETRY_S = 5.0  # the proxy of a revoked leaf is stopped, and must start soon after a new grant
 SHED_RETRY_S_MAX = 60.0  # upper bound of the random retry delay after the leader's rate limit
 UNUSED_S = 72 * 3600.0  # a leaf that nothing holds is renewed for this long after it was last requested
 DECLARED_UNUSED_S = 3600.0  # a leaf that is not renewed, or has a namespace, is dropped after this long without use
@@ -129,6 +132,7 @@ class LeafManager:
         root_change_spread_s: float = ROOT_CHANGE_SPREAD_S,
         unix_time_s: Callable[[], float] | None = None,
         token_for: Callable[[str], str] = lambda _: "",
+        node: str = "",
     ) -> None:
         """Create the manager. If `data_dir` is None (dev mode), certificates are not saved to disk.
 
@@ -138,6 +142,7 @@ class LeafManager:
         """
         self._backend = backend
         self._token_for = token_for
+        self._node = node
         self._unix_time_s = unix_time_s or runtime.unix_time_s
         self._datacenter = datacenter
         self._root_change_spread_s = root_change_spread_s
@@ -318,6 +323,9 @@ class LeafManager:
                 entry.retry_at = 0.0  # the last attempt may have failed only for lack of these roots
                 self._wake_scheduler(entry)
                 continue
+            if self._is_revoked(entry):
+                entry.due_s, entry.retry_at = now_s, 0.0
+                self._wake_scheduler(entry)
             if entry.leaf.issued.root_id == roots.active_root_id:
                 continue
             if former.trust_domain == roots.trust_domain:
@@ -333,6 +341,10 @@ class LeafManager:
             entry.due_s = min(entry.due_s, now_s + self._rng.uniform(0.0, self._root_change_spread_s))
         else:
             entry.due_s = now_s
+
+    def _is_revoked(self, entry: _Entry) -> bool:
+        holder, revocations = holder_of(self._datacenter, self._node, entry.service), revocations_of(self._roots.roots)
+        return entry.leaf is not None and is_own_revoked(entry.leaf.certificate_pem, holder, revocations)
 
     def _is_trusted(self, issued: IssuedLeaf) -> bool:
         return any(root.root_id == issued.root_id for root in self._roots.roots)
@@ -514,7 +526,7 @@ class LeafManager:
 
         `can_mark` is false if the servers are too old to mark a namespace as unverified.
         """
-        if entry.leaf is None:
+        if entry.leaf is None or self._is_revoked(entry):
             return False
         issued, now_s = entry.leaf.issued, self._unix_time_s()
         used = (now_s - issued.valid_after_s) / (issued.valid_before_s - issued.valid_after_s)
@@ -531,12 +543,13 @@ class LeafManager:
     async def _request_signature(self, entry: _Entry, csr_der: bytes, *subject: str) -> IssuedLeaf:
         """Ask the leader to sign the CSR, first with the agent's own identity and then, if denied, with an ACL token.
 
-        The token is needed for a service that is not registered on this node.
+        The token is needed for a service that is not registered on this node. Only the token can replace a revoked
+        leaf, since a server's own identity is never denied.
         """
-        try:
-            return await self._backend.sign_leaf(csr_der, *subject)
-        except PermissionDenied:
-            token = entry.token or self._token_for(entry.service)
+        if not self._is_revoked(entry):
+            with suppress(PermissionDenied):
+                return await self._backend.sign_leaf(csr_der, *subject)
+        token = entry.token or self._token_for(entry.service)
         return await self._backend.on_behalf(token).sign_leaf(csr_der, *subject)
 
     def _identity(self, service: str) -> SpiffeId:
@@ -549,6 +562,8 @@ class LeafManager:
         entry.due_s = renewal_at_s(leaf.issued, now_s=now_s, rng=self._rng, outage_s=OUTAGE_S)
         if leaf.issued.root_id != self._roots.active_root_id:  # the root may have changed during the request
             self._renew_for_root(entry, leaf, now_s)
+        if self._is_revoked(entry):
+            entry.due_s = now_s
         declaration = entry.key.declaration
         if declaration is not None and declaration.namespace:
             entry.is_verified = stated_in(leaf.issued) == (declaration.namespace, declaration.service_account)
@@ -569,6 +584,8 @@ class LeafManager:
             entry.refusal = error if entry.leaf is None else None
             denied_s = denial_backoff_s(entry.failures, rng=self._rng, first_s=DENIED_RETRY_S)
             pause_s = denied_s if isinstance(error, _DENIALS) else RETRY_S_MAX
+        if self._is_revoked(entry):
+            pause_s = min(pause_s, REVOKED_RETRY_S)
         entry.retry_at = trio.current_time() + pause_s
         is_new = not isinstance(error, _DENIALS) or entry.failures == 1
         _LOG.log(

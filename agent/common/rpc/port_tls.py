@@ -289,7 +289,8 @@ class PortTls:
         late_s = self._unix_time_s() - identity.ends_at_s
         if late_s > 0:
             raise InvalidIdentity(f"the certificate of {name} expired {late_s / 3600:.1f} hours ago")
-        if identity.datacenter == self._datacenter and identity.made_at_s <= self.trust.revoked.get(identity.node, -1):
+        is_revoked = identity.is_revoked(self.trust, may_be_operators=bool(self.given.roots))
+        if identity.datacenter == self._datacenter and is_revoked:
             raise InvalidIdentity(f"the certificate of {name} was revoked")
 
     # -- incoming connections

@@ -16,7 +16,9 @@ from agent.dataplane.io.reactor import EVENTS_AT_ONCE, HANG_UP, LONG_EVENTS, REA
 from agent.dataplane.io.socket_calls import is_readable, receive, receive_into, send_some
 from agent.dataplane.io.sockets import is_loopback
 from agent.dataplane.tls import records as tls_records
+from agent.dataplane.tls.contexts import peer_chain_der
 from agent.dataplane.tls.records import encrypted_size
+from mesh.ca.holders import is_revoked
 from mesh.proxy.liveness import Keepalive
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]  # IPv4 and IPv6, as in the socket module
@@ -717,6 +719,19 @@ class Connection(Handler):
         if not self.closed:
             self.reset_on_close()
             self._finish()
+
+    def close_if_revoked(self, epochs: dict[str, int]) -> None:
+        """Fail the connection if its peer's certificate is revoked. A handshake ends with the same check."""
+        tls = self.tls
+        if tls is None or self.closed or self._handshaking:
+            return
+        try:
+            leaf = tls.getpeercert(binary_form=True)
+        except ValueError:  # the peer has left OpenSSL in the middle of a later handshake message
+            leaf = next(iter(peer_chain_der(tls)), None)
+        if leaf and is_revoked(leaf, epochs):
+            self.reset_on_close()
+            self._lose("the peer's certificate was revoked")
 
     def reset_on_close(self) -> None:
         with contextlib.suppress(OSError):  # already disconnected

@@ -6,6 +6,7 @@ from typing import Final
 
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.system.cluster_time import ClusterTime
+from mesh.ca.holders import epochs_of
 from mesh.errors import ConfigError
 from mesh.proxy.resources import acting_as
 from mesh.proxy.sidecar_config import SidecarConfig, TrustBundle
@@ -24,6 +25,7 @@ class Identities:
     def __init__(self) -> None:
         self._identities: dict[IdentityKey, SidecarIdentity] = {}
         self._time = ClusterTime(time.time)
+        self.epochs: dict[str, int] = {}  # shared with all identities, so that a revocation replaces no TLS context
 
     def of(self, sidecar: SidecarConfig) -> SidecarIdentity:
         """Return the identity of a sidecar of the current configuration."""
@@ -40,6 +42,7 @@ class Identities:
                 prepared[key] = self._identities.get(key) or SidecarIdentity(
                     sidecar,
                     cluster_time=self._time,
+                    epochs=self.epochs,
                     ready=len(self._identities) + len(prepared) < READY_IDENTITIES_MAX,
                 )
             except ConfigError as error:
@@ -59,6 +62,17 @@ class Identities:
             unused.difference_update(map(_key, _with_linked(current)))
         for key in unused:
             self._identities.pop(key, None)
+
+    def follow_revocations(self, changed: Iterable[SidecarConfig], current: Iterable[SidecarConfig]) -> bool:
+        """Apply the revocations of the current sidecars to all identities. Return whether they have changed."""
+        if all(epochs_of(sidecar.revoked) == self.epochs for sidecar in changed):
+            return False
+        former = dict(self.epochs)
+        self.epochs.clear()
+        for revoked in {sidecar.revoked for sidecar in current}:
+            for one in revoked:
+                self.epochs[one.holder] = max(one.epoch, self.epochs.get(one.holder, 0))
+        return self.epochs != former
 
     def correct_clock(self, ahead_s: float) -> None:
         """Set how far the clock that dates certificates is ahead of this host's."""

@@ -12,6 +12,7 @@ from agent.dataplane.tls.contexts import client_context, peer_chain_der, server_
 from agent.system.cluster_time import ClusterTime
 from agent.system.net.key_exchange import quick_curve
 from mesh.authz.peers import peer_caller
+from mesh.ca.holders import is_revoked
 from mesh.ca.svid import Role, Svid, check_chain_size, claimed_id, read_svid, verify_chain
 from mesh.errors import InvalidIdentity
 from mesh.model.workload_identity import UNVERIFIED
@@ -37,12 +38,14 @@ class SidecarIdentity:
         clock_ahead_s: float = 0.0,
         ready: bool = True,
         cluster_time: ClusterTime | None = None,
+        epochs: dict[str, int] | None = None,
     ) -> None:
         """Create an identity. `unix_time_s` is this host's clock. For `clock_ahead_s` see `correct_clock`.
 
         With `ready`, the contexts are created now, and otherwise at the first connection. The call that creates them
         raises ConfigError if the certificate, key or roots are unusable. With `cluster_time`, the identity corrects its
-        clock before each connection, so that a step of the host's clock fails none.
+        clock before each connection, so that a step of the host's clock fails none. `epochs` are the worker's
+        revocations, which change in place.
         """
         self._own = TrustBundle(sidecar.trust_domain, sidecar.datacenter, sidecar.trust_roots_pem)
         self._remote = {(one.trust_domain, one.datacenter): one for one in sidecar.remote_bundles}
@@ -66,6 +69,7 @@ class SidecarIdentity:
         self._chains: dict[tuple[bytes, ...], bool] = {}  # the results of `still_trusts`
         self._clock_ahead_s = clock_ahead_s
         self._cluster_time = cluster_time
+        self._epochs = epochs
         if ready:
             self.server()
             self.client()
@@ -243,6 +247,8 @@ class SidecarIdentity:
             if len(self._verified) > IDENTITIES_MAX:
                 self._verified.popitem(last=False)
         svid.check_time(now_s)
+        if self._epochs and is_revoked(leaf, self._epochs):
+            raise InvalidIdentity(f"the certificate of {svid.spiffe_id} was revoked")
         if self._clock_ahead_s:
             _verify(chain, self._bundle_of(leaf), now_s)
         return svid

@@ -5,6 +5,7 @@ import math
 from collections.abc import Mapping
 
 import trio
+from msgspec.structs import replace
 
 from agent.host.gateways.health import ADOPTING, STARTING, GatewayCheck, Report, serving_report, without_token
 from agent.host.gateways.source import GatewayHost, Registration, Source, Waiting, Wanted
@@ -20,6 +21,7 @@ from mesh.model.check import CheckStatus
 from mesh.proxy.resources import bound_keys
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
+from mesh.proxyconfig.render import REVOKED
 
 _LOG = logging.getLogger("mesh.gateways")
 
@@ -148,6 +150,8 @@ class GatewayInstance:
                 status: CheckStatus = "warning" if self._plane.running else "critical"
                 await self._publish(Report(status, (wanted.reason,)), registration.service)
             return wanted.until
+        if any(one.is_revoked for one in wanted.configs.values()):
+            wanted = Wanted({key: replace(one, gateway=()) for key, one in wanted.configs.items()}, warnings=(REVOKED,))
         configs = self._confine(wanted.configs)
         delivery.retry_if_due()
         self._plane.refresh()

@@ -141,7 +141,7 @@ class CachedRenderer:
         unclear = (
             f"upstream {name} keeps its previous configuration: {problem}" for name, problem in problems if problem
         )
-        if missing and accepted is not None and self._awaits_instances(sidecar):
+        if missing and accepted is not None and not result.config.is_revoked and self._awaits_instances(sidecar):
             config, _faults = _servable_part(replace(result.config, outbound=accepted.outbound), accepted)
             warnings, idle = former.warnings, former.unserved
         else:

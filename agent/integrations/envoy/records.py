@@ -14,7 +14,8 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.system.files import replace_file
-from mesh.authz.withdrawal import Access, withdraws_access
+from mesh.authz.withdrawal import Access, may_admit, withdraws_access
+from mesh.ca.holders import epochs_of
 from mesh.ca.key_pairs import first_certificate, validity_s
 from mesh.ca.svid import is_issued_by
 from mesh.envoy.gateway import chain_key
@@ -37,6 +38,7 @@ class ProxyRecord(msgspec.Struct, frozen=True):
     access: dict[str, Access] = {}
     token_hash: bytes = b""
     roots: dict[str, float | None] = {}
+    epochs: dict[str, int] = {}  # of revoked certificates
 
 
 class ProxyRecords:
@@ -91,20 +93,24 @@ class ProxyRecords:
             name: end_s and (known.get(name) or end_s)
             for name, end_s in _roots(sidecar.certificate_chain_pem, sidecar.trust_roots_pem)
         }
+        epochs = epochs_of(sidecar.revoked)
         if former is None:
-            record = ProxyRecord(sidecar.proxy_id, secrets.token_hex(16), {}, access, roots=roots)
-        elif (former.access, known) == (access, roots):
+            record = ProxyRecord(sidecar.proxy_id, secrets.token_hex(16), {}, access, roots=roots, epochs=epochs)
+        elif (former.access, known, former.epochs) == (access, roots, epochs):
             return former
         else:
             is_retired = any(now_s < (known[name] or math.inf) for name in known.keys() - roots.keys())
             distrusted = {name for name, one in listeners.items() if is_retired and one.tls is not None}
+            lost = {one.name for one in sidecar.revoked if former.epochs.get(one.holder) != one.epoch}
+            meshed = (name for name in access if listeners[name].tls is not None)
+            distrusted |= {name for name in meshed if any(may_admit(access[name], one) for one in lost)}
             revocations = {
                 name: former.revocations.get(name, 0)
                 + (name in distrusted or withdraws_access(former.access[name], now))
                 for name, now in access.items()
                 if name in former.access
             }
-            record = replace(former, revocations=revocations, access=access, roots=roots)
+            record = replace(former, revocations=revocations, access=access, roots=roots, epochs=epochs)
         self._keep(record)
         self._store(record.proxy_id, msgspec.json.encode(record))
         return record

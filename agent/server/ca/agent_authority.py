@@ -103,6 +103,7 @@ def trust_of(store: Store, now_s: float, given: tuple[str, ...] = ()) -> AgentTr
         datacenters=state.datacenters,
         index=state.modify_index,
         host_tokens=state.host_tokens,
+        admissions_since_s=state.admissions_since_s,
     )
 
 
@@ -221,7 +222,7 @@ class AgentAuthority:
                 )
                 raise
         state, now_s = self._store.agent_tls, self._runtime.unix_time_s()
-        revoked_at_s = state.revoked.get(call.node, 0.0)
+        now_s = max(now_s, state.revoked.get(call.node, 0.0) + 1.0)
         certificate_pem = agents.sign(
             state.roots[0],
             csr,
@@ -230,7 +231,8 @@ class AgentAuthority:
             datacenter=self._datacenter,
             cluster_id=self._store.cluster_id,
             serial_number=self._serial(),
-            now_s=max(now_s, revoked_at_s + 1.0),
+            now_s=now_s,
+            admitted_at_s=now_s,
         )
         if renewal := self._open_renewal():
             renewal.renewed.add(call.node)
@@ -359,7 +361,7 @@ class AgentAuthority:
         identity = agents.read_agent(former.public_bytes(agents.DER))
         if (identity.role, identity.node, identity.datacenter) != (call.role, call.node, self._datacenter):
             return f"the previous certificate is for {identity.node}, a {identity.role} of {identity.datacenter}"
-        if identity.made_at_s <= state.revoked.get(call.node, -1.0):
+        if identity.is_revoked(self._trust()):
             return f"{call.node} was revoked: it can rejoin only with a join token"
         if call.role == "client" and self._store.agent_keys.is_displaced(call.node, agents.pin_of(csr)):
             return displaced_message(call.node)
@@ -565,6 +567,8 @@ class AgentAuthority:
 
         def changed(state: AgentTls) -> AgentTls:
             kept = tuple(one for one in state.join_tokens if keeps_admission or not _has_admitted(one, node))
+            if not state.admissions_since_s and knows(self._store.formats, "AgentTls.admissions_since_s"):
+                state = replace(state, admissions_since_s=revoked[node])
             return replace(state, revoked=state.revoked | revoked, join_tokens=kept)
 
         await self._change(changed)

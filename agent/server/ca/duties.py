@@ -13,6 +13,7 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
+from agent.server.ca.revocations import without_expired
 from agent.system.runtime import Runtime
 from mesh.ca import authority
 from mesh.ca.authority import SigningKey
@@ -290,9 +291,10 @@ class CertificateAuthority:
 
     async def _maintain_roots(self) -> None:
         rows, now_s = self._state.roots.rows, self._runtime.unix_time_s()
-        kept = without_expired_roots(rows, now_s=now_s)
-        if len(kept) < len(rows):
+        kept = without_expired(without_expired_roots(rows, now_s=now_s), now_s)
+        if kept != rows:
             await self._write(kept, None, self._state.roots.changed_at)
+        if len(kept) < len(rows):
             _LOG.info("removed %d old CA roots: all their leaf certificates have expired", len(rows) - len(kept))
         active, settings = self._state.signing_root(), self._settings()
         if active is None:

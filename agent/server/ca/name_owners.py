@@ -1,5 +1,6 @@
 """The leader's handlers that give names to hosts and take them away (see `mesh.acl.owners`)."""
 
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -21,6 +22,8 @@ from mesh.model.reserved import is_server_service
 from mesh.names import fold
 from mesh.state.store import Store
 
+_LOG = logging.getLogger("mesh.ca")
+
 WAITING_MAX: Final = 256  # changes that wait for their turn
 REMOTE_S: Final = 5.0  # for all other datacenters to respond
 
@@ -35,12 +38,14 @@ class NameOwners:
         *,
         verify: Callable[[], Awaitable[None]],
         ask_remote: Callable[[str, NameUseCall], Awaitable[dict[str, str]]],
+        revoke: Callable[[str, set[str]], Awaitable[str]],
     ) -> None:
         """Create the handlers. `verify` waits until the state is current, and `ask_remote` calls a datacenter."""
         self._store = store
         self._apply = apply
         self._verify = verify
         self._ask_remote = ask_remote
+        self._revoke = revoke
         self._lock = trio.Lock()
 
     @asynccontextmanager
@@ -150,7 +155,8 @@ class NameOwners:
                     raise Refused(f"{row.node} could claim {name} again; revoke its grant {wider}")
                 if row.node == FORMER or owners.without_names(row, (name,)) == row:
                     raise Refused(f"{call.node[:128]} does not have {name}; see `mesh service list`")
-            await self._reduce(row, rest)
+            if problem := await self._reduce(row, rest):
+                raise Refused(problem)
 
     async def adopt(self, call: AdoptNamesCall) -> dict[str, tuple[str, ...]]:
         """Make each host an owner of what it runs, and return the names that are new to it."""
@@ -192,19 +198,27 @@ class NameOwners:
             raise LimitExceeded(f"{row.node} would have over {NAMES_MAX} grants; use a prefix such as shop*")
         await self._store_row(row)
 
-    async def _reduce(self, row: AclOwner, rest: AclOwner) -> None:
-        """Replace a row by a part of it, and remove the tokens and the instances of the names that it loses.
+    async def _reduce(self, row: AclOwner, rest: AclOwner) -> str:
+        """Replace a row by a part of it, and remove the tokens, instances and certificates of the lost names.
 
         An agent gets certificates for the instances on its node, so these must go. That comes before the row, so that
         the call can be repeated after a failure, and again after it, when the host can no longer bring them back.
+        Return a message if the certificates stay valid.
         """
         lost = owned(row) - owned(rest)
         await self._store_row(with_names(owner_row(self._store.acl, FORMER), claimed=lost))
         await self._evict(row.node, lost)
         await self._store_row(rest)
-        await self._evict(row.node, lost)
+        if not (reason := await self._evict(row.node, lost)):
+            return ""
+        problem = (
+            f"{row.node} has lost its names, but their certificates stay valid until they expire, because {reason}. "
+            f"If you do not trust that host, run `mesh tls revoke -compromised {row.node}`"
+        )
+        _LOG.warning("%s", problem)
+        return problem
 
-    async def _evict(self, node: str, names: set[str]) -> None:
+    async def _evict(self, node: str, names: set[str]) -> str:
         tokens = tuple(
             token.accessor
             for token, scope in gateway_tokens(self._store.acl)
@@ -216,6 +230,8 @@ class NameOwners:
         for instance in [catalog.services[node, key] for key in catalog.service_keys_on(node)]:
             if not names.isdisjoint((name_of(instance), fold(instance.service).removesuffix("-sidecar-proxy"))):
                 await self._commit(Deregister(node, instance.service_id))
+        identities = {name for name in names if not name.startswith(SITE)}
+        return await self._revoke(node, identities) if identities else ""
 
     async def _store_row(self, row: AclOwner) -> None:
         former = owner_row(self._store.acl, row.node)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from agent.cluster.gossip.servers import ServerMember
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
+from mesh.ca.holders import of_datacenter, revocations_of
 from mesh.causes import as_caused
 from mesh.errors import DatacenterAway, MeshError
 from mesh.federation import import_problem
@@ -174,7 +175,9 @@ class Link:
         roots = result.value
         if roots.roots:
             pems = tuple(root.root_cert_pem for root in roots.roots)
-            self._change(replace(self._cluster, trust_domain=roots.trust_domain, roots_pem=pems))
+            can_store = knows(self._federation.store.formats, "RemoteCluster.revoked")
+            revoked = of_datacenter(self._origin.datacenter, revocations_of(roots.roots)) if can_store else ()
+            self._change(replace(self._cluster, trust_domain=roots.trust_domain, roots_pem=pems, revoked=revoked))
 
     def _take_gateways(self, rows: tuple[ServiceHealth, ...]) -> None:
         self._change(replace(self._cluster, gateways=gateway_addresses(rows, wan=True)))

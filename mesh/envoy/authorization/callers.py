@@ -11,6 +11,7 @@ import msgspec
 
 from mesh.authz.policy_rules import Callers
 from mesh.authz.principals import Principal, PrincipalList
+from mesh.ca.holders import mark, mark_suffix
 from mesh.envoy.authorization.logic import (
     Condition,
     all_of,
@@ -24,6 +25,7 @@ from mesh.envoy.authorization.logic import (
     split_wildcard,
 )
 from mesh.envoy.resources import Approximation, Json
+from mesh.model.ca import Revocation
 from mesh.model.intention import WILDCARD, peer_source, split_source
 from mesh.model.workload_identity import DEFAULT_NAMESPACE, UNVERIFIED
 
@@ -45,6 +47,14 @@ class Cluster(msgspec.Struct, frozen=True):
 
 def _certificate(matcher: Json) -> Condition:
     return {"authenticated": {"principal_name": matcher}}
+
+
+def has_revoked_mark(revocations: Iterable[Revocation]) -> Condition:
+    """Return the condition that the certificate has a revoked holder's mark, but not that of its current epoch."""
+    marks = ((mark_suffix(one.holder), mark(one.holder, one.epoch)) for one in revocations)
+    return any_of(
+        all_of((_certificate({"suffix": end}), negation(_certificate({"exact": valid})))) for end, valid in marks
+    )
 
 
 def _pattern(value: str, character: str) -> str:

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
-from mesh.envoy.authorization.callers import CallerConditions, Cluster
+from mesh.envoy.authorization.callers import CallerConditions, Cluster, has_revoked_mark
 from mesh.envoy.authorization.denials import Denial, Denials
 from mesh.envoy.authorization.header_script import header_script
 from mesh.envoy.authorization.jwt import jwt_authentication, unverified_jwt
@@ -23,6 +23,7 @@ from mesh.envoy.tls import add_restricted_roots
 from mesh.filters.ext_authz.envoy import ext_authz_filters
 from mesh.filters.order import Stage, in_order
 from mesh.jwt.rules import TokenRule
+from mesh.model.ca import Revocation
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
 
 DEFAULT_RULE: Final = "none"  # the name of the RBAC policy that stands for the default policy
@@ -46,6 +47,7 @@ def authorization_stages(builder: Builder, name: str, config: ListenerConfig) ->
         is_strict=config.tls is not None and config.tls.mode == "strict",
         is_edge=config.is_chain and config.tls is None,
         addresses=address_source(config),
+        revoked=() if config.tls is None else builder.sidecar.revoked,
     )
     for one in approximations:
         builder.approximate(one.feature, one.instead)
@@ -115,6 +117,7 @@ def _configurations(
     is_strict: bool,
     is_edge: bool,
     addresses: AddressSource,
+    revoked: tuple[Revocation, ...] = (),
 ) -> tuple[dict[str, Json], frozenset[Approximation], list[Json | None]]:
     approximations: set[Approximation] = set()
     tokens = config.tokens if http else ()
@@ -137,6 +140,7 @@ def _configurations(
         is_asked = any_of((of_rules.matching(one.policies), all_of((is_ambiguous("strict"), found))))
         marks.append(_deny_rules([Denial(one.provider.name, is_asked)]))
     denials.append(Denial("unverified JWT", unverified_jwt(tokens, requests)))
+    denials.append(Denial("revoked certificate", has_revoked_mark(revoked)))
     if is_strict:  # plaintext connections of a formerly permissive listener stay open while they drain
         denials.append(Denial("mTLS is required", negation(callers.has_certificate)))
     rules = set_fields(

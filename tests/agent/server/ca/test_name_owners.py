@@ -446,7 +446,7 @@ async def test_a_name_must_be_free_in_every_datacenter(is_reachable, reason):
     there.acl.apply(AclSet(AclOwner(node="far", claimed=("web",))), 1, set())
 
     def leader(store):
-        return NameOwners(store, None, verify=trio.lowlevel.checkpoint, ask_remote=ask_remote)
+        return NameOwners(store, None, verify=trio.lowlevel.checkpoint, ask_remote=ask_remote, revoke=None)
 
     async def ask_remote(_datacenter, call):
         if not is_reachable:
