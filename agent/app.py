@@ -40,7 +40,7 @@ from agent.interfaces.api.metrics_port import MetricsPort
 from agent.interfaces.api.middleware.audit_log import AuditLog
 from agent.interfaces.api.probes import Probes, Running
 from agent.interfaces.api.routes import Api
-from agent.interfaces.api.user_routes import user_routes
+from agent.interfaces.api.user_routes import request_limiter, user_routes
 from agent.interfaces.dns.resolver import Resolver
 from agent.interfaces.dns.server import DnsServer
 from agent.interfaces.dns.setup import dns_resolver, dns_servers
@@ -315,7 +315,8 @@ class Agent:
         )
         settings = self._http_settings(config)
         rng, self._blocked = self._runtime.random_source("user API"), config.blocked_endpoints
-        host.user_api.routes = user_routes(routes, self._cluster.judge, rng, lambda: self._blocked)
+        host.user_api.routes = user_routes(routes, lambda: self._blocked)
+        host.user_api.limit_request = request_limiter(self._cluster.judge, rng)
         host.user_api.audit = settings.audit
         self._https = HttpsContexts(self._cluster.port, config.identity_folder)
         addresses = listen_addresses(config, await self._https.build(config))

@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar, get_args, overlo
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5
+from mesh.agent_levels import LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6
 
 ValueT = TypeVar("ValueT")
 DefaultT = TypeVar("DefaultT")
@@ -369,6 +369,10 @@ class ProxySettings:
     accept_users = Setting(
         _FLAG, False, "A mesh gateway accepts [people and jobs](../how-to/laptops-and-ci.md)",
         since=LEVEL_0_5, restricts=False, proxies="gateways",
+    )
+    users_only = Setting(
+        _FLAG, False, "A mesh gateway carries no calls between clusters, and needs the grant `/users`",
+        since=LEVEL_0_6, restricts=True, proxies="gateways",
     )
     local_networks = Setting(
         _NETWORKS, (), "The clients that may reach other clusters through a mesh gateway",

@@ -120,6 +120,7 @@ from agent.system.garbage import postpone_full_collections
 from agent.system.net.addresses import Address, join_address
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
+from mesh.acl.owners import may_accept_users, owner_row
 from mesh.ca.authority import requested_identity
 from mesh.errors import Refused
 from mesh.gateways.consul.leaf_names import leaf_dns_names
@@ -486,6 +487,9 @@ class ServerCluster(Cluster):
             await self._reads.verify(ReadOptions())  # a renewal on a deposed leader would have no effect
             return sessions.renew(call.session_id)
 
+        def has_users_port(node: str) -> bool:
+            return may_accept_users((owner_row(self.store.acl, node),), node)
+
         async def sign(call: SignLeafCall) -> IssuedLeaf:
             if is_revoked(self.store, call.asker.agent):  # a follower that lags may have forwarded the call
                 raise Refused(f"the certificate of {call.asker.agent} was revoked")
@@ -493,7 +497,7 @@ class ServerCluster(Cluster):
             service = requested if call.with_dns_names else None
             zones = [".".join(labels) for labels in config.dns.zones]
             names = leaf_dns_names(service, self.store.config.of_kind, config.datacenter, zones) if service else ()
-            if service and runs_mesh_gateway(self.store.catalog.services, call.asker.agent, service):
+            if service and runs_mesh_gateway(self.store.catalog.services, call.asker.agent, service, has_users_port):
                 names += (API_SERVER_NAME,)
             if requested:  # before any wait, so that a revocation during the wait covers this certificate
                 names += marks_for(self.store, config.datacenter, requested, call)

@@ -17,6 +17,7 @@ from mesh.errors import PermissionDenied
 from mesh.model.acl import AclToken
 from mesh.model.catalog import DECLARED_TAGS, Node, Service
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.linked_services import destination_of
 from mesh.model.networks import canonical_address
 from mesh.model.node_ports import NODE_PORT_KEY
@@ -79,6 +80,8 @@ def _claims(store: Store, node: str, instance: Service) -> set[str]:
         return claims
     address, ports = canonical_address(instance.address), workload_ports(proxy)
     at = f"at {address or 'the address of its node'}"
+    if instance.address and is_from_kubernetes(instance):  # the users' port relays to a pod's address
+        claims.add(f"the address {instance.address[:64]} as that of a pod")
     if proxy.transparent_proxy.dialed_directly:
         claims.add(f"DialedDirectly {at}")
     claims.update(f"the workload port {name.lstrip('_')} {at}" for name in ports.names)

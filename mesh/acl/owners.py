@@ -21,6 +21,7 @@ from mesh.model.acl import AclOwner, GatewayScope, Rule
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
+from mesh.model.users import PORT_GRANT
 from mesh.model.workload_identity import ACL_PREFIX, DEFAULT_NAMESPACE
 from mesh.names import fold
 from mesh.state.acl import AclTable
@@ -50,7 +51,7 @@ def is_ownable(name: str) -> bool:
     """Return whether a case-folded name can belong to a host. A sidecar's name goes with that of its service."""
     if is_service(name):
         return is_identity_name(name) and not is_server_service(name) and not name.endswith(SIDECAR_SUFFIX)
-    return bool(_SITE_NAME.fullmatch(name) or _ACCOUNT.fullmatch(name))
+    return name == PORT_GRANT or bool(_SITE_NAME.fullmatch(name) or _ACCOUNT.fullmatch(name))
 
 
 def checked_names(names: Iterable[str], *, patterns: bool) -> tuple[str, ...]:
@@ -86,6 +87,11 @@ def owner_rows(table: AclTable) -> Iterator[AclOwner]:
 def owned(row: AclOwner) -> set[str]:
     """Return the names that a node has claimed, or that were granted to it exactly."""
     return {*row.claimed, *(name for name in row.granted if "*" not in name)}
+
+
+def may_accept_users(rows: Iterable[object], node: str) -> bool:
+    """Return whether an operator has granted the users' port to a node."""
+    return any(isinstance(row, AclOwner) and row.node == fold(node) and PORT_GRANT in row.granted for row in rows)
 
 
 def with_names(row: AclOwner, *, claimed: Iterable[str] = (), granted: Iterable[str] = ()) -> AclOwner:

@@ -170,6 +170,10 @@ class _Chains:
         outcomes = {ANY_SERVER_NAME + zone: self._add(name, config, {}, by_cluster_name)}
         local = (*routing.local_addresses, *routing.local_networks)
         for target in config.router.targets:
+            if target.sends_proxy_header:
+                builder.approximate(
+                    "the limits for each address at the users' port", "anonymous clients share one limit"
+                )
             for server_name, named in _by_server_name(target).items():
                 if server_name.endswith(zone) and not target.local_only:
                     add_cluster(builder, replace(named, sni=server_name), config)

@@ -5,7 +5,7 @@ callers and remote clusters use only the instances that have `Proxy.authorized`.
 mesh:write, which Consul's mesh gateways need too.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
@@ -19,8 +19,11 @@ def is_authorized(service: Service) -> bool:
 
 
 def with_authorization(service: Service, *, authorized: bool = True) -> Service:
-    """Return a mesh gateway with the mark set or cleared, and any other service as it is."""
-    if service.kind != MESH_GATEWAY_KIND:
+    """Return a mesh gateway with the mark set or cleared, and any other service as it is.
+
+    A gateway that is only for users gets no mark, so that callers of all releases ignore it.
+    """
+    if service.kind != MESH_GATEWAY_KIND or (authorized and service.proxy_settings.users_only):
         return service
     return replace(service, proxy=replace(service.proxy or Proxy(), authorized=authorized))
 
@@ -32,9 +35,20 @@ def gains_authorization(service: Service, former: Service | None) -> bool:
     return former is None or not is_authorized(former) or fold(former.service) != fold(service.service)
 
 
-def runs_mesh_gateway(services: Mapping[tuple[str, str], Service], node: str, name: str) -> bool:
-    """Return whether a node has a marked gateway of this name. `node` is `*` or "" without mTLS."""
+def runs_mesh_gateway(
+    services: Mapping[tuple[str, str], Service],
+    node: str,
+    name: str,
+    is_granted: Callable[[str], bool] = lambda _: False,
+) -> bool:
+    """Return whether a node has a mesh gateway of this name, with the mark or with a grant for its node.
+
+    `node` is `*` or "" without mTLS.
+    """
     return any(
-        is_authorized(service) and fold(service.service) == name and fold(node) in ("", "*", its_node)
+        service.kind == MESH_GATEWAY_KIND
+        and fold(service.service) == name
+        and fold(node) in ("", "*", its_node)
+        and (is_authorized(service) or is_granted(its_node))
         for (its_node, _id), service in services.items()
     )

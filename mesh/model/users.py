@@ -5,15 +5,20 @@ A user's certificate is valid only while its login's ACL token exists, so sideca
 """
 
 import re
+from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
 import msgspec
 
+from mesh.model.networks import canonical_address
 from mesh.names import ServiceRef
 
 USER_PREFIXES: Final = ("user:", "group:")
 API_SERVER_NAME: Final = "mesh-forward"  # of the API behind a mesh gateway; one label, so that no wildcard covers it
+PORT_GRANT: Final = "/users"  # the name whose owners may publish that API, and so receive the users' credentials
+LOGINS_MAX: Final = 1024  # of one user, such as all jobs of a repository; a further login ends the oldest
+META_BYTES_MAX: Final = 1024  # of a user's login, as JSON
 _FORM: Final = re.compile(r"((?:user|group):[A-Za-z0-9_-]+/)([^*]+)")
 _UNENCODED: Final = "@/:+"
 
@@ -65,3 +70,9 @@ def user_name_problem(name: str) -> str:
 def names_of(caller: ServiceRef) -> tuple[str, ...]:
     """Return the name of a user, followed by those of its groups."""
     return (caller.name, *caller.groups) if isinstance(caller, UserRef) else (caller.name,)
+
+
+def is_relayed_address(address: str, node_address: str, meta: Mapping[str, str]) -> bool:
+    """Return whether a sidecar's address is that of its node or pod. A host cannot mark another address as a pod's."""
+    is_of_node = (canonical_address(address) or address) in ("", canonical_address(node_address) or node_address)
+    return is_of_node or meta.get("external-source") == "kubernetes"

@@ -37,6 +37,12 @@ class ProxyHeader(NamedTuple):
     client: tuple[str, int] | None
 
 
+def proxy_line(client_address: str) -> bytes:
+    """Return a header of version 1 that reports only the client's IP address."""
+    version, unspecified = (6, "::") if ":" in client_address else (4, "0.0.0.0")
+    return f"PROXY TCP{version} {client_address.partition('%')[0]} {unspecified} 0 0\r\n".encode()
+
+
 def parse_proxy_header(data: bytes) -> ProxyHeader | None:
     """Return the header at the start of `data`, or None if more bytes are needed.
 

@@ -12,7 +12,16 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from mesh.agent_levels import HARMLESS_0_4, HARMLESS_0_5, LEVEL_0_4, LEVEL_0_6, STORED_AS_DENIAL, FailsClosed, Restricts
+from mesh.agent_levels import (
+    HARMLESS_0_4,
+    HARMLESS_0_5,
+    LEVEL_0_4,
+    LEVEL_0_6,
+    STORED_AS_DENIAL,
+    FailsClosed,
+    Harmless,
+    Restricts,
+)
 from mesh.authz.rules import SourceRule as SourceRule
 from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
 from mesh.filters.login import LoginProvider
@@ -200,6 +209,8 @@ class TargetConfig(msgspec.Struct, frozen=True):
     avoids_unhealthy: Annotated[bool, HARMLESS_0_5] = False  # the default rules of `mesh.proxy.ejection` apply
     has_mesh_timeout: Annotated[bool, HARMLESS_0_5] = False  # the request timeout is `response_timeout_ms`
     has_own_balancer: Annotated[bool, HARMLESS_0_5] = False  # those rules must not adapt `load_balancing`
+    # TCP connections begin with a PROXY protocol line.
+    sends_proxy_header: Annotated[bool, Harmless(since=LEVEL_0_6)] = False
 
 
 MtlsMode = Literal["strict", "permissive"]

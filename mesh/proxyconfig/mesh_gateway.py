@@ -11,13 +11,15 @@
 
 Each service is one target, whose endpoints have the names of its instances. A change therefore renders and sends only
 the service that it concerns. A service that is neither federated nor exported is routed only if an intention admits
-users, and then only by the names of its sidecars.
+users, and then only by the names of those sidecars that have their node's or pod's address. A gateway that is only for
+users has no other routes.
 """
 
 import dataclasses
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -34,7 +36,7 @@ from mesh.model.networks import canonical_address
 from mesh.model.node_ports import at_node_port, pod_network
 from mesh.model.peering import is_exported, peering_server_name, peers_through_gateways
 from mesh.model.remotes import GatewayAddress, RemoteCluster, gateway_addresses, instance_key
-from mesh.model.users import API_SERVER_NAME
+from mesh.model.users import API_SERVER_NAME, is_relayed_address
 from mesh.model.workload_ports import is_identity_only
 from mesh.proxy.liveness import PROBES
 from mesh.proxy.server_names import is_server_name
@@ -90,6 +92,7 @@ class MeshGatewayInputs:
     `services` has the sidecars, Connect-native instances and terminating gateways of each local service, by case-folded
     name. `servers` are the peering ports of this cluster, and `peering_addresses` those of each peer.
     If the gateway accepts users, `for_users` are the destinations of their intentions, and `api_port` is on loopback.
+    `node_address` is that of the gateway's node. With None, as from callers of 0.5.0, addresses are not checked.
     """
 
     proxy: SidecarInputs
@@ -101,6 +104,8 @@ class MeshGatewayInputs:
     _: dataclasses.KW_ONLY
     for_users: Collection[str] = ()
     api_port: int = 0
+    is_users_only: bool = False
+    node_address: str | None = None
 
 
 class _Service(NamedTuple):
@@ -112,6 +117,7 @@ class _Service(NamedTuple):
     addresses: frozenset[str]
     warnings: tuple[str, ...]
     for_users: TargetConfig
+    not_for_users: tuple[str, ...]  # warnings
 
 
 class MeshGatewayRenderer:
@@ -121,6 +127,7 @@ class MeshGatewayRenderer:
         self._zone: _Zone = "", ""
         self._relay = _RELAY
         self._network = ""
+        self._node_address: str | None = None
         self._services: dict[str, _Service] = {}
         self._nodes: Sequence[Node] = ()
         self._node_addresses = frozenset[str]()
@@ -139,17 +146,22 @@ class MeshGatewayRenderer:
             defaults = replace(defaults, keepalive_probes=_USER_PROBES)
             relay = replace(relay, pool=replace(relay.pool, keepalive_probes=PROBES))
         self._update_services(facts, relay)
-        is_federated = any(one.origin.datacenter for one in facts.remotes)
-        exports = {name for one in facts.remotes for name in one.exported}
+        remotes = () if facts.is_users_only else facts.remotes
+        is_federated = any(one.origin.datacenter for one in remotes)
+        exports = {name for one in remotes for name in one.exported}
         routed = {name: one for name, one in self._services.items() if is_federated or is_exported(exports, name)}
         warnings += (text for one in routed.values() for text in one.warnings)
         targets = [target for one in routed.values() for target in one.targets]
         admitting = self._services.keys() if WILDCARD in facts.for_users else self._services.keys() & facts.for_users
         targets += (self._services[name].for_users for name in sorted(admitting - routed.keys()))
+        warnings += (text for name in sorted(admitting - routed.keys()) for text in self._services[name].not_for_users)
         if facts.api_port:
             api = (EndpointConfig("agent", LOOPBACK, facts.api_port),)
-            targets.append(replace(relay, name=_USER_API, endpoints=api, server_names=(API_SERVER_NAME,)))
-        targets += (replace(one, connect_timeout_s=relay.connect_timeout_s, pool=relay.pool) for one in _hops(facts))
+            targets.append(
+                replace(relay, name=_USER_API, endpoints=api, server_names=(API_SERVER_NAME,), sends_proxy_header=True)
+            )
+        hops = () if facts.is_users_only else _hops(facts)
+        targets += (replace(one, connect_timeout_s=relay.connect_timeout_s, pool=relay.pool) for one in hops)
         chain = FilterChain(CHAIN_NAME, "tcp", targets=tuple(targets), sni_routing=self._routing(facts, warnings))
         # The sidecars at both ends have the idle timeout. A default here would cut a longer one short.
         defaults = replace(defaults, tcp_idle_timeout_s=defaults.tcp_idle_timeout_s or 0.0)
@@ -159,14 +171,17 @@ class MeshGatewayRenderer:
         zone = inputs.proxy.host.datacenter, inputs.proxy.roots.trust_domain
         network = pod_network(inputs.proxy.service)
         is_same = (zone, relay, network) == (self._zone, self._relay, self._network)
-        self._zone, self._relay, self._network = zone, relay, network
+        is_same = is_same and inputs.node_address == self._node_address
+        self._zone, self._relay, self._network, self._node_address = zone, relay, network, inputs.node_address
         entries = inputs.proxy.config.entries
         for name in self._services.keys() - inputs.services.keys():
             self._count(self._services.pop(name).addresses, frozenset())
         for name, rows in inputs.services.items():
             former, resolver = self._services.get(name), entries.get(("service-resolver", name))
             if former is None or not is_same or former.rows is not rows or former.resolver != resolver:
-                service = self._services[name] = _service(name, rows, resolver, zone, relay, network)
+                service = self._services[name] = _service(
+                    name, rows, resolver, zone, relay, network, self._node_address
+                )
                 self._count(frozenset() if former is None else former.addresses, service.addresses)
 
     def _count(self, before: frozenset[str], after: frozenset[str]) -> None:
@@ -221,6 +236,7 @@ def _service(
     zone: _Zone,
     relay: TargetConfig,
     network: str,
+    node_address: str | None,
 ) -> _Service:
     """Render the target of a service, which has all its instances, and one for each subset of its resolver."""
     usable = [
@@ -250,9 +266,28 @@ def _service(
         endpoints = _endpoints((*chosen, *gateways), only_passing=subset.only_passing)
         names = (f"{key.lower()}.{own_name}", own_name) if key == default else (f"{key.lower()}.{own_name}",)
         targets.append(replace(base, name=f"{key}.{name}", endpoints=endpoints, server_names=names))
-    sidecars = {endpoint_id(row) for row in usable if accepts_users(row)}
+    admitting = [row for row in usable if accepts_users(row)]
+    sidecars = {endpoint_id(row) for row in admitting if node_address is None or _is_at_home(row, node_address)}
+    skipped = tuple(
+        f"users do not reach {name} on {row.node.node} at {_address_of(row)}; it needs its node's routable address"
+        for row in admitting
+        if endpoint_id(row) not in sidecars
+    )
     for_users = replace(base, name=name, endpoints=tuple(one for one in instances if one.id in sidecars))
-    return _Service(rows, resolver, tuple(targets), _ip_addresses(map(_address_of, usable)), tuple(warnings), for_users)
+    return _Service(
+        rows, resolver, tuple(targets), _ip_addresses(map(_address_of, usable)), tuple(warnings), for_users, skipped
+    )
+
+
+def _is_at_home(row: ServiceHealth, gateway_address: str) -> bool:
+    """Return whether a sidecar has its own node's or pod's address, which must not lead to the gateway's own host."""
+    is_routable = _is_routable(_address_of(row)) or not _is_routable(gateway_address)
+    return is_routable and is_relayed_address(row.service.address, row.node.address, row.service.meta)
+
+
+def _is_routable(text: str) -> bool:
+    address = ip_address(canonical_address(text) or LOOPBACK)  # a name could resolve to anything
+    return not (address.is_loopback or address.is_link_local or address.is_unspecified)
 
 
 def _hops(inputs: MeshGatewayInputs) -> Iterator[TargetConfig]:

@@ -39,7 +39,8 @@ class Outside:
         self._create_auth_methods(folder)
         token = self.server.require("cat /etc/mesh.d/operator/token").strip()
         self.operator = f"MESH_HTTP_TOKEN={token}"
-        self.context = self.edge.require(f"{self.operator} mesh gateway edge -users").splitlines()[-1].strip()
+        self.server.require("mesh service grant edge=edge /users=edge")
+        self.context = self.edge.require("mesh gateway edge -users").splitlines()[-1].strip()
         self.laptop.follow(Command("laptop", self.context))
 
     def log_in(self, name: str = "ann") -> str:

@@ -30,6 +30,7 @@ from agent.interfaces.analysis.checks import (
     servers,
     settings,
     traffic,
+    users,
     workloads,
 )
 from agent.interfaces.analysis.checks.detection import Defaults, suggest_detection, suggest_ejection
@@ -39,7 +40,9 @@ from agent.interfaces.analysis.traffic_metrics import Level as Style
 from agent.interfaces.analysis.traffic_metrics import Traffic
 from mesh.kubernetes.outsiders.finding import FINDINGS_KEY
 from mesh.model.host_workloads import KIND_KEY, WorkloadList
+from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.model.users import is_user_name
 
 _GROUPS: Final = ("host", "agent", "cluster", "access", "certificates", "gateways", "services", "configuration")
 _MARKS: Final[dict[Level, str]] = {"well": "✔", "warning": "‼", "failure": "✘", "unknown": "?"}
@@ -66,7 +69,7 @@ _TITLES: Final = {
 # and the gossip health score, which also rises when another member fails.
 _ADVICE: Final = frozenset(
     {("host", "clock"), ("cluster", "losses"), ("cluster", "versions")}
-    | {("agent", name) for name in ("files", "disk", "memory", "gossip")}
+    | {("agent", name) for name in ("files", "disk", "memory", "gossip", "sandbox")}
     | {("access", name) for name in ("machines", "gossip", "callers", "services", "credential", "join tokens")}
 )
 _UNREACHABLE = 2
@@ -170,10 +173,24 @@ def _check_cluster(api: Api) -> Iterator[Finding]:
     yield from _check_services(queries, own)
     if found := (yield from queries.read_if_supported("services", "/v1/connect/outdated", Outdated)):
         yield from check_outdated(found)
+    yield from _check_users(queries)
     yield from _check_kubernetes(queries)
     if own:
         yield from _check_catalog(queries, own)
     yield from queries.coverage()
+
+
+def _check_users(queries: Queries) -> Iterator[Finding]:
+    rules = queries.optional("/v1/connect/intentions", tuple[users.Intention, ...]) or ()
+    services = {one.destination_name for one in rules if is_user_name(one.source_name) and one.action != "deny"}
+    if "*" in services:
+        listed = queries.optional("/v1/catalog/services", dict[str, Any]) or {}
+        services = {name for name in listed if not name.endswith(SIDECAR_SUFFIX)}
+    for name in sorted(services):
+        rows = queries.optional(f"/v1/health/connect/{segment(name)}", tuple[users.Instance, ...])
+        yield from users.check_addresses(name, rows or ())
+    if services:
+        yield from users.check_logins(queries.optional("/v1/acl/tokens", tuple[users.Login, ...]) or ())
 
 
 def _check_subscriptions(queries: Queries) -> Iterator[Finding]:

@@ -15,6 +15,7 @@ from agent.system.net.addresses import join_address, split_address
 from mesh.gateways.default_labels import default_labels
 from mesh.gateways.reports import CERTIFICATE, CHALLENGES, CHECK_NAME, LISTENING, NO_LISTENERS, STARTING
 from mesh.model.catalog import EDGE_KINDS, GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND
+from mesh.model.users import PORT_GRANT
 from mesh.proxy.server_names import is_server_name
 from mesh.proxy_settings import SETTINGS, ProxySettings
 
@@ -102,7 +103,8 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
     "-users",
     ProxySettings.accept_users.key,
     is_flag=True,
-    help="Run a mesh gateway that also accepts `mesh login`, `mesh forward` and `mesh run` from outside the network.",
+    help="Accept `mesh login`, `mesh forward` and `mesh run` from outside the network. With -kind mesh-gateway, also "
+    "relay between clusters.",
 )
 @click.option("-label", "labels", type=Pair(), multiple=True, help="A label that selectors match. May be repeated.")
 @click.option(
@@ -161,6 +163,8 @@ def gateway(
     settings = ProxySettings(config)
     if settings.proxy_protocol and not settings.trusted_proxies:
         raise click.UsageError("-proxy-protocol needs -trusted-proxy with the networks of your load balancers")
+    if settings.accept_users and kind is None and _is_users_only(api, former):
+        config[ProxySettings.users_only.key] = True
     kind = kind or (MESH_GATEWAY_KIND if settings.accept_users and former is None else _kind_for(api, name, former))
     if kind != MESH_GATEWAY_KIND and (wan_address is not None or settings.local_networks or settings.accept_users):
         flag = "-users needs" if settings.accept_users else "-wan-address and -local-network need"
@@ -187,6 +191,20 @@ def gateway(
         )
         public = join_address(split_address(wan_address or own, default_port=port) or (own, port))
         click.echo(f"Users run:\n  mesh context set -gateway {public} -ca-fingerprint {active_fingerprint(api)}")
+
+
+def _is_users_only(api: Api, former: dict[str, Any] | None) -> bool:
+    """Return whether a gateway needs the setting `users_only`. A new one has it if the caller can grant the port.
+
+    A host's own token cannot. Its gateway serves only users in any case, and reports a missing grant.
+    """
+    if former is not None:
+        return ProxySettings((former.get("Proxy") or {}).get("Config") or {}).users_only
+    own = cast(dict[str, Any], api.aside("/v1/agent/self") or {})
+    body = {"Node": (node := own.get("Config", {}).get("NodeName", "")), "Names": [PORT_GRANT]}
+    if is_granted := api.attempt("PUT", "/v1/acl/owners/grant", body=body, accept=(400, 401, 403, 404)).is_success:
+        click.echo(printable(f"Granted {PORT_GRANT} to {node}."))
+    return is_granted
 
 
 def _wan_address(given: str, port: int) -> Json:

@@ -77,7 +77,7 @@ def grant(*, names: dict[str, list[Json]], running: bool, **_: object) -> None:
     """Let hosts run a service or a gateway, or publish a host name. Run it on a server.
 
     NAME is a service or a gateway, a prefix such as 'shop*', a host name such as https://shop.example or
-    'https://*.shop.example', or a namespace such as '/ns/shop/*'.
+    'https://*.shop.example', a namespace such as '/ns/shop/*', or /users for `mesh gateway -users`.
     """
     if bool(names) == running:
         raise click.UsageError("specify either NAME=HOST or -running")

@@ -85,6 +85,11 @@ def admit(head: RequestHead, router: Router, settings: HttpSettings, sender: Sen
         sender.read(head)
     except UnicodeDecodeError:
         return text_response("Request path is not UTF-8", status=400)
+    if settings.limit_request is not None:
+        try:
+            settings.limit_request(sender.token, sender.address)
+        except MeshError as error:
+            return error_response(error)
     method = head.method.decode("ascii")
     if not sender.is_host_allowed:
         fix = "use its IP address or localhost, or add the name to http_config.allowed_hosts"
@@ -148,6 +153,7 @@ def _route(
         fields=route.body or (),
         client_address=sender.address,
         token=(params.get("token").strip() if query else "") or sender.token,
+        is_from_users_port=settings.limit_request is not None,
     )
     if route.admit is not None:
         route.admit(request)

@@ -283,7 +283,7 @@ class HttpConnection:
         if isinstance(head, Rejected):
             return self._reject(head)
         assert isinstance(head, RequestHead)
-        if head is not self._head:
+        if head is not self._head or not self._may_reuse_admission():
             self._is_first = False
             self._head = head
             self._admission = admit(head, self._router, self._settings, self._sender)
@@ -301,6 +301,11 @@ class HttpConnection:
             self._wait_for("body", self._limits.body_s)
             return self._handle_after_body(head, admission, body_max)
         return self._run_handler(head, admission, body)
+
+    def _may_reuse_admission(self) -> bool:
+        """Return whether an identical request has the same result. Limits and permissions apply to each anew."""
+        admission = self._admission
+        return isinstance(admission, Admitted) and admission.route.admit is None
 
     def _take_body(self, bytes_max: int) -> bytes | None:
         """Return the request body if it has already arrived in one piece and is no larger than `bytes_max`.

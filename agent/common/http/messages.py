@@ -37,8 +37,8 @@ class ApiRequest:
     """An API request. `path` is raw, as received. `captures` are percent-decoded once, after route matching."""
 
     __slots__ = (
-        "body", "body_file", "captures", "client_address", "fields", "headers", "method", "params", "path", "rights",
-        "token",
+        "body", "body_file", "captures", "client_address", "fields", "headers", "is_from_users_port", "method",
+        "params", "path", "rights", "token",
     )  # fmt: skip
 
     def __init__(
@@ -53,6 +53,7 @@ class ApiRequest:
         fields: tuple[str, ...] = (),  # the JSON body fields that the route accepts
         client_address: str = "",  # IP address, empty on a unix socket
         token: str = "",  # the ACL token's secret, empty if there is none
+        is_from_users_port: bool = False,
     ) -> None:
         self.method = method
         self.path = path
@@ -64,6 +65,7 @@ class ApiRequest:
         self.fields = fields
         self.client_address = client_address
         self.token = token
+        self.is_from_users_port = is_from_users_port
         self.rights: AclAuthorizer = ALLOW_ALL  # the caller's permissions, for handlers that authorize
 
     def with_params(self, params: Params) -> "ApiRequest":
@@ -81,6 +83,7 @@ class ApiRequest:
             fields=self.fields,
             client_address=self.client_address,
             token=self.token,
+            is_from_users_port=self.is_from_users_port,
         )
 
     def capture(self, name: str, missing: str = "") -> str:

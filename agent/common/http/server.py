@@ -26,6 +26,7 @@ from agent.common.http.client_stream import ClientStream, TlsStream
 from agent.common.http.connection import HttpConnection
 from agent.common.http.errors import error_response
 from agent.common.http.params import params_of
+from agent.common.http.relayed import relayed_client
 from agent.common.http.rendering import not_found
 from agent.common.http.replies import begin, finish
 from agent.common.http.request import ApiRequest, Route
@@ -42,6 +43,7 @@ from agent.system.net.batch_listener import BatchListener
 from agent.system.net.spare_descriptors import KEPT_BY_API, refill_spares
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError, InvalidRequest
+from mesh.model.networks import subscriber_of
 
 _LOG = logging.getLogger("mesh.http")
 
@@ -66,6 +68,7 @@ class TcpListen:
     host: str  # an IP address
     port: int
     tls: ssl.SSLContext | None = None
+    is_relayed: bool = False  # a local gateway reports each client's address
 
 
 @dataclass(frozen=True)
@@ -233,18 +236,21 @@ class HttpServer:
 
     async def _serve(self, listen: TcpListen | UnixListen, tcp: trio.SocketStream, settings: HttpSettings) -> None:
         """Serve one connection from accept to close. Errors are logged and not propagated."""
-        client, over_loopback, tls = "", False, None
+        client, party, over_loopback, tls = "", "", False, None
         try:
             if isinstance(listen, TcpListen):
                 client, over_loopback = _client_address(tcp)
                 tls = self._tls if listen.tls is not None else None
-            self._per_client[client] += 1
+                if listen.is_relayed:
+                    client = await relayed_client(tcp, self._limits.handshake_s)
+                party = str(subscriber_of(client)) if client and listen.is_relayed else client
+            self._per_client[party] += 1
             if (
                 client
                 and not settings.is_emergency
-                and 0 < self._limits.connections_per_client < self._per_client[client]
+                and 0 < self._limits.connections_per_client < self._per_client[party]
             ):
-                await self._reject(tcp, client, encrypted=tls is not None)
+                await self._reject(tcp, client, self._per_client[party] - 1, encrypted=tls is not None)
                 return
             await self._serve_connection(tcp, tls, settings, client, over_loopback=over_loopback)
         except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, OSError) as error:
@@ -255,9 +261,9 @@ class HttpServer:
         finally:
             tcp.socket.close()
             self._open -= 1
-            self._per_client[client] -= 1
-            if self._per_client[client] <= 0:
-                del self._per_client[client]
+            self._per_client[party] -= 1
+            if self._per_client[party] <= 0:
+                del self._per_client[party]
             if not self._connections:
                 self._emptied.set()
 
@@ -297,9 +303,8 @@ class HttpServer:
         if self._metrics is not None:
             self._metrics.refused()
 
-    async def _reject(self, tcp: trio.SocketStream, client: str, *, encrypted: bool) -> None:
+    async def _reject(self, tcp: trio.SocketStream, client: str, open_here: int, *, encrypted: bool) -> None:
         self._count_rejected()
-        open_here = self._per_client[client] - 1
         self._repeats.warning(
             "refused",
             "%s: connection refused: the client has %d open (limits.http_max_conns_per_client)",

@@ -410,6 +410,7 @@ class LoginCall(LeaderCall[AclToken], frozen=True, tag="login"):
     method: str
     bearer: str
     meta: dict[str, str] = msgspec.field(default_factory=dict)
+    needs_user: bool = False  # it comes from the users' port
 
     def __repr__(self) -> str:
         return f"LoginCall(method={self.method!r})"
@@ -438,6 +439,7 @@ class OidcCallbackCall(LeaderCall[AclToken], frozen=True, tag="oidc_callback"):
     client_nonce: str = ""
     issuer: str = ""
     client_address: str = ""
+    needs_user: bool = False
 
     def __repr__(self) -> str:
         return f"OidcCallbackCall(method={self.method!r})"

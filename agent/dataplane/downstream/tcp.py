@@ -20,6 +20,7 @@ from mesh.proxy.detection import client_protocol
 from mesh.proxy.failover import MOVES_MAX
 from mesh.proxy.hashing import xxh64
 from mesh.proxy.liveness import Keepalive
+from mesh.proxy.proxy_protocol import proxy_line
 from mesh.proxy.relay import Relay
 from mesh.proxy.relay_drain import Http1Drain, Http2Drain, RelayDrain, is_http2_server
 from mesh.proxy.replies import OUTDATED_DETAILS, Reply
@@ -288,6 +289,8 @@ class TcpAccepted(Accepted):
         """Start to relay, because the upstream side is connected and verified."""
         self.count_relay()
         self.target.metrics.endpoint(far.endpoint.place).relays += 1
+        if self.target.config.sends_proxy_header:
+            far.write(proxy_line(self.peer))
         relay = Relay(self, far)
         self._relay = relay
         far.relay = relay

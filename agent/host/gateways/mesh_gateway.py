@@ -12,14 +12,15 @@ from agent.host.sidecars.inputs import ClusterInputs, health_of
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.system.net.addresses import split_address
 from agent.system.turn import Turn
+from mesh.acl.owners import grant_command, may_accept_users
 from mesh.authz.rules import admits_users
 from mesh.model.catalog import VirtualIp
 from mesh.model.destinations import is_local
 from mesh.model.mesh_gateways import is_authorized
-from mesh.model.query import ListIntentions, ListNodes, ListVirtualIps, ReadQuery
+from mesh.model.query import ListAcl, ListIntentions, ListNodes, ListVirtualIps, ReadQuery
 from mesh.model.remotes import GatewayAddress, instance_key
 from mesh.model.scopes import service_scope
-from mesh.model.users import API_SERVER_NAME
+from mesh.model.users import API_SERVER_NAME, PORT_GRANT
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy_settings import ProxySettings
@@ -29,6 +30,7 @@ from mesh.proxyconfig.mesh_gateway import MeshGatewayInputs, MeshGatewayRenderer
 _SERVICES = ListVirtualIps()  # without addresses, it changes only when a service enters or leaves the mesh
 _NODES = ListNodes()
 _INTENTIONS = ListIntentions()
+_OWNERS = ListAcl("owner")
 _UNAUTHORIZED = (
     "no calls are sent to this gateway: register it with a token that has mesh:write, after all servers are upgraded"
 )
@@ -40,6 +42,7 @@ class MeshGatewaySource(GatewaySource):
     def __init__(self, key: str, host: GatewayHost, cluster: ClusterInputs) -> None:
         super().__init__(key, host, cluster)
         self._renderer = MeshGatewayRenderer()
+        self._was_marked = False
         self._listed: tuple[VirtualIp, ...] = ()
         self._users: dict[str, str] = {}  # by case-folded service name
         self._loaded: Collection[str] = ()  # the services whose instances have arrived
@@ -52,7 +55,14 @@ class MeshGatewaySource(GatewaySource):
         assert service.proxy is not None
         nodes = () if ProxySettings.local_networks in service.proxy_settings else (_NODES,)
         intentions = (_INTENTIONS,) if service.proxy_settings.accept_users else ()
-        has_arrived = self._follow_own(service, (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS, *nodes, *intentions))
+        node = host.state.node_name
+        key = fold(node), fold(service.service_id)
+        row = next((one for one in cluster.value(MESH_GATEWAYS, ()) if instance_key(one) == key), None)
+        is_marked = row is not None and is_authorized(row.service)
+        self._was_marked = is_marked or (self._was_marked and row is None)
+        grants = (_OWNERS,) if intentions and not is_marked else ()
+        queries = (_SERVICES, REMOTE_CLUSTERS, MESH_GATEWAYS, *nodes, *intentions, *grants)
+        has_arrived = self._follow_own(service, queries)
         if not has_arrived or not registration.is_served(service):
             return Waiting()
         await self._follow_services(cluster.value(_SERVICES, ()))
@@ -69,11 +79,14 @@ class MeshGatewaySource(GatewaySource):
             cluster.chains.config, {}, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
         )  # fmt: skip
         remotes, listening = cluster.value(REMOTE_CLUSTERS, ()), (one for one in host.servers.all() if one.peering_port)
-        key = fold(host.state.node_name), fold(service.service_id)
-        marks = [is_authorized(row.service) for row in own.mesh_gateways if instance_key(row) == key]
-        warnings = [_UNAUTHORIZED for mark in marks if not mark]
-        api_port = await self._publish_api(service.service, wanted=bool(intentions) and any(marks))
-        if intentions and not api_port and needs_all and any(marks) and not self._certificates.is_complete:
+        is_granted = bool(grants) and may_accept_users(cluster.value(_OWNERS, ()), node)
+        has_api = bool(intentions) and row is not None and (is_marked or is_granted)
+        warnings = []
+        if row is not None and not (is_marked or is_granted):
+            fix = grant_command((PORT_GRANT,), node)
+            warnings.append(f"this host may not accept users. Run on a server: {fix}" if grants else _UNAUTHORIZED)
+        api_port = await self._publish_api(service.service, wanted=has_api)
+        if has_api and not api_port and needs_all and not self._certificates.is_complete:
             return Waiting(until=trio.current_time() + DENIAL_CHECK_S)  # users' connections outlast the agent's restart
         rules = cluster.value(_INTENTIONS, ()) if api_port else ()
         inputs = MeshGatewayInputs(
@@ -85,6 +98,9 @@ class MeshGatewaySource(GatewaySource):
             {one.origin.peer: _addresses(one.peering_addresses) for one in remotes if one.origin.peer},
             for_users={fold(rule.destination) for rule in rules if admits_users((rule,))},
             api_port=api_port,
+            # A gateway that has dropped out of the catalog for a moment must keep relaying between clusters.
+            is_users_only=service.proxy_settings.users_only or (bool(grants) and not self._was_marked),
+            node_address="" if row is None else row.node.address,
         )
         proxy = self._renderer.render(inputs, served.get(service.service_id), warnings)
         return Wanted({proxy.proxy_id: proxy}, warnings=tuple(warnings))

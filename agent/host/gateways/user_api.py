@@ -1,7 +1,7 @@
 """The loopback HTTPS servers to which mesh gateways relay the API requests of users, without decrypting them."""
 
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -15,9 +15,15 @@ from agent.system.memory_files import load_key_pair
 from agent.system.runtime import Runtime
 from mesh.proxyconfig.endpoints import LOOPBACK
 
-# Every client has the gateway's address, so only the gateway can limit one client.
+# An office or a CI system may have hundreds of users behind one address.
 LIMITS: Final = HttpLimits(
-    connections_per_client=0, connections_max=512, header_s=5.0, body_s=5.0, idle_s=10.0, write_s=10.0, handler_s=30.0
+    connections_per_client=256,
+    connections_max=2048,
+    header_s=5.0,
+    body_s=5.0,
+    idle_s=10.0,
+    write_s=10.0,
+    handler_s=30.0,
 )
 
 
@@ -31,11 +37,12 @@ class _Published:
 
 
 class UserApiServers:
-    """A server for each gateway that accepts users. The agent sets `routes` and `audit` before it starts."""
+    """A server for each gateway that accepts users. The agent sets the public attributes before it starts."""
 
     def __init__(self, runtime: Runtime, key_folder: Path | None) -> None:
         self.routes: Sequence[Route] = ()
         self.audit: Audit | None = None
+        self.limit_request: Callable[[str, str], None] | None = None
         self._runtime, self._key_folder = runtime, key_folder
         self._published: dict[str, _Published] = {}
         self._nursery: trio.Nursery
@@ -53,9 +60,11 @@ class UserApiServers:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
             load_key_pair(context, leaf.certificate_pem, leaf.private_key_pem, self._key_folder)
-            settings = HttpSettings(limits=LIMITS, default_policy="", audit=self.audit)
+            settings = HttpSettings(
+                limits=LIMITS, default_policy="", audit=self.audit, limit_request=self.limit_request
+            )
             if published is None:
-                listen = TcpListen("the API for users", LOOPBACK, 0, context)
+                listen = TcpListen("the API for users", LOOPBACK, 0, context, is_relayed=True)
                 server = HttpServer(self.routes, (listen,), settings, self._runtime)
                 await server.listen()
                 published = self._published[gateway] = _Published(server, leaf)

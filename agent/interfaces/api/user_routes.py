@@ -13,6 +13,7 @@ from agent.cluster.state.guard import AuthorizerLookup
 from agent.common.http.request import ApiRequest, Route
 from agent.common.rpc.calls import Principal
 from mesh.errors import InvalidRequest, LimitExceeded, PermissionDenied
+from mesh.model.networks import subscriber_of
 from mesh.proxy.rate_limit import TokenBucket
 from mesh.traffic.policy import RateLimit
 
@@ -26,27 +27,40 @@ PUBLISHED: Final = (
     "GET /v1/forward/service/:service",
 )
 BODY_BYTES_MAX: Final = 32 * 1024  # a JWT with many groups
-RATE: Final = RateLimit(tokens_max=200, tokens_per_fill=50, fill_interval_s=1.0)  # of each user, and of all others
-USERS_MAX: Final = 4096  # with a rate limit of their own
+RATE: Final = RateLimit(tokens_max=200, tokens_per_fill=50, fill_interval_s=1.0)  # of each user or anonymous address
+ANONYMOUS_RATE: Final = RateLimit(tokens_max=2000, tokens_per_fill=500, fill_interval_s=1.0)  # protects the leader
+CLIENTS_MAX: Final = 4096  # with a rate limit of their own
 
 
-def user_routes(
-    routes: Iterable[Route], judge: AuthorizerLookup, rng: random.Random, blocked: Callable[[], tuple[str, ...]]
-) -> tuple[Route, ...]:
-    """Return the published routes. They take no parameters for blocking or other datacenters, and are rate limited."""
-    buckets: OrderedDict[str, TokenBucket] = OrderedDict()
+def request_limiter(judge: AuthorizerLookup, rng: random.Random) -> Callable[[str, str], None]:
+    """Return a function that counts a request for its token's user, or else for its address, or raises an error."""
+    buckets: OrderedDict[str | int, TokenBucket] = OrderedDict()
+    anonymous = TokenBucket(ANONYMOUS_RATE, rng, now=trio.current_time())
+
+    def limit(token: str, address: str) -> None:
+        known = judge.known(Principal(token)) if token else None
+        user, now = "" if known is None else known.actual.user, trio.current_time()
+        client = user or (address and subscriber_of(address))
+        bucket = buckets[client] = buckets.get(client) or TokenBucket(RATE, rng, now=now)
+        buckets.move_to_end(client)
+        if len(buckets) > CLIENTS_MAX:
+            buckets.popitem(last=False)
+        if not bucket.take(now):
+            raise LimitExceeded(
+                f"the gateway receives too many API requests from {user or 'your address'}; retry later"
+            )
+        if not user and not anonymous.take(now):
+            raise LimitExceeded("the gateway receives too many API requests; retry later")
+
+    return limit
+
+
+def user_routes(routes: Iterable[Route], blocked: Callable[[], tuple[str, ...]]) -> tuple[Route, ...]:
+    """Return the published routes. They take no parameters for blocking or other datacenters."""
 
     def admit(request: ApiRequest) -> None:
         if unquote(request.path).startswith(blocked()):
             raise PermissionDenied("the gateway's agent blocks this path with http_config.block_endpoints")
-        known = judge.known(Principal(request.token)) if request.token else None
-        user, now = "" if known is None else known.actual.user, trio.current_time()
-        bucket = buckets[user] = buckets.get(user) or TokenBucket(RATE, rng, now=now)
-        buckets.move_to_end(user)
-        if len(buckets) > USERS_MAX:
-            buckets.popitem(last=False)
-        if not bucket.take(now):
-            raise LimitExceeded("the gateway receives too many API requests; retry later")
         if others := request.params.names() - {"subset"}:
             raise InvalidRequest(f"the parameter {min(others)[:64]} is not supported through a gateway")
 

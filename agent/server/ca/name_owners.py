@@ -19,6 +19,7 @@ from mesh.gateways.site_access import host_name_reason, running_names
 from mesh.model.acl import AclOwner, HostScope
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Deregister, Rejected
 from mesh.model.reserved import is_server_service
+from mesh.model.users import PORT_GRANT
 from mesh.names import fold
 from mesh.state.store import Store
 
@@ -108,6 +109,8 @@ class NameOwners:
             return reason
         if name.startswith(SITE):
             return host_name_reason(self._store.config.rows, name.removeprefix(SITE))
+        if name == PORT_GRANT:
+            return "the users' port is never free"
         return service_reason(self._store, name, node) if owners.is_service(name) else "a namespace is never free"
 
     async def report_use(self, call: NameUseCall) -> dict[str, str]:
@@ -144,7 +147,8 @@ class NameOwners:
         async with self._turn():
             row = owner_row(self._store.acl, call.node)
             if not call.revokes:
-                if row.node not in self._store.agent_keys.rows and not tokens_of_host(self._store.acl, row.node):
+                has_joined = row.node in self._store.agent_keys.rows or tokens_of_host(self._store.acl, row.node)
+                if not (has_joined or (names == (PORT_GRANT,) and row.node in self._store.catalog.nodes)):
                     fix = "for a new host, use `mesh join-token create -services`"
                     raise Refused(f"no host {call.node[:128]!r} has joined; {fix}")
                 await self._grant(row, names)
@@ -230,7 +234,7 @@ class NameOwners:
         for instance in [catalog.services[node, key] for key in catalog.service_keys_on(node)]:
             if not names.isdisjoint((name_of(instance), fold(instance.service).removesuffix("-sidecar-proxy"))):
                 await self._commit(Deregister(node, instance.service_id))
-        identities = {name for name in names if not name.startswith(SITE)}
+        identities = {name for name in names if not name.startswith(SITE)} - {PORT_GRANT}
         return await self._revoke(node, identities) if identities else ""
 
     async def _store_row(self, row: AclOwner) -> None:

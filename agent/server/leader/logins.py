@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from agent.cluster.jwks.fetch import fetch_keys, request_url, run_with_timeout
 from agent.common.rpc.calls import LoginCall, LogoutCall
+from agent.server.leader.login_limits import LoginLimits
 from mesh.acl.logins import (
     USER_TOKEN_S,
     Bound,
@@ -105,6 +106,7 @@ class Logins:
         self._new_uuid = new_uuid
         self._unix_time_s = unix_time_s
         self._issuers: dict[KeySource, CachedIssuer] = {}
+        self._limits = LoginLimits()
 
     async def login(self, call: LoginCall) -> AclToken:
         """Verify the bearer token with the requested auth method, and return a new ACL token.
@@ -118,7 +120,9 @@ class Logins:
         verifier = self._verify_jwt if method.kind == "jwt" else self._review_service_account
         with denying(method):
             identity = await verifier(method, call.bearer)
-        return await self.issue(method, identity, self._new_uuid(), "token created via login", call.meta)
+        return await self.issue(
+            method, identity, self._new_uuid(), "token created via login", call.meta, needs_user=call.needs_user
+        )
 
     def method(self, name: str) -> AclAuthMethod:
         """Return the auth method, or raise an error if nobody can log in with it in this datacenter."""
@@ -136,7 +140,14 @@ class Logins:
         return method
 
     async def issue(
-        self, method: AclAuthMethod, identity: Identity, accessor: str, description: str, meta: dict[str, str]
+        self,
+        method: AclAuthMethod,
+        identity: Identity,
+        accessor: str,
+        description: str,
+        meta: dict[str, str],
+        *,
+        needs_user: bool = False,
     ) -> AclToken:
         """Create a token with what the binding rules grant to a verified identity, or raise PermissionDenied."""
         table = self._store.acl  # read again: authentication may have taken seconds
@@ -152,10 +163,15 @@ class Logins:
         )
         if found is None and user is None:
             raise PermissionDenied(f"Permission denied: no binding rule of {method.name} grants this login anything")
+        if needs_user and user is None:
+            text = f"no binding rule of {method.name} makes this login a user; other logins need an agent's API"
+            raise PermissionDenied(f"Permission denied: {text}")
         found = found or Bound()
         life_s = method.max_token_ttl_s or (USER_TOKEN_S if user else 0.0)
         now_s = self._unix_time_s()
         meta_text = f": {json.dumps(meta, sort_keys=True)}" if meta else ""
+        if user is not None:
+            self._limits.admit(user.name, meta_text)
         token = AclToken(
             accessor,
             self._new_uuid(),
@@ -171,6 +187,8 @@ class Logins:
         result = await self._apply(AclSet(token))
         if isinstance(result, Rejected):
             raise Refused(result.reason)
+        if user is not None and (oldest := self._limits.excess(self._store.acl, user.name)):
+            await self._apply(AclDelete("token", oldest))
         return replace(token, create_index=result.index, modify_index=result.index)
 
     async def logout(self, call: LogoutCall) -> bool:

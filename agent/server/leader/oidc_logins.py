@@ -77,7 +77,9 @@ class OidcLogins:
                 _LOG.debug("auth method %s received the claims %s", method.name, msgspec.json.encode(claims).decode())
             identity = jwt_identity(config.jwt, claims)
         description = f"token created via OIDC login as {user_name(claims)}"
-        return await self._logins.issue(method, identity, accessor, description, pending.meta)
+        return await self._logins.issue(
+            method, identity, accessor, description, pending.meta, needs_user=call.needs_user
+        )
 
     def _method(self, name: str) -> AclAuthMethod:
         method = self._logins.method(name)

@@ -35,7 +35,7 @@ from agent.common.rpc.port_tls import ConfiguredTls, PortTls, Shown
 from agent.server.ca.agent_authority import trust_of
 from agent.system.runtime import Runtime
 from mesh.ca import agents
-from mesh.errors import MeshError, OutcomeUnknown, Refused, Unreachable
+from mesh.errors import InvalidIdentity, MeshError, OutcomeUnknown, Refused, Unreachable
 from mesh.model.agent_tls import AgentTrust
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
@@ -418,3 +418,30 @@ async def test_the_old_ca_stays_for_a_running_agent_that_does_not_renew_and_serv
                 await server.cluster.agent_authority.join(JoinCall(csr, "c9", role, certificate_pem=forged.chain_pem))
         await server.backend.ask(AgentTlsCall(RevokeAgent("stuck")))
         assert (await server.backend.ask(forget)).roots == (new.certificate_pem,)
+
+
+async def test_a_revoked_server_cannot_renew_itself_until_a_join_token_readmits_it(tmp_path, monkeypatch):
+    async with world(expect=1) as cluster:
+        leader = await cluster.start_server("s1")
+        await until(lambda: are_certified(leader))
+        lost = await cluster.start_server("s2", tmp_path, bootstrap_expect=0)
+        file = tmp_path / "raft" / FILE
+        await until(lambda: file.exists() and b'"authority":{' in file.read_bytes())
+        await lost.cluster.leave()
+        await lost.kill()
+        await leader.backend.ask(AgentTlsCall(RevokeAgent("s2")))
+        port = leader.cluster.port
+        await until(lambda: port.trust.revoked)
+        later_s = time.time() + 20 * 86400
+        monkeypatch.setattr(Runtime, "unix_time_s", lambda self: later_s)
+        lost = await cluster.start_server("s2", tmp_path, bootstrap_expect=0)
+        await until(lambda: read_agent(lost).made_at_s >= later_s - 1)
+        as_of_0_5 = read_agent(lost)._replace(admitted_at_s=None)
+        for identity in (read_agent(lost), as_of_0_5):
+            with pytest.raises(InvalidIdentity, match="revoked"):
+                port._require_valid(identity)
+        token = (await leader.backend.ask(AgentTlsCall(CreateJoinToken("server", 60.0)))).token
+        token_id, secret = token.partition("@")[0].split(".")[3:]
+        request = agents.request(agents.new_key(), "s2")
+        joined = await leader.backend.ask(JoinCall(request, "s2", "server", token_id=token_id, secret=secret))
+        port._require_valid(agents.read_agent(agents.load_pem(joined.certificate_pem).public_bytes(agents.DER)))

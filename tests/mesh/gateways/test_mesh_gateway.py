@@ -236,3 +236,29 @@ def test_users_may_be_silent_for_longer_than_instances_unless_keepalive_is_set()
         rendered = gateway.render(DC2, api=(row("10.1.0.1"),))
         (of_targets,) = {one.pool.keepalive_probes for one in rendered.gateway[0].chains[0].targets}
         assert (rendered.connection_defaults.keepalive_probes, of_targets) == probes
+
+
+def test_users_reach_a_sidecar_only_at_the_address_of_its_node_or_pod() -> None:
+    on_loopback = replace(row("127.0.0.1"), node=Node("n2", "127.0.0.1"))
+    rows = (
+        row(""),
+        row(NODE.address),
+        row("10.244.0.7", **{"external-source": "kubernetes"}),
+        row("10.9.0.1"),
+        on_loopback,
+    )
+    gateway = Gateway()
+    gateway.users = {"api_port": 1, "for_users": {"api"}, "node_address": "10.0.0.9"}
+    gateway.render(api=rows)
+    assert [gateway.reaches(name_of(one)) for one in rows] == [["10.0.0.1"], ["10.0.0.1"], ["10.244.0.7"], None, None]
+    assert [one.split()[8] for one in gateway.warnings] == ["10.9.0.1;", "127.0.0.1;"]
+
+
+@pytest.mark.parametrize("is_users_only", [False, True])
+def test_a_gateway_that_is_only_for_users_relays_nothing_between_clusters(is_users_only: bool) -> None:
+    gateway = Gateway(THROUGH_GATEWAYS)
+    gateway.users = {"api_port": 1, "is_users_only": is_users_only}
+    gateway.render(DC2, api=(row(""),))
+    names = f"api.{ZONE}", "api.default.dc2.internal.two.consul", "server.dc1.peering.td.consul"
+    assert [gateway.reaches(name) is None for name in names] == [is_users_only] * 3
+    assert gateway.reaches("mesh-forward") == ["127.0.0.1"]

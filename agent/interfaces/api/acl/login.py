@@ -46,7 +46,9 @@ class LoginApi(AclFamily):
         method, bearer = fields.text("AuthMethod"), fields.text("BearerToken").strip()
         if not method or not bearer:
             raise InvalidRequest(f"Bad request: {'BearerToken' if method else 'AuthMethod'} is missing")
-        token = await self._login_there(LoginCall(method, bearer, fields.text_map("Meta")))
+        token = await self._login_there(
+            LoginCall(method, bearer, fields.text_map("Meta"), needs_user=request.is_from_users_port)
+        )
         return await self._login_response(token)
 
     @route(

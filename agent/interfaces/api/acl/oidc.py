@@ -67,7 +67,11 @@ class OidcApi(AclFamily):
     async def _callback(self, request: ApiRequest) -> ApiResponse:
         fields = _fields(request, _CALLBACK_FIELDS, required=3)
         method, state, code, client_nonce, issuer = map(fields.text, _CALLBACK_FIELDS)
-        token = await self._ask(OidcCallbackCall(method, state, code, client_nonce, issuer, request.client_address))
+        token = await self._ask(
+            OidcCallbackCall(
+                method, state, code, client_nonce, issuer, request.client_address, needs_user=request.is_from_users_port
+            )
+        )
         return await self._login_response(token)
 
     @route(

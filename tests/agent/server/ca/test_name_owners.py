@@ -31,12 +31,15 @@ from agent.common.rpc.calls import (
     SignLeafCall,
 )
 from agent.interfaces.api.acl.owners import NameOwnersApi
+from agent.server.ca import revocations
 from agent.server.ca.name_owners import NameOwners
 from agent.server.leader.catalog import CatalogReconciler
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.host_tokens import SHARED_POLICY
 from mesh.acl.owners import FORMER, owned, owner_row
+from mesh.ca.holders import epochs_of, is_revoked, revocations_of
+from mesh.ca.leaf import pem_to_der
 from mesh.errors import NotFound, PermissionDenied, Refused, UnknownToken, Unreachable
 from mesh.gateways.acme.orders import ISSUED_FOR
 from mesh.model.acl import AclOwner, AclPolicy, AclToken, GatewayScope, Grants, HostScope, Rule
@@ -125,6 +128,50 @@ def applying(*resources):
 
 def site(host, service, gateway):
     return [*contents.site(host, service, 80, gateway), contents.certificate(host, "letsencrypt")]
+
+
+async def test_a_revocation_covers_the_certificates_of_one_host_and_name_until_a_new_grant(monkeypatch):
+    async with two_hosts() as (_, server, good, evil):
+
+        async def leaf_of(host, name):
+            await server.backend.ask(GrantNamesCall(node=host.node, names=(name,)))
+            return await (await host.run(name)).ask(host.signing(name))
+
+        def revoked(*leaves):
+            epochs = epochs_of(revocations_of(good.store.roots.rows))
+            return [is_revoked(pem_to_der(one.certificate_pem)[0], epochs) for one in leaves]
+
+        kept, first = (await leaf_of(good, "web"), await leaf_of(evil, "db")), await leaf_of(evil, "web")
+        through_another = good.agent.on_behalf(evil.running.cluster.host_token.secret)
+        lost = first, await evil.agent.ask(evil.signing("web")), await through_another.ask(evil.signing("web"))
+        await server.backend.ask(GrantNamesCall(node="evil", names=("web",), revokes=True))
+        again = await leaf_of(evil, "web")
+        assert revoked(*lost, *kept, again) == [True] * 3 + [False] * 3
+        await server.backend.ask(AgentTlsCall(RevokeAgent("evil")))
+        assert revoked(*kept, again) == [False, True, True]
+        assert not revocations_of(revocations.without_expired(good.store.roots.rows, again.valid_before_s + 3600))
+        monkeypatch.setattr(revocations, "REVOCATIONS_MAX", 2)
+        with pytest.raises(Refused, match="certificates stay valid"):
+            await server.backend.ask(GrantNamesCall(node="good", names=("web",), revokes=True))
+
+
+async def test_only_a_grant_gives_a_host_the_certificate_of_the_users_port():
+    async with two_hosts() as (_, server, host, _other):
+
+        async def has_name():
+            leaf = await host.agent.ask(replace(host.signing("door"), with_dns_names=True))
+            return b"mesh-forward" in pem_to_der(leaf.certificate_pem)[0]
+
+        await server.backend.ask(GrantNamesCall(node=host.node, names=("*",)))
+        await host.run("door", kind="mesh-gateway", proxy=Proxy(config={"accept_users": True}))
+        with pytest.raises(PermissionDenied, match="mesh service grant /users=good"):
+            await host.claim("/users")
+        assert not await has_name()
+        await server.backend.ask(GrantNamesCall(node=host.node, names=("/users",)))
+        assert await has_name()
+        pod = {"address": "10.9.0.1", "meta": {"external-source": "kubernetes"}}
+        with pytest.raises(PermissionDenied, match="as that of a pod"):
+            await host.run("web", kind=SIDECAR_KIND, proxy=Proxy("web"), **pod)
 
 
 async def publish(host, name, service, gateway):

@@ -8,9 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from agent.common.rpc.calls import LoginCall, LogoutCall
+from agent.server.leader import login_limits
 from agent.server.leader.logins import Logins
 from mesh.acl.logins import USER_TOKEN_S
-from mesh.errors import PermissionDenied, UnknownToken
+from mesh.errors import InvalidRequest, LimitExceeded, PermissionDenied, UnknownToken
 from mesh.model.acl import AclAuthMethod, AclBindingRule, AclMode, AclRole, ServiceIdentity
 from mesh.model.command import COMMAND_CODEC, AclModeSet, AclSet, FormatsBegin
 from mesh.model.formats import LEVEL, knows, level_of
@@ -191,3 +192,22 @@ async def test_a_users_token_always_expires():
 @pytest.mark.parametrize("kind", ["user", "group", "role"])
 def test_a_rule_for_users_needs_servers_that_can_store_their_tokens(kind):
     assert knows(level_of(AclSet(AclBindingRule("r2", "corp", kind, "x"))), "AclToken.user") is (kind != "role")
+
+
+async def test_a_users_logins_are_limited_in_size_number_and_rate(mock_clock, monkeypatch):
+    monkeypatch.setattr(login_limits, "LOGINS_MAX", 3)
+    leader, bearer = Leader(JWTValidationPubKeys=[pem()]), fresh()
+    leader.put(AclSet(AclBindingRule("r2", "corp", "user", "${value.who}")))
+    with pytest.raises(InvalidRequest, match="Meta"):
+        await leader.login(bearer, note="x" * 2000)
+    other = await leader.login(fresh(sub="bob"))
+    made = [await leader.login(bearer) for _ in range(login_limits.RATE.tokens_max)]
+    assert set(leader.fsm.store.acl.user_logins) == {one.accessor for one in (other, *made[-3:])}
+    with pytest.raises(LimitExceeded, match="user:corp/ann"):
+        await leader.login(bearer)
+    assert await leader.login(fresh(sub="bob"))
+
+
+async def test_only_users_log_in_through_the_users_port():
+    with pytest.raises(PermissionDenied, match="makes this login a user"):
+        await Leader(JWTValidationPubKeys=[pem()]).logins.login(LoginCall("corp", fresh().decode(), needs_user=True))

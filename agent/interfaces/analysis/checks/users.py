@@ -1,0 +1,62 @@
+"""Findings of `mesh check` about the users' port. They need only the catalog, so they also work before an upgrade."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from agent.interfaces.analysis.checks.finding import Finding, list_names
+from mesh.model.users import LOGINS_MAX, is_relayed_address
+
+
+class _Node(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    node: str
+    address: str
+
+
+class _Sidecar(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    address: str = ""
+    meta: dict[str, str] | None = None
+
+
+class Instance(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A row of /v1/health/connect/:service."""
+
+    node: _Node
+    service: _Sidecar
+
+
+class Intention(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A row of /v1/connect/intentions."""
+
+    source_name: str
+    destination_name: str
+    action: str = ""
+
+
+class Login(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A row of /v1/acl/tokens."""
+
+    user: str = ""
+
+
+def check_addresses(service: str, instances: Iterable[Instance]) -> Iterator[Finding]:
+    """Report the instances of a service that admits users, to which the users' port does not relay."""
+    skipped = [
+        f"{one.service.address} on {one.node.node}"
+        for one in instances
+        if not is_relayed_address(one.service.address, one.node.address, one.service.meta or {})
+    ]
+    if skipped:
+        text = (
+            f"a users' port of 0.6.0 or later does not relay to {list_names(skipped)}: that is not its node's address"
+        )
+        yield Finding("services", service, "warning", text, "register the sidecar without an address")
+
+
+def check_logins(logins: Iterable[Login]) -> Iterator[Finding]:
+    """Report the users whose next login ends their oldest."""
+    if full := [user for user, count in Counter(one.user for one in logins).items() if user and count >= LOGINS_MAX]:
+        text = f"{list_names(full)}: at the limit of {LOGINS_MAX} logins, so a new login ends the oldest"
+        fix = "end jobs with `mesh logout`, shorten the auth method's -max-token-ttl, or bind more user names"
+        yield Finding("access", "logins", "warning", text, fix)
