@@ -1,6 +1,5 @@
 """`mesh service revoke` ends a host's calls under that name, whether or not the host follows the order."""
 
-import signal
 import socket
 from contextlib import closing, suppress
 
@@ -9,7 +8,7 @@ import pytest
 from tests.e2e.commands import run_mesh
 from tests.support.agents.meshed_cluster import APP_PORT, TO_API, TO_ECHO, WEB_SIDECAR_PORT, meshed
 from tests.support.agents.processes import wait_until
-from tests.support.agents.proxies import CALLEE
+from tests.support.agents.proxies import CALLEE, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.socket_peers import get
@@ -38,7 +37,7 @@ def world(tmp_path, proxies):
         yield made
 
 
-@run_on(CALLEE)
+@run_on(WORKERS, CALLEE)
 def test_other_sidecars_reject_a_caller_whose_host_ignores_the_order(world, proxies):
     [server], revoked, other = world.cluster.servers, world.web, world.api_on[-1]
     other.register("web", APP_PORT, sidecar_port=WEB_SIDECAR_PORT, upstreams={"api": TO_API, "echo": TO_ECHO})
@@ -48,7 +47,7 @@ def test_other_sidecars_reject_a_caller_whose_host_ignores_the_order(world, prox
     run_mesh(server, "service", "grant", f"web={revoked.name}")
     with stream_from(revoked) as stream, stream_from(other) as unaffected:
         assert (echoes(stream), echoes(unaffected)) == (True, True)
-        revoked.process.send_signal(signal.SIGSTOP)  # its workers keep their certificates and pooled connections
+        revoked.freeze()  # its workers keep their certificates and pooled connections
         try:
             run_mesh(server, "service", "revoke", f"web={revoked.name}")
             wait_until(lambda: not echoes(stream) and world.ask()[0] != 200)
@@ -61,7 +60,7 @@ def test_other_sidecars_reject_a_caller_whose_host_ignores_the_order(world, prox
             else:
                 assert echoes(unaffected)
         finally:
-            revoked.process.send_signal(signal.SIGCONT)
+            revoked.thaw()
     wait_until(lambda: is_served(revoked))  # without ACLs, the host gets a new certificate, as after a grant
 
 
@@ -70,9 +69,9 @@ def test_a_caller_closes_its_connections_to_a_revoked_instance(tmp_path):
         [server], revoked = world.cluster.servers, world.api_on[-1]
         run_mesh(server, "service", "grant", f"echo={revoked.name}")
         assert echoes(stream)
-        revoked.process.send_signal(signal.SIGSTOP)
+        revoked.freeze()
         try:
             run_mesh(server, "service", "revoke", f"echo={revoked.name}")
             wait_until(lambda: not echoes(stream))
         finally:
-            revoked.process.send_signal(signal.SIGCONT)
+            revoked.thaw()

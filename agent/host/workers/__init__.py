@@ -8,6 +8,8 @@ a listening socket resets the connections in its backlog, so sockets outlive the
 
 - Startup. Workers that start together are forked from one process and share about 19 of their 31 MiB each. A worker
   that starts alone loads its own copy of the program.
+- Sandbox. Each launch also starts a helper (`agent.system.sandbox`), to which the agent sends `grants`. If the helper
+  exits, the agent replaces its workers.
 - Sockets. The agent binds them, keeps a copy of each, and passes them over the control socket (SCM_RIGHTS, `Adopt`).
   The first socket of an address gets SO_REUSEPORT only after binding, so two agents of one user never share a port by
   accident.

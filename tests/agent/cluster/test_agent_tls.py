@@ -424,23 +424,23 @@ async def test_a_revoked_server_cannot_renew_itself_until_a_join_token_readmits_
     async with world(expect=1) as cluster:
         leader = await cluster.start_server("s1")
         await until(lambda: are_certified(leader))
-        lost = await cluster.start_server("s2", tmp_path, bootstrap_expect=0)
+        lost = await cluster.start_server("s2", tmp_path, expect=0)
+        await until(lambda: are_certified(lost) and lost.cluster.store.agent_tls.roots)
+        token = (await leader.backend.ask(AgentTlsCall(CreateJoinToken("server", 30 * 86400.0)))).token
         file = tmp_path / "raft" / FILE
         await until(lambda: file.exists() and b'"authority":{' in file.read_bytes())
-        await lost.cluster.leave()
-        await lost.kill()
+        await lost.leave()
         await leader.backend.ask(AgentTlsCall(RevokeAgent("s2")))
         port = leader.cluster.port
         await until(lambda: port.trust.revoked)
         later_s = time.time() + 20 * 86400
         monkeypatch.setattr(Runtime, "unix_time_s", lambda self: later_s)
-        lost = await cluster.start_server("s2", tmp_path, bootstrap_expect=0)
+        lost = await cluster.start_server("s2", tmp_path, expect=0)
         await until(lambda: read_agent(lost).made_at_s >= later_s - 1)
         as_of_0_5 = read_agent(lost)._replace(admitted_at_s=None)
         for identity in (read_agent(lost), as_of_0_5):
             with pytest.raises(InvalidIdentity, match="revoked"):
                 port._require_valid(identity)
-        token = (await leader.backend.ask(AgentTlsCall(CreateJoinToken("server", 60.0)))).token
         token_id, secret = token.partition("@")[0].split(".")[3:]
         request = agents.request(agents.new_key(), "s2")
         joined = await leader.backend.ask(JoinCall(request, "s2", "server", token_id=token_id, secret=secret))
