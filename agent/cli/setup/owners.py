@@ -11,8 +11,6 @@ from agent.cli.common.client import Api, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.setup.changes import Changes, transaction
-from agent.cluster.gossip.servers import is_below
-from agent.interfaces.analysis.checks.finding import list_names
 from mesh.agent_levels import LEVEL_0_6
 from mesh.errors import Refused
 from mesh.model.remotes import SIDECAR_SUFFIX
@@ -102,6 +100,13 @@ def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
     for node, of_node in names.items():
         api.put(f"{_PATH}/revoke", body={"Node": node, "Names": of_node})
         click.echo(f"Revoked {', '.join(map(str, of_node))} from {node}.")
+    _warn_of_older_agents(api)
+
+
+def _warn_of_older_agents(api: Api) -> None:
+    from agent.cluster.gossip.servers import is_below  # late: other commands import this module, and must start fast
+    from agent.interfaces.analysis.checks.finding import list_names
+
     members = cast(list[dict[str, Any]], api.aside("/v1/agent/members") or [])
     if older := [one["Name"] for one in members if one["Status"] == 1 and is_below(LEVEL_0_6, one["Tags"])]:
         text = f"sidecars on {list_names(older)} accept the revoked certificates until you upgrade those agents"

@@ -180,7 +180,9 @@ class Api:
                 written=host.written,
                 gateway_tokens=host.gateway_tokens,
             ).routes(),
-            *AgentProxyApi(host.views, host.proxy_problems, runtime, datacenter, host.external).routes(),
+            *AgentProxyApi(
+                host.views, host.proxy_problems, runtime, datacenter, host.external, host.views.sandbox_gaps
+            ).routes(),
             *AgentConnectApi(
                 backend,
                 datacenter,

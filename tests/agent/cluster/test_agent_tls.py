@@ -426,7 +426,7 @@ async def test_a_revoked_server_cannot_renew_itself_until_a_join_token_readmits_
         await until(lambda: are_certified(leader))
         lost = await cluster.start_server("s2", tmp_path, expect=0)
         await until(lambda: are_certified(lost) and lost.cluster.store.agent_tls.roots)
-        token = (await leader.backend.ask(AgentTlsCall(CreateJoinToken("server", 30 * 86400.0)))).token
+        token = (await leader.backend.ask(AgentTlsCall(CreateJoinToken("server", 30 * 86400.0, 1)))).token
         file = tmp_path / "raft" / FILE
         await until(lambda: file.exists() and b'"authority":{' in file.read_bytes())
         await lost.leave()

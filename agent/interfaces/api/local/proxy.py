@@ -69,8 +69,6 @@ class HeldConfiguration(TypedDict):
 class Views(Protocol):
     """The interface for reading the configuration of the proxy worker processes and tapping their requests."""
 
-    def sandbox_gaps(self) -> list[str]: ...
-
     async def describe(self, service: str) -> tuple[Description, ...]: ...
 
     async def serves(self, service: str) -> bool: ...
@@ -90,6 +88,7 @@ class AgentProxyApi(Endpoints):
         runtime: Runtime,
         datacenter: str,
         external: ExternalProxies | None = None,
+        sandbox_gaps: Callable[[], list[str]] = list,
     ) -> None:
         """Create the endpoints.
 
@@ -97,6 +96,7 @@ class AgentProxyApi(Endpoints):
         effect, each with the reason.
         """
         self._views = views
+        self._sandbox_gaps = sandbox_gaps
         self._problems = problems
         self._external = external
         self._runtime = runtime
@@ -133,7 +133,7 @@ class AgentProxyApi(Endpoints):
             "Workers": described,
             "Envoys": envoys,
             "Problems": problems,
-            "SandboxGaps": self._views.sandbox_gaps(),
+            "SandboxGaps": self._sandbox_gaps(),
         }
         return json_response(json_form)
 

@@ -64,9 +64,6 @@ class Views:
         self.filters = []
         self.ended = []
 
-    def sandbox_gaps(self):
-        return []
-
     async def describe(self, service):
         if isinstance(self.workers, Exception):
             raise self.workers
