@@ -13,7 +13,6 @@ from functools import lru_cache
 from typing import Final
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from mesh.model.ca import BACKDATE_S, CaRoot, Revocation
 from mesh.names import fold
@@ -70,7 +69,7 @@ def is_own_revoked(chain_pem: str, holder: str, revocations: Iterable[Revocation
     if not epochs:
         return False
     leaf = x509.load_pem_x509_certificate(chain_pem.encode())
-    if _MARK.search(der := leaf.public_bytes(Encoding.DER)):
+    if _MARK.search(der := leaf.tbs_certificate_bytes):
         return is_revoked(der, epochs)
     return leaf.not_valid_before_utc.timestamp() + BACKDATE_S <= epochs.get(holder, 0)
 

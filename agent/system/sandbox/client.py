@@ -44,8 +44,8 @@ def start_helper(controls: Sequence[Path], grants: Iterable[str]) -> "subprocess
         for path in map(grants_socket, controls):
             sock = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
             path.unlink(missing_ok=True)
-            os.fchmod(sock.fileno(), 0o600)  # Linux gives the file the mode of the socket
-            sock.bind(str(path))
+            sock.bind(str(path))  # in a directory that only this user can enter
+            path.chmod(0o600)
             numbers.append(sock.fileno())
         python = sys.executable, "-S", "-I" if sys.flags.isolated else "-P"
         command = [*python, helper.__file__, ",".join(map(str, numbers)), *grants]
