@@ -177,6 +177,7 @@ class Host:
             cluster_size=cluster_size,
             check_update_interval_s=config.check_update_interval_s,
         )
+        self.leaves.revocations.add(self._synchronizer.server_appeared)  # the leader has also deleted the instances
         self._rule_index = RuleIndex(data_dir and data_dir / "rule-index")
         self.workers = self._make_workers(data_dir, time)
         self.supervisor = self.workers.sidecars

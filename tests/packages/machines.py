@@ -124,6 +124,7 @@ def _booted(name: str, network: namespaces.Host, packages: Path, root: Path) -> 
             *(f"--machine={work.name.replace('_', '0')}", "--register=no", "--keep-unit", "--console=read-only"),
             *("--link-journal=no", "--resolv-conf=off", "--timezone=off", f"--bind-ro={packages.resolve()}:/packages"),
             f"--network-namespace-path=/run/netns/{network.namespace}",
+            "--system-call-filter=landlock_create_ruleset landlock_add_rule landlock_restrict_self",  # as on a host
         ]
         environment = dict(os.environ)
         if root != DEBIAN_ROOT:  # units and container engines need these, and a folder that is no overlay

@@ -167,6 +167,20 @@ def test_a_host_without_a_join_token_does_not_become_a_member(cluster):
         outside.require("systemctl stop stranger")
 
 
+def test_a_revoked_service_stops_until_it_is_granted_and_added_again(cluster):
+    host, server = cluster["host3"], cluster["server1"]
+    host.require("mesh service add batch -calls api:9003")
+    try:
+        server.require("mesh service revoke batch=host3")
+        host.eventually("mesh check || true", "its name was revoked from this host")
+        host.eventually("! curl -s 127.0.0.1:9003")
+        server.require("mesh service grant batch=host3")
+        host.require("mesh service add batch -calls api:9003")
+        host.eventually("curl -s 127.0.0.1:9003", "RBAC: access denied")
+    finally:
+        host.require("mesh service remove batch")
+
+
 def test_a_service_without_an_intention_is_denied(cluster):
     host = cluster["host3"]
     host.require("mesh service add job -calls api:9002")

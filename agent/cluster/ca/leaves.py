@@ -152,6 +152,7 @@ class LeafManager:
         self._subscribers = Subscribers[[str, Leaf]]()
         self._root_subscribers = Subscribers[[CaRoots]]()
         self.failures = Subscribers[[]]()  # notified when a leaf that a proxy uses is not issued
+        self.revocations = Subscribers[[]]()  # notified when one of this host's leaves is revoked
         self._roots = CaRoots()
         self._roots_index = 0
         self._roots_known = trio.Event()
@@ -325,6 +326,7 @@ class LeafManager:
                 continue
             if self._is_revoked(entry):
                 entry.due_s, entry.retry_at = now_s, 0.0
+                self.revocations.tell()
                 self._wake_scheduler(entry)
             if entry.leaf.issued.root_id == roots.active_root_id:
                 continue

@@ -34,7 +34,8 @@ class LoginLimits:
         if len(meta_text) > META_BYTES_MAX:
             raise InvalidRequest(f"Bad request: the Meta of a user's login must be shorter than {META_BYTES_MAX} bytes")
         now = trio.current_time()
-        bucket = self._buckets[user] = self._buckets.pop(user, None) or TokenBucket(RATE, self._rng, now=now)
+        bucket = self._buckets[user] = self._buckets.get(user) or TokenBucket(RATE, self._rng, now=now)
+        self._buckets.move_to_end(user)
         if len(self._buckets) > USERS_MAX:
             self._buckets.popitem(last=False)
         if not bucket.take(now):
