@@ -287,7 +287,9 @@ class HttpConnection:
             self._is_first = False
             self._head = head
             self._admission = admit(head, self._router, self._settings, self._sender)
-            if self._settings.is_emergency:
+            # At the users' port, a rejected client needs a new connection, and those are paced.
+            is_rejected = self._settings.limit_request is not None and isinstance(self._admission, ApiResponse)
+            if self._settings.is_emergency or is_rejected:
                 self._codec.must_close = True
         admission = self._admission
         if isinstance(admission, Admitted):

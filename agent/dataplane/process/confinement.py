@@ -44,6 +44,7 @@ def confine(data_dir: str) -> str:
     except OSError as error:
         return f"they have no sandbox ({error})"
     usable_memory_bytes()  # reads the cgroup's limit, once
+    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # OpenSSL reads the host's configuration for its first context
     gaps = []
     try:
         restrict_files(part for path in {*_SYSTEM, *_code(), *_ca_directories()} for part in _without(path, data_dir))

@@ -3,7 +3,6 @@
 import random
 from contextlib import asynccontextmanager
 
-import pytest
 import trio
 
 from agent.common.http.permission import PUBLIC
@@ -20,10 +19,12 @@ ROOTS = "/v1/connect/ca/roots"
 
 
 @asynccontextmanager
-async def users_port():
+async def users_port(connections_max=0):
     """Yield a function that connects from an address, and returns a function that returns a request's status."""
     routes = user_routes([Route("GET", ROOTS, lambda _: ApiResponse(), "Roots", permission=PUBLIC)], tuple)
-    settings = HttpSettings(HttpLimits(connections_per_client=2), limit_request=request_limiter(None, random.Random(1)))
+    settings = HttpSettings(
+        HttpLimits(connections_per_client=connections_max), limit_request=request_limiter(None, random.Random(1))
+    )
     server = HttpServer(routes, [TcpListen("users", "127.0.0.1", 0, is_relayed=True)], settings, Runtime())
     await server.listen()
     streams = []
@@ -46,19 +47,20 @@ async def users_port():
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("path", "usual"), [(ROOTS, 200), ("/missing", 404)])
-async def test_identical_requests_count_and_limit_only_their_address(mock_clock, path, usual):
+async def test_identical_requests_count_and_limit_only_their_address(mock_clock, monkeypatch):
+    monkeypatch.setattr("agent.common.http.server.RELAYED_PAUSE_S", 0.0)
     async with users_port() as connect:
         busy = await connect("2001:db8::1")
-        assert [await busy(path) for _ in range(RATE.tokens_max + 3)] == [usual] * RATE.tokens_max + [429] * 3
+        assert await (await connect("2001:db8::1"))("/missing") == 404
+        assert [await busy() for _ in range(RATE.tokens_max)] == [200] * (RATE.tokens_max - 1) + [429]
         assert await (await connect("2001:db8::2"))() == 429  # the same subscriber
         assert await (await connect("192.0.2.1"))() == 200
         mock_clock.jump(1)
-        assert await busy(path) == usual
+        assert await (await connect("2001:db8::1"))() == 200
 
 
 async def test_connections_are_limited_for_each_address():
-    async with users_port() as connect:
+    async with users_port(2) as connect:
         addresses = *["192.0.2.1"] * 3, "192.0.2.2"
         assert [await (await connect(address))() for address in addresses] == [200, 200, 429, 200]
 
