@@ -58,6 +58,7 @@ from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.remote_endpoints import dialable_gateways
 from mesh.proxyconfig.render import without_listeners
 from mesh.proxyconfig.server_names import instance_server_name, service_server_name
+from mesh.traffic.edge import CONNECTIONS_PER_CLIENT_MAX
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.policy import LoadBalancing, Probation
 
@@ -165,7 +166,8 @@ class MeshGatewayRenderer:
         chain = FilterChain(CHAIN_NAME, "tcp", targets=tuple(targets), sni_routing=self._routing(facts, warnings))
         # The sidecars at both ends have the idle timeout. A default here would cut a longer one short.
         defaults = replace(defaults, tcp_idle_timeout_s=defaults.tcp_idle_timeout_s or 0.0)
-        return replace(config, gateway=_listeners(own, chain, warnings), connection_defaults=defaults)
+        listeners = _listeners(own, chain, warnings, is_users_only=facts.is_users_only)
+        return replace(config, gateway=listeners, connection_defaults=defaults)
 
     def _update_services(self, inputs: MeshGatewayInputs, relay: TargetConfig) -> None:
         zone = inputs.proxy.host.datacenter, inputs.proxy.roots.trust_domain
@@ -332,12 +334,16 @@ def _hop(
     return replace(_HOP, name=name, endpoints=tuple(endpoints), server_names=(server_name,), local_only=local_only)
 
 
-def _listeners(own: SidecarInputs, chain: FilterChain, warnings: list[str]) -> tuple[GatewayListener, ...]:
+def _listeners(
+    own: SidecarInputs, chain: FilterChain, warnings: list[str], *, is_users_only: bool
+) -> tuple[GatewayListener, ...]:
     """Return the gateway's listeners. Its settings may have the names that Consul once used for mesh gateways."""
     service, proxy = own.service, own.service.proxy
     assert proxy is not None
     config = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): value for key, value in proxy.config.items()}
     config |= proxy.config  # Consul's current name for a key precedes its former one
+    if is_users_only:  # its clients are strangers, not the gateways of other clusters
+        config.setdefault(ProxySettings.max_connections_per_client.key, CONNECTIONS_PER_CLIENT_MAX)
     proxy = replace(proxy, config=config)
     own = dataclasses.replace(own, service=replace(service, proxy=proxy))
     return registered_port_listeners(own, (chain,), warnings)

@@ -120,7 +120,7 @@ def _ip_address(_context: click.Context, _option: click.Parameter, given: str | 
     "-max-connections-per-client",
     type=click.IntRange(0),
     help="The limit on open connections from one client address, or 0 for none. [default: by the worker's "
-    "capacity; terminating and mesh gateways: 0]",
+    "capacity; only for users: 1024; terminating and mesh gateways: 0]",
 )
 @click.option(
     "-max-requests-per-second-per-client",

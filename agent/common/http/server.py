@@ -52,7 +52,7 @@ EMERGENCIES_MAX = 16  # connections from this host beyond the limits
 EMERGENCY_HEADER_S = 2.0
 EMERGENCY_S = 30.0
 DESCRIPTORS_KEPT = 4096  # reserved for uses other than API clients
-RELAYED_PAUSE_S = 0.01  # between the handshakes of one relayed client
+RELAYED_PAUSE_S = 0.02  # between the handshakes of one relayed client
 REJECTION_S = 1.0  # time for a client over its connection limit to read the 429
 _TOO_MANY = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n"
@@ -123,7 +123,7 @@ class HttpServer:
         self._connections: set[HttpConnection] = set()
         self._open = 0  # open sockets, including those being rejected
         self._per_client: Counter[str] = Counter()
-        self._turns_at: dict[str, float] = {}
+        self._turns: dict[str, trio.Lock] = {}
         self._emptied = trio.Event()
         self._emergencies_left = EMERGENCIES_MAX if is_api else 0
         self._spares_kept = KEPT_BY_API if is_api else None
@@ -268,14 +268,14 @@ class HttpServer:
             self._per_client[party] -= 1
             if self._per_client[party] <= 0:
                 del self._per_client[party]
-                self._turns_at.pop(party, None)
+                self._turns.pop(party, None)
             if not self._connections:
                 self._emptied.set()
 
     async def _pace(self, party: str) -> None:
         """Space one client's TLS handshakes, which would otherwise take all of the agent's time."""
-        turn_at = self._turns_at[party] = max(trio.current_time(), self._turns_at.get(party, 0.0)) + RELAYED_PAUSE_S
-        await trio.sleep_until(turn_at)
+        async with self._turns.setdefault(party, trio.Lock()):  # so the pauses grow when the agent is busy
+            await trio.sleep(RELAYED_PAUSE_S)
 
     async def _serve_connection(
         self,

@@ -258,7 +258,8 @@ def test_users_reach_a_sidecar_only_at_the_address_of_its_node_or_pod() -> None:
 def test_a_gateway_that_is_only_for_users_relays_nothing_between_clusters(is_users_only: bool) -> None:
     gateway = Gateway(THROUGH_GATEWAYS)
     gateway.users = {"api_port": 1, "is_users_only": is_users_only}
-    gateway.render(DC2, api=(row(""),))
+    (listener,) = gateway.render(DC2, api=(row(""),)).gateway
+    assert bool(listener.edge.connections_per_client_max) == is_users_only
     names = f"api.{ZONE}", "api.default.dc2.internal.two.consul", "server.dc1.peering.td.consul"
     assert [gateway.reaches(name) is None for name in names] == [is_users_only] * 3
     assert gateway.reaches("mesh-forward") == ["127.0.0.1"]
