@@ -171,6 +171,7 @@ async def register(world, pick):
     choices = (
         {"address": address, "is_direct": pick((True, False))},
         {"address": address, "meta": AS_POD},
+        {"meta": AS_POD | {NODE_PORT_KEY: f"{address}:61000"}},
         {"tagged_addresses": {"virtual": ServiceAddress(address, PORT)}},
         {"service_id": f"{pick(SERVICES)}-sidecar-proxy"},
         {"meta": {"namespace": "shop"}},

@@ -71,7 +71,7 @@ class World:
         self.store = store = self._fsm.store
         self._resolver = ServerResolver(store, "dc1", ClusterTime(float), None)
         self._guard = Guard(store, AuthorizerLookup(self._resolver, Usage()))
-        self._owners = NameOwners(store, self._commit_claim, verify=_is_current, ask_remote=None)
+        self._owners = NameOwners(store, self._commit_claim, verify=_is_current, ask_remote=None, revoke=None)
         store.agent_tls = AgentTls(host_tokens=True)
         self.commit(VirtualIpsBegin())
         self.commit(AclModeSet(AclMode("deny", "deny")))

@@ -81,7 +81,7 @@ FAULTS = {
     "an image's labels count": ("labels", labels, "operator_labels", lambda merged, _: merged),
     "a host sets its node's address": ("address", commands, "require_host_node", lambda *_: None),
     "a host advertises another's address": ("address", host_addresses, "contests_address", lambda *_: False),
-    "a host poses as a pod": ("diverted", host_addresses, "NODE_PORT_KEY", ""),
+    "a host poses as a pod": ("address", host_addresses, "NODE_PORT_KEY", ""),
     "any Ingress becomes a provider": ("foreign provider", Classes, "shares_provider", lambda *_: True),
 }
 

@@ -96,7 +96,7 @@ def resolve_provider(
             raise ConfigError(f"{denial.message}; apply one, {_SHARE}")
         return Provider(replace(url.provider, target=NameScope(service.namespace, homes).service(name)), tls)
     site = own if host in OWN_HOST else sites.names.get(host)
-    is_foreign = site is not None and site is not own and site.owners[0].source.namespace != namespace
+    is_foreign = site is not None and host not in (*OWN_HOST, own.host) and site.owners[0].source.namespace != namespace
     if site is None or (is_foreign and (sharing is None or sharing.is_external(_external(url).settings.target))):
         return _external(url)
     found = _location(site, url.path, namespace)

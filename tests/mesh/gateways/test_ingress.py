@@ -326,6 +326,12 @@ def test_an_older_ingress_cannot_become_a_provider_by_an_edit():
     assert "mesh/shared-auth-urls" in cluster.reported("web")
 
 
+def test_the_owner_of_a_shared_host_cannot_become_a_provider_by_an_alias():
+    older = ingress("login", path("/check", "login"), namespace="auth", server_alias="gate.test")
+    cluster = Cluster(older, ingress("web", auth_url="https://gate.test/check"))
+    assert cluster.rule().ext_authz.target == host_label("gate.test")
+
+
 def test_a_shared_auth_url_leads_to_a_host_of_the_gateway_unless_a_service_entry_has_the_host():
     sharing = ingress_class(annotations={"mesh/shared-auth-urls": "https://gate.test/check"})
     cluster = Cluster(sharing, ingress("web", auth_url="https://gate.test/check"), GATE)
