@@ -3,6 +3,7 @@
 A worker receives its configuration on the control socket (`control`), and keeps serving it when its agent exits. With
 `--exit-with-agent` it drains and exits instead. With several control sockets, it forks one worker for each.
 With `--confine`, each enters its sandbox before it reads any input. Only agents since 0.6.0 can serve such a worker.
+It gets its listening sockets from the agent, and opens its own only with `--may-listen`, as in benchmarks.
 """
 
 import atexit
@@ -280,11 +281,11 @@ class Worker:
 
 
 async def _run(
-    path: Path, forked: Set[int], data_dir: str, code: str, *, exit_with_agent: bool, confines: bool
+    path: Path, forked: Set[int], data_dir: str, code: str, *, exit_with_agent: bool, confines: bool, may_listen: bool
 ) -> None:
     listener = bind_control_socket(path)
     host_memory = HostMemory(path.parent)
-    gaps = confine(data_dir) if confines else "they were started without a sandbox"
+    gaps = confine(data_dir, may_listen=may_listen) if confines else "they were started without a sandbox"
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(reap_children, forked)
@@ -305,7 +306,7 @@ def main(arguments: list[str]) -> int:
     """Run a worker and return its exit status."""
     controls: list[Path] = []
     lifelines: list[int] = []
-    exit_with_agent, confines, data_dir = False, False, ""
+    exit_with_agent, confines, may_listen, data_dir = False, False, False, ""
     rest = list(arguments)
     while rest:
         match rest.pop(0):
@@ -319,6 +320,8 @@ def main(arguments: list[str]) -> int:
                 exit_with_agent = True
             case "--confine":
                 confines = True
+            case "--may-listen":
+                may_listen = True
             case unknown:
                 print(f"unknown or incomplete option {unknown}", file=sys.stderr)
                 return 1
@@ -341,7 +344,17 @@ def main(arguments: list[str]) -> int:
     raise_descriptor_limit()
     try:
         with postpone_old_objects(), hold_spares(WORKER_SPARES):
-            trio.run(lambda: _run(control, forked, data_dir, code, exit_with_agent=exit_with_agent, confines=confines))
+            trio.run(
+                lambda: _run(
+                    control,
+                    forked,
+                    data_dir,
+                    code,
+                    exit_with_agent=exit_with_agent,
+                    confines=confines,
+                    may_listen=may_listen,
+                )
+            )
     except ConfigError as error:
         print(error, file=sys.stderr)
         return 1

@@ -26,7 +26,8 @@ class Listeners:
             former = self._adopted.pop(key, None)
             if former is not None:
                 former.close()
-            sock.listen(BACKLOG)  # again, in case a configuration that was rolled back has shut it down
+            with contextlib.suppress(OSError):  # a confined worker may not, and its agent has done it
+                sock.listen(BACKLOG)  # again, in case a configuration that was rolled back has shut it down
             self._adopted[key] = sock
 
     def drop_adopted(self) -> None:

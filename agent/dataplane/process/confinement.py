@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import ssl
 import sys
 import sysconfig
@@ -21,6 +22,7 @@ from agent.system.syscalls import call_libc
 
 _NO_NEW_PRIVILEGES: Final = 38  # prctl(2)
 _ROOT: Final = Path(__file__).parents[3]
+_HASHED_CA: Final = re.compile(r"[0-9a-f]{8}\.[0-9]+")
 _SYSTEM: Final = (
     "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/etc/ld.so.cache",  # for late imports
     "/usr/share/ca-certificates", "/usr/local/share/ca-certificates", "/etc/localtime",
@@ -35,7 +37,7 @@ def first_grants(controls: Sequence[Path], data_dir: str) -> list[str]:
     return [f"{TEMPORARY}={data_dir}", *read, *(f"{UNLINK}={path}" for path in own)]
 
 
-def confine(data_dir: str) -> str:
+def confine(data_dir: str, *, may_listen: bool) -> str:
     """Confine this process as far as the system can, and return what is still possible and why, or ""."""
     try:
         if len(os.listdir("/proc/self/task")) > 1:  # without /proc, OpenSSL would also need real files for its keys
@@ -47,11 +49,11 @@ def confine(data_dir: str) -> str:
     ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # OpenSSL reads the host's configuration for its first context
     gaps = []
     try:
-        restrict_files(part for path in {*_SYSTEM, *_code(), *_ca_directories()} for part in _without(path, data_dir))
+        restrict_files(part for path in {*_SYSTEM, *_code(), *_hashed_cas()} for part in _without(path, data_dir))
     except OSError as error:
         gaps.append(f"they can read the agent's keys and tokens, because Landlock is unavailable ({error.strerror})")
     try:
-        restrict_calls()
+        restrict_calls(may_listen=may_listen)
     except OSError as error:
         gaps.append(f"they can reach the agent and other workers, because seccomp is unavailable ({error.strerror})")
     return "; ".join(gaps)
@@ -67,13 +69,12 @@ def _code() -> Iterator[str]:
                 yield folder
 
 
-def _ca_directories() -> Iterator[str]:
-    """Yield the directories in which OpenSSL looks up a CA by its hash, and the targets of their links."""
+def _hashed_cas() -> Iterator[str]:
+    """Yield the files in which OpenSSL looks up a CA by its hash. Their directory may also hold keys."""
     defaults = ssl.get_default_verify_paths()
     for folder in os.environ.get(defaults.openssl_capath_env, defaults.openssl_capath).split(":"):
         with contextlib.suppress(OSError):
-            yield from (os.path.join(folder, name) for name in os.listdir(folder) if name.endswith(".0"))
-            yield folder
+            yield from (os.path.join(folder, name) for name in os.listdir(folder) if _HASHED_CA.fullmatch(name))
 
 
 def _without(path: str, data_dir: str) -> Iterator[str]:

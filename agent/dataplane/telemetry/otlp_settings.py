@@ -71,7 +71,10 @@ def _host_has_cas() -> bool:
     paths = ssl.get_default_verify_paths()
     if paths.cafile or os.environ.get(paths.openssl_cafile_env) or os.environ.get(paths.openssl_capath_env):
         return True
-    return bool(paths.capath and os.access(paths.capath, os.R_OK) and os.listdir(paths.capath))
+    try:
+        return bool(paths.capath and os.access(paths.capath, os.R_OK) and os.listdir(paths.capath))
+    except PermissionError:  # the sandbox allows only the certificates themselves
+        return True
 
 
 def tls_files() -> set[str]:

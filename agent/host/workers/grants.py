@@ -11,6 +11,9 @@ from mesh.proxy.sidecar_config import SidecarConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
 
+PATH_BYTES_MAX = 4096  # Linux opens no longer path
+BATCH_MAX = 15  # paths that fit in one packet
+
 
 class Grants:
     """The grants of the worker with the control socket `control`. They last until it exits."""
@@ -26,15 +29,21 @@ class Grants:
         """Grant the access logs of these sidecars, and the broker's socket."""
         logs = {sidecar.access_log.path for sidecar in sidecars} - self._logs
         self._logs |= logs
+        logs = {one for one in logs if len(one.encode()) < PATH_BYTES_MAX}
         self._unsent |= {
             f"{APPEND}={one}" for one in logs if "\0" not in one and not is_agents_file(one, self._data_dir)
         }
         if broker and broker != self._broker:
             self._broker = broker
             self._unsent.add(f"{CONNECT}={broker}")
-        if self._unsent:
+        self.flush()
+
+    def flush(self) -> None:
+        """Send the grants that the helper does not have yet. Call this periodically."""
+        while batch := sorted(self._unsent)[:BATCH_MAX]:
             try:
-                send_grants(self._control, self._unsent)
-                self._unsent.clear()
+                send_grants(self._control, batch)
             except OSError as error:
-                _LOG.warning("cannot grant a proxy worker %s: %s", ", ".join(sorted(self._unsent)), error)
+                _LOG.warning("cannot grant a proxy worker %s: %s; retrying", batch[0], error)
+                return
+            self._unsent.difference_update(batch)

@@ -26,6 +26,7 @@ from agent.dataplane.control import (
     StatsReply,
 )
 from agent.dataplane.descriptors import SOCKETS_PER_FRAME_MAX
+from agent.dataplane.io.sockets import BACKLOG
 from agent.host.workers.control_client import ControlClient
 from agent.host.workers.grants import Grants
 from agent.host.workers.socket_table import SocketTable
@@ -89,6 +90,11 @@ class Worker:
         for start in range(0, len(missing), SOCKETS_PER_FRAME_MAX):
             batch = tuple(missing[start : start + SOCKETS_PER_FRAME_MAX])
             given = [own[key] for key in batch]
+            try:
+                for sock in given:
+                    sock.listen(BACKLOG)  # again, in case a configuration that was rolled back has shut it down
+            except OSError as error:
+                raise Unreachable(f"a socket for worker {self.pid} cannot listen again: {error.strerror}") from error
             if not isinstance(await self.client.call(Adopt(batch), timeout_s=HUNG_S, sockets=given), Ack):
                 raise Unreachable(f"worker {self.pid} did not take over its listening sockets")
         if self.grants is not None:

@@ -426,6 +426,8 @@ class WorkerSupervisor:
         """Ping the worker until it fails or its connection closes. Raises Unreachable if it does not respond."""
         self._relay(worker.client)  # for an adopted worker
         while not worker.failure:
+            if worker.grants is not None:
+                worker.grants.flush()
             ping = Ping(self._clock_ahead_s(), self._tickets.current(trio.current_time()))
             pong = await worker.client.call(ping, timeout_s=PING_TIMEOUT_S)
             if isinstance(pong, Pong):

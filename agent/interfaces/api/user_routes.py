@@ -3,6 +3,7 @@
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from ipaddress import ip_network
 from typing import Final
 from urllib.parse import unquote
 
@@ -28,6 +29,7 @@ PUBLISHED: Final = (
 )
 BODY_BYTES_MAX: Final = 32 * 1024  # a JWT with many groups
 RATE: Final = RateLimit(tokens_max=200, tokens_per_fill=50, fill_interval_s=1.0)  # of each user or anonymous address
+SITE_RATE: Final = RateLimit(tokens_max=400, tokens_per_fill=100, fill_interval_s=1.0)  # of an IPv6 /48
 ANONYMOUS_RATE: Final = RateLimit(tokens_max=2000, tokens_per_fill=500, fill_interval_s=1.0)  # protects the leader
 CLIENTS_MAX: Final = 4096  # with a rate limit of their own
 
@@ -37,15 +39,20 @@ def request_limiter(judge: AuthorizerLookup, rng: random.Random) -> Callable[[st
     buckets: OrderedDict[str | int, TokenBucket] = OrderedDict()
     anonymous = TokenBucket(ANONYMOUS_RATE, rng, now=trio.current_time())
 
-    def limit(token: str, address: str) -> None:
-        known = judge.known(Principal(token)) if token else None
-        user, now = "" if known is None else known.actual.user, trio.current_time()
-        client = user or (address and subscriber_of(address))
-        bucket = buckets[client] = buckets.get(client) or TokenBucket(RATE, rng, now=now)
+    def take(client: str | int, rate: RateLimit, now: float) -> bool:
+        bucket = buckets[client] = buckets.get(client) or TokenBucket(rate, rng, now=now)
         buckets.move_to_end(client)
         if len(buckets) > CLIENTS_MAX:
             buckets.popitem(last=False)
-        if not bucket.take(now):
+        return bucket.take(now)
+
+    def limit(token: str, address: str) -> None:
+        known = judge.known(Principal(token)) if token else None
+        user, now = "" if known is None else known.actual.user, trio.current_time()
+        site = str(ip_network(f"{address}/48", strict=False)) if ":" in address and not user else ""
+        if not take(user or (address and subscriber_of(address)), RATE, now) or (
+            site and not take(site, SITE_RATE, now)
+        ):
             raise LimitExceeded(
                 f"the gateway receives too many API requests from {user or 'your address'}; retry later"
             )

@@ -158,9 +158,18 @@ class NameOwners:
                 if wider := next((one for one in rest.granted if covers(one, name)), ""):
                     raise Refused(f"{row.node} could claim {name} again; revoke its grant {wider}")
                 if row.node == FORMER or owners.without_names(row, (name,)) == row:
-                    raise Refused(f"{call.node[:128]} does not have {name}; see `mesh service list`")
+                    note = await self._revoke_again(row.node, name)
+                    raise Refused(f"{call.node[:128]} does not have {name}{note}; see `mesh service list`")
             if problem := await self._reduce(row, rest):
                 raise Refused(problem)
+
+    async def _revoke_again(self, node: str, name: str) -> str:
+        """Revoke the certificates of a name that a host may have lost while that was impossible. Return a note."""
+        was_lost = owners.is_service(name) and name in owned(owner_row(self._store.acl, FORMER))
+        if not was_lost or node not in self._store.agent_keys.rows:
+            return ""
+        reason = await self._revoke(node, {name})
+        return f", and its certificates for that name {f'stay valid, because {reason}' if reason else 'are revoked'}"
 
     async def adopt(self, call: AdoptNamesCall) -> dict[str, tuple[str, ...]]:
         """Make each host an owner of what it runs, and return the names that are new to it."""

@@ -12,7 +12,7 @@ _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446  # on every architect
 _PATH_BENEATH: Final = 1
 _READ_FILE: Final = 1 << 2
 _READ_DIRECTORY: Final = 1 << 3
-_ALL_ACCESS: Final = (1 << 13) - 1  # of the first version; the seccomp filter denies what later versions have added
+_ALL_ACCESS: Final = (1 << 13) - 1  # of the first version; seccomp denies the file access that later ones cover
 
 
 def restrict_files(readable: Iterable[str]) -> None:

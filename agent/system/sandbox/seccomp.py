@@ -94,14 +94,17 @@ def _instruction(code: int, value: int, if_true: int = 0, if_false: int = 0) -> 
     return struct.pack("=HBBI", code, if_true, if_false, value)
 
 
-def build_filter(machine: str, pid: int) -> bytes:
-    """Return the BPF program for the process `pid` on one of MACHINES."""
+def build_filter(machine: str, pid: int, *, may_listen: bool = False) -> bytes:
+    """Return the BPF program for the process `pid` on one of MACHINES.
+
+    With `may_listen`, the process could join the ports of its user's other workers (SO_REUSEPORT), and get their calls.
+    """
     column, audit_arch, _ = MACHINES[machine]
     conditions, unknown = _conditions(pid), _instruction(_RETURN, _FAIL | errno.ENOSYS)
     program = [_instruction(_LOAD, _MACHINE_AT), _instruction(_JUMP_IF_EQUAL, audit_arch, 1), unknown]
     program.append(_instruction(_LOAD, _NUMBER_AT))
     for name, numbers in NUMBERS.items():
-        if (number := numbers[column]) is None:
+        if (number := numbers[column]) is None or (name == "listen" and not may_listen):
             continue
         body = []
         for position, mask, values in conditions.get(name, ()):
@@ -112,12 +115,12 @@ def build_filter(machine: str, pid: int) -> bytes:
     return b"".join((*program, unknown))
 
 
-def restrict_calls() -> None:
+def restrict_calls(*, may_listen: bool) -> None:
     """Apply the filter to this thread and its later threads. Raises OSError if the system does not support it."""
     machine = os.uname().machine
     if machine not in MACHINES or sys.maxsize < 2**32:
         raise OSError(errno.ENOSYS, "Mesh has a filter only for amd64 and arm64")
-    program = build_filter(machine, os.getpid())
+    program = build_filter(machine, os.getpid(), may_listen=may_listen)
     stored = ctypes.create_string_buffer(program)
     header = struct.pack("HP", len(program) // 8, ctypes.addressof(stored))
     call_libc("syscall", MACHINES[machine][2], _SET_MODE_FILTER, _SPEC_ALLOW, header)

@@ -39,4 +39,4 @@ if __name__ == "__main__":
     if os.environ.get("WITHOUT_LANDLOCK"):
         landlock._CREATE_RULESET = 9999  # the kernel responds as one before Linux 5.13 does
     Responder.respond = respond
-    sys.exit(worker.main([*sys.argv[4:], "--data-dir", sys.argv[1]]))
+    sys.exit(worker.main([*(one for one in sys.argv[4:] if one != "--may-listen"), "--data-dir", sys.argv[1]]))

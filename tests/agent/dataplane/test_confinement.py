@@ -32,7 +32,10 @@ class Inside(WorkerProcess):
         self.data = folder / "data"
         (self.data / "workers").mkdir(parents=True)
         python = sys.executable, "-m", "tests.agent.dataplane.confined_worker", str(self.data)
-        super().__init__(self.data / "workers", python=("env", f"SSL_CERT_FILE={folder}/cas.pem", *variables, *python))
+        super().__init__(
+            self.data / "workers",
+            python=("env", f"SSL_CERT_FILE={folder}/cas.pem", f"SSL_CERT_DIR={folder}", *variables, *python),
+        )
 
     def evaluate(self, expression):
         return self.ask(Describe(expression)).error
@@ -105,6 +108,7 @@ def test_the_agents_files_are_out_of_reach(inside, attempt):
         "subprocess.run('/bin/true')",
         "call_libc('syscall', 425, 1, 0)",  # io_uring_setup
         "socket.socket(socket.AF_UNIX).connect({other!r})",
+        "socket.create_server(('127.0.0.1', 0), reuse_port=True)",
         "socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)",
         "socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM)",
         "client.open_path('connect', {other!r})",

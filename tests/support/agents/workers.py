@@ -110,7 +110,7 @@ class WorkerProcess:
         command = [*(python or [sys.executable]), "-m", "agent.dataplane.worker", "--control", str(self.path)]
         self._grants = None if checkout else Grants(self.path, None)
         if self._grants:
-            command.append("--confine")
+            command += ("--confine", "--may-listen")
         if exit_with_agent:
             command.append("--exit-with-agent")
         if affinity is not None:

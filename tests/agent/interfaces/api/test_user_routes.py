@@ -3,6 +3,7 @@
 import random
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 
 from agent.common.http.permission import PUBLIC
@@ -10,8 +11,9 @@ from agent.common.http.request import ApiResponse, Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.interfaces.analysis.checks import users
-from agent.interfaces.api.user_routes import RATE, request_limiter, user_routes
+from agent.interfaces.api.user_routes import RATE, SITE_RATE, request_limiter, user_routes
 from agent.system.runtime import Runtime
+from mesh.errors import LimitExceeded
 from mesh.model.users import LOGINS_MAX
 from mesh.proxy.proxy_protocol import proxy_line
 
@@ -72,3 +74,12 @@ def test_the_check_names_what_the_limits_may_cut():
     assert "relay to 10.9.0.1 on n1:" in finding.text
     (finding,) = users.check_logins([users.Login(user="user:ci/shop"), users.Login()] * LOGINS_MAX)
     assert finding.text.startswith("user:ci/shop: at the limit")
+
+
+async def test_the_networks_of_one_ipv6_site_share_a_limit(mock_clock):
+    limit = request_limiter(None, random.Random(1))
+    for number in range(SITE_RATE.tokens_max):
+        limit("", f"2001:db8:0:{number:x}::1")
+    with pytest.raises(LimitExceeded):
+        limit("", "2001:db8:0:ffff::1")
+    limit("", "2001:db8:1::1")

@@ -153,6 +153,10 @@ async def test_a_revocation_covers_the_certificates_of_one_host_and_name_until_a
         monkeypatch.setattr(revocations, "REVOCATIONS_MAX", 2)
         with pytest.raises(Refused, match="certificates stay valid"):
             await server.backend.ask(GrantNamesCall(node="good", names=("web",), revokes=True))
+        monkeypatch.setattr(revocations, "REVOCATIONS_MAX", 3)
+        with pytest.raises(Refused, match="are revoked"):
+            await server.backend.ask(GrantNamesCall(node="good", names=("web",), revokes=True))
+        assert revoked(*kept) == [True, True]
 
 
 async def test_only_a_grant_gives_a_host_the_certificate_of_the_users_port():
