@@ -17,6 +17,7 @@ import time
 from pathlib import Path
 from typing import Final
 
+from agent.system.sandbox.client import discard
 from mesh.proxy.host_counts import NAMES_TURN, ROWS, WORDS, WORKERS_MAX, HostCounts
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -49,6 +50,11 @@ class _Turn:
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, _TURNS_FROM + at)
 
 
+def memory_path(place: Path, folder: Path = FOLDER) -> Path:
+    """Return the file of the workers whose sockets are in the directory `place`."""
+    return folder / f"mesh-{os.getuid()}-{hashlib.sha256(os.fsencode(place.resolve())).hexdigest()[:16]}-{_LAYOUT}"
+
+
 class HostMemory:
     """This worker's access to the shared memory. Without it, `counts` is None and limits apply per worker."""
 
@@ -58,8 +64,7 @@ class HostMemory:
         self._descriptor = -1
         self._rows_min = 0  # held since the last garbage collection
         _remove_stale_files(folder)
-        digest = hashlib.sha256(os.fsencode(place.resolve())).hexdigest()[:16]
-        self._path = folder / f"mesh-{os.getuid()}-{digest}-{_LAYOUT}"
+        self._path = memory_path(place, folder)
         try:
             column = self._open()
             memory = mmap.mmap(self._descriptor, _BYTES)
@@ -129,7 +134,7 @@ class HostMemory:
             own = -1 if self.counts is None else self.counts.column
             others = [column for column in range(WORKERS_MAX) if column != own]
             if own >= 0 and all(_lock(self._descriptor, column) for column in others) and self._file_exists():
-                self._path.unlink(missing_ok=True)
+                discard(self._path)
             os.close(self._descriptor)  # also releases every lock
             self._descriptor = -1
         self.counts = None

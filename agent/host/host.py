@@ -111,6 +111,7 @@ def _host_inputs(config: AgentConfig) -> HostInputs:
         default_allow=config.own_intention_policy == "allow",
         locality=locality_of(config.node_meta),
         ipv6=has_ipv6(),
+        node=config.node_name,
     )
 
 
@@ -178,6 +179,7 @@ class Host:
             check_update_interval_s=config.check_update_interval_s,
         )
         self.propagation: HostPropagation = HostPropagation(self, self._synchronizer, backend)
+        self.leaves.revocations.add(self._synchronizer.server_appeared)  # the leader has also deleted the instances
         self._rule_index = RuleIndex(data_dir and data_dir / "rule-index")
         self.workers = self._make_workers(data_dir, time)
         self.supervisor = self.workers.sidecars
@@ -267,6 +269,7 @@ class Host:
             rule_index=self._rule_index,
             servers=self._servers,
             wait_for_callers=self.propagation.wait_for_callers,
+            addresses_file=self.data_dir and self.data_dir / "name-addresses",
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)
@@ -344,6 +347,7 @@ class Host:
             root_change_spread_s=self._config.root_change_spread_s,
             unix_time_s=time.unix_time_s,
             token_for=self.state.token_for,
+            node=self._config.node_name,
         )
 
     def _make_credentials(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests | None) -> Credentials:

@@ -3,6 +3,8 @@
 import contextlib
 from pathlib import Path
 
+import pytest
+
 from agent.dataplane.control import Ack
 from mesh.proxy.sidecar_config import WorkerConfig
 from tests.e2e.releases import each_release

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final, cast
 
 import click
 
@@ -12,6 +12,7 @@ from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.setup.changes import Changes, transaction
+from mesh.agent_levels import LEVEL_0_6
 from mesh.errors import Refused
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
@@ -36,8 +37,8 @@ def claim(changes: Changes, api: Api, names: Sequence[str]) -> list[str]:
     return new
 
 
-def may_claim(api: Api, name: str) -> bool:
-    return api.attempt("PUT", _CLAIM, {"dry-run": ""}, body={"Names": [name]}, accept=(403,)).is_success
+def may_claim(api: Api, names: Sequence[str]) -> bool:
+    return api.attempt("PUT", _CLAIM, {"dry-run": ""}, body={"Names": [*names]}, accept=(403,)).is_success
 
 
 def owners_by_name(api: Api) -> dict[str, list[str]]:
@@ -76,7 +77,7 @@ def grant(*, names: dict[str, list[Json]], running: bool, **_: object) -> None:
     """Let hosts run a service or a gateway, or publish a host name. Run it on a server.
 
     NAME is a service or a gateway, a prefix such as 'shop*', a host name such as https://shop.example or
-    'https://*.shop.example', or a namespace such as '/ns/shop/*'.
+    'https://*.shop.example', a namespace such as '/ns/shop/*', or /users for `mesh gateway -users`.
     """
     if bool(names) == running:
         raise click.UsageError("specify either NAME=HOST or -running")
@@ -93,15 +94,27 @@ def grant(*, names: dict[str, list[Json]], running: bool, **_: object) -> None:
 @api_flags
 @waits_for_proxies
 def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
-    """Take names from hosts, with their instances and ACL tokens there. Run it on a server.
+    """Take names from hosts, with their instances, ACL tokens and certificates there. Run it on a server.
 
-    The names stay reserved, so their next host needs a grant. A host keeps the certificates that it has until they
-    expire. If you no longer trust it, use `mesh tls revoke -compromised` instead.
+    The names stay reserved, so their next host needs a grant. The host's sidecars for them stop, and other sidecars
+    reject their certificates, except those that a server holds or that a release before 0.6.0 signed.
+    If you no longer trust the host at all, use `mesh tls revoke -compromised` instead.
     """
     api = connect()
     for node, of_node in names.items():
         api.put(f"{_PATH}/revoke", body={"Node": node, "Names": of_node})
         click.echo(f"Revoked {', '.join(map(str, of_node))} from {node}.")
+    _warn_of_older_agents(api)
+
+
+def _warn_of_older_agents(api: Api) -> None:
+    from agent.cluster.gossip.servers import is_below  # late: other commands import this module, and must start fast
+    from agent.interfaces.analysis.checks.finding import list_names
+
+    members = cast(list[dict[str, Any]], api.aside("/v1/agent/members") or [])
+    if older := [one["Name"] for one in members if one["Status"] == 1 and is_below(LEVEL_0_6, one["Tags"])]:
+        text = f"sidecars on {list_names(older)} accept the revoked certificates until you upgrade those agents"
+        click.echo(printable(f"Warning: {text}"), err=True)
 
 
 @click.command("list", cls=FreeCommand)

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Mapping
 
 import trio
+from msgspec.structs import replace
 
 from agent.host.gateways.health import ADOPTING, STARTING, GatewayCheck, Report, serving_report, without_token
 from agent.host.gateways.source import GatewayHost, Registration, Source, Waiting, Wanted
@@ -21,6 +22,7 @@ from mesh.model.check import CheckStatus
 from mesh.proxy.resources import bound_keys
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
+from mesh.proxyconfig.render import REVOKED
 
 _LOG = logging.getLogger("mesh.gateways")
 
@@ -166,6 +168,8 @@ class GatewayInstance:
                 status: CheckStatus = "warning" if self._plane.running else "critical"
                 await self._publish(Report(status, (wanted.reason,)), registration.service)
             return wanted.until
+        if any(one.is_revoked for one in wanted.configs.values()):
+            wanted = Wanted({key: replace(one, gateway=()) for key, one in wanted.configs.items()}, warnings=(REVOKED,))
         configs = self._confine(wanted.configs)
         delivery.retry_if_due()
         self._plane.refresh()
@@ -217,4 +221,5 @@ class GatewayInstance:
         # Envoy serves without a stream, but not before its first one.
         if self.registration.is_external and not self._external.owners.was_served(proxy_id):
             return Report("critical", report.problems)
-        return report._replace(confirmations=tuple(filter(None, map(confirmation, delivery.accepted.values()))))
+        lines = (confirmation(one, wanted.withheld_challenges) for one in delivery.accepted.values())
+        return report._replace(confirmations=tuple(filter(None, lines)))

@@ -26,7 +26,9 @@ from agent.dataplane.control import (
     StatsReply,
 )
 from agent.dataplane.descriptors import SOCKETS_PER_FRAME_MAX
+from agent.dataplane.io.sockets import BACKLOG
 from agent.host.workers.control_client import ControlClient
+from agent.host.workers.grants import Grants
 from agent.host.workers.socket_table import SocketTable
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.proxy.resources import ListenerKey, difference, listener_changes
@@ -54,6 +56,8 @@ class Worker:
     examples: dict[str, Example] = field(default_factory=dict)  # exemplars for `last_statistics`
     failure: str = ""  # why it is being replaced, if it has stopped responding
     is_released: bool = False  # left to the next agent, so a call that this agent's stop interrupts is no failure
+    grants: Grants | None = None
+    pong: Pong | None = None  # its latest status
 
     @property
     def pid(self) -> int:
@@ -86,8 +90,15 @@ class Worker:
         for start in range(0, len(missing), SOCKETS_PER_FRAME_MAX):
             batch = tuple(missing[start : start + SOCKETS_PER_FRAME_MAX])
             given = [own[key] for key in batch]
+            try:
+                for sock in given:
+                    sock.listen(BACKLOG)  # again, in case a configuration that was rolled back has shut it down
+            except OSError as error:
+                raise Unreachable(f"a socket for worker {self.pid} cannot listen again: {error.strerror}") from error
             if not isinstance(await self.client.call(Adopt(batch), timeout_s=HUNG_S, sockets=given), Ack):
                 raise Unreachable(f"worker {self.pid} did not take over its listening sockets")
+        if self.grants is not None:
+            self.grants.extend((change or config).sidecars, config.netns_broker)
         request = Configure(config) if change is None else Reconfigure(change)
         reply = await self.client.call(request, timeout_s=CONFIGURE_TIMEOUT_S)
         match reply:

@@ -181,7 +181,9 @@ class Api:
                 written=host.written,
                 gateway_tokens=host.gateway_tokens,
             ).routes(),
-            *AgentProxyApi(host.views, host.proxy_problems, runtime, datacenter, host.external).routes(),
+            *AgentProxyApi(
+                host.views, host.proxy_problems, runtime, datacenter, host.external, host.views.sandbox_gaps
+            ).routes(),
             *AgentConnectApi(
                 backend,
                 datacenter,
@@ -198,7 +200,9 @@ class Api:
             *ForwardingApi(backend, datacenter, runtime).routes(),
             *ProxyOwnerApi(host).routes(),
             *ProxyStatusApi(host).routes(),
-            *AgentWorkloadsApi(host.workloads, NameOwnersApi(backend, cluster.acl.rights).ensure_owned).routes(),
+            *AgentWorkloadsApi(
+                host.workloads, NameOwnersApi(backend, cluster.acl.rights, config.node_name).ensure_owned
+            ).routes(),
             *AgentWorkersApi(host.workers).routes(),
             *AgentTokensApi(cluster.tokens, lambda: cluster.acl.mode).routes(),
             *EventsApi(events, backend, datacenter).routes(),
@@ -378,9 +382,12 @@ class Api:
             *LoginApi(backend, datacenter, runtime, mode=mode, login=backend.ask, logout=backend.ask).routes(),
             *OidcApi(backend, datacenter, runtime, mode=mode, ask=backend.ask).routes(),
             *ServiceTokenApi(self._config.node_name, lambda token, call: backend.on_behalf(token).ask(call)).routes(),
-            *NameOwnersApi(backend, self._cluster.acl.rights).routes(),
+            *NameOwnersApi(backend, self._cluster.acl.rights, self._config.node_name, self._server_token).routes(),
             *AclModeApi(backend, datacenter).routes(),
         )
+
+    def _server_token(self) -> str:
+        return self._cluster.host_token.secret if self._config.server else ""
 
     def _views(self, backend: Datacenter, datacenter: str) -> tuple[Route, ...]:
         """Build the dashboard routes: overview, traffic and history."""

@@ -1,7 +1,9 @@
 """The leader's handlers that give names to hosts and take them away (see `mesh.acl.owners`)."""
 
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import trio
@@ -10,15 +12,18 @@ from agent.common.rpc.calls import AdoptNamesCall, ClaimNamesCall, GrantNamesCal
 from mesh.acl import owners
 from mesh.acl.free_names import owner_reason, service_reason
 from mesh.acl.gateway_tokens import gateway_tokens
-from mesh.acl.host_tokens import confined_tokens, tokens_of_host
+from mesh.acl.host_tokens import confined_tokens, host_tokens, tokens_of_host
 from mesh.acl.owners import FORMER, NAMES_MAX, SITE, checked_names, covers, name_of, owned, owner_row, with_names
 from mesh.errors import LimitExceeded, MeshError, PermissionDenied, Refused
 from mesh.gateways.site_access import host_name_reason, running_names
 from mesh.model.acl import AclOwner, HostScope
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Deregister, Rejected
 from mesh.model.reserved import is_server_service
+from mesh.model.users import PORT_GRANT
 from mesh.names import fold
 from mesh.state.store import Store
+
+_LOG = logging.getLogger("mesh.ca")
 
 WAITING_MAX: Final = 256  # changes that wait for their turn
 REMOTE_S: Final = 5.0  # for all other datacenters to respond
@@ -34,12 +39,14 @@ class NameOwners:
         *,
         verify: Callable[[], Awaitable[None]],
         ask_remote: Callable[[str, NameUseCall], Awaitable[dict[str, str]]],
+        revoke: Callable[[str, set[str]], Awaitable[str]],
     ) -> None:
         """Create the handlers. `verify` waits until the state is current, and `ask_remote` calls a datacenter."""
         self._store = store
         self._apply = apply
         self._verify = verify
         self._ask_remote = ask_remote
+        self._revoke = revoke
         self._lock = trio.Lock()
 
     @asynccontextmanager
@@ -53,7 +60,8 @@ class NameOwners:
     async def claim(self, call: ClaimNamesCall) -> tuple[str, ...]:
         """Give all names to the host whose token the call has, and return the new ones. Raises PermissionDenied.
 
-        A server controls all rules, so it needs a grant only for the names of other hosts.
+        A server controls all rules, so it needs a grant only for the names of other hosts. Servers store every key,
+        so they publish host names together without a grant.
         """
         names = checked_names(call.names, patterns=False)
         await self._verify()
@@ -62,7 +70,8 @@ class NameOwners:
         if owned(row).issuperset(names):
             return ()
         asked = [name for name in _ungranted(row, names) if owners.is_service(name) and not host.is_server]
-        remote, reason_of = await self._remote_reasons(asked), self._server_reason if host.is_server else self._reason
+        remote = await self._remote_reasons(asked)
+        reason_of = partial(self._server_reason, shares=owners.has_site(names)) if host.is_server else self._reason
         async with self._turn():
             row = owner_row(self._store.acl, self._host_of(call).node)
             new = tuple(name for name in names if name not in owned(row))
@@ -89,16 +98,19 @@ class NameOwners:
             raise PermissionDenied("Permission denied: only a host's own token can claim a name")
         return token.host
 
-    def _server_reason(self, name: str, node: str) -> str:
+    def _server_reason(self, name: str, node: str, *, shares: bool) -> str:
+        trusted = {node, *(fold(one.node) for _, one in host_tokens(self._store.acl) if shares and one.is_server)}
         instances = self._store.catalog.services.items()
-        others = (f"it is registered on {at}" for (at, _), one in instances if at != node and name_of(one) == name)
-        return owner_reason(self._store, name) or next(others, "")
+        others = (at for (at, _), one in instances if at not in trusted and name_of(one) == name)
+        return owner_reason(self._store, name, trusted) or next((f"it is registered on {at}" for at in others), "")
 
     def _reason(self, name: str, node: str) -> str:
         if reason := owner_reason(self._store, name):
             return reason
         if name.startswith(SITE):
             return host_name_reason(self._store.config.rows, name.removeprefix(SITE))
+        if name == PORT_GRANT:
+            return "the users' port is never free"
         return service_reason(self._store, name, node) if owners.is_service(name) else "a namespace is never free"
 
     async def report_use(self, call: NameUseCall) -> dict[str, str]:
@@ -135,7 +147,8 @@ class NameOwners:
         async with self._turn():
             row = owner_row(self._store.acl, call.node)
             if not call.revokes:
-                if row.node not in self._store.agent_keys.rows and not tokens_of_host(self._store.acl, row.node):
+                has_joined = row.node in self._store.agent_keys.rows or tokens_of_host(self._store.acl, row.node)
+                if not (has_joined or (names == (PORT_GRANT,) and row.node in self._store.catalog.nodes)):
                     fix = "for a new host, use `mesh join-token create -services`"
                     raise Refused(f"no host {call.node[:128]!r} has joined; {fix}")
                 await self._grant(row, names)
@@ -145,8 +158,18 @@ class NameOwners:
                 if wider := next((one for one in rest.granted if covers(one, name)), ""):
                     raise Refused(f"{row.node} could claim {name} again; revoke its grant {wider}")
                 if row.node == FORMER or owners.without_names(row, (name,)) == row:
-                    raise Refused(f"{call.node[:128]} does not have {name}; see `mesh service list`")
-            await self._reduce(row, rest)
+                    note = await self._revoke_again(row.node, name)
+                    raise Refused(f"{call.node[:128]} does not have {name}{note}; see `mesh service list`")
+            if problem := await self._reduce(row, rest):
+                raise Refused(problem)
+
+    async def _revoke_again(self, node: str, name: str) -> str:
+        """Revoke the certificates of a name that a host may have lost while that was impossible. Return a note."""
+        was_lost = owners.is_service(name) and name in owned(owner_row(self._store.acl, FORMER))
+        if not was_lost or node not in self._store.agent_keys.rows:
+            return ""
+        reason = await self._revoke(node, {name})
+        return f", and its certificates for that name {f'stay valid, because {reason}' if reason else 'are revoked'}"
 
     async def adopt(self, call: AdoptNamesCall) -> dict[str, tuple[str, ...]]:
         """Make each host an owner of what it runs, and return the names that are new to it."""
@@ -188,19 +211,27 @@ class NameOwners:
             raise LimitExceeded(f"{row.node} would have over {NAMES_MAX} grants; use a prefix such as shop*")
         await self._store_row(row)
 
-    async def _reduce(self, row: AclOwner, rest: AclOwner) -> None:
-        """Replace a row by a part of it, and remove the tokens and the instances of the names that it loses.
+    async def _reduce(self, row: AclOwner, rest: AclOwner) -> str:
+        """Replace a row by a part of it, and remove the tokens, instances and certificates of the lost names.
 
         An agent gets certificates for the instances on its node, so these must go. That comes before the row, so that
         the call can be repeated after a failure, and again after it, when the host can no longer bring them back.
+        Return a message if the certificates stay valid.
         """
         lost = owned(row) - owned(rest)
         await self._store_row(with_names(owner_row(self._store.acl, FORMER), claimed=lost))
         await self._evict(row.node, lost)
         await self._store_row(rest)
-        await self._evict(row.node, lost)
+        if not (reason := await self._evict(row.node, lost)):
+            return ""
+        problem = (
+            f"{row.node} has lost its names, but their certificates stay valid until they expire, because {reason}. "
+            f"If you do not trust that host, run `mesh tls revoke -compromised {row.node}`"
+        )
+        _LOG.warning("%s", problem)
+        return problem
 
-    async def _evict(self, node: str, names: set[str]) -> None:
+    async def _evict(self, node: str, names: set[str]) -> str:
         tokens = tuple(
             token.accessor
             for token, scope in gateway_tokens(self._store.acl)
@@ -212,6 +243,8 @@ class NameOwners:
         for instance in [catalog.services[node, key] for key in catalog.service_keys_on(node)]:
             if not names.isdisjoint((name_of(instance), fold(instance.service).removesuffix("-sidecar-proxy"))):
                 await self._commit(Deregister(node, instance.service_id))
+        identities = {name for name in names if not name.startswith(SITE)} - {PORT_GRANT}
+        return await self._revoke(node, identities) if identities else ""
 
     async def _store_row(self, row: AclOwner) -> None:
         former = owner_row(self._store.acl, row.node)

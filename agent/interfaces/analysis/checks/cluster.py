@@ -33,6 +33,7 @@ _PROXY_FIXES: Final = {
         "stop the program that uses the port (see `ss -ltnp`), or register the service with another port"
     ),
     Cause.ENVOY_REJECTED: "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy",
+    Cause.REVOKED: "remove the service from this host, or run `mesh service grant` on a server and add it again",
     Cause.ENVOY_DENIED: _ENVOY_TOKEN_FIX,
     Cause.NO_ENVOY: "",  # see `_envoy_fix`
     Cause.SEVERAL_ENVOYS: (
@@ -222,6 +223,7 @@ class Proxies(msgspec.Struct, rename="pascal", frozen=True):
 
     problems: tuple[Problem, ...]
     envoys: tuple[Envoy, ...] = ()
+    sandbox_gaps: tuple[str, ...] = ()
 
 
 class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
@@ -592,6 +594,9 @@ def check_proxies(proxies: Proxies) -> Iterator[Finding]:
         # Every call through a listener without its port fails. Envoy keeps a previous version with outdated rules.
         is_down = cause in (Cause.PORT_IN_USE, Cause.ENVOY_REJECTED, Cause.ENVOY_DENIED)
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
+    for gap in proxies.sandbox_gaps:
+        fix = "use Linux 5.13 or later with Landlock enabled, and allow seccomp and landlock_* in the unit or container"
+        yield Finding("agent", "sandbox", "warning", f"the proxy workers are not fully confined: {gap}", fix)
     for envoy in proxies.envoys:
         for text in envoy.approximations:
             fix = "if the difference matters, use the built-in proxy, or change the setting that needs this feature"

@@ -63,6 +63,7 @@ class HeldConfiguration(TypedDict):
     Workers: Annotated[tuple[endpoint_json.Description, ...], "The configuration of each worker"]
     Envoys: Annotated[list[EnvoyShape], "The external proxies"]
     Problems: Annotated[list[ProblemShape], "The current configuration problems"]
+    SandboxGaps: Annotated[list[str], "What the kernel cannot deny the workers, and why"]
 
 
 class Views(Protocol):
@@ -87,6 +88,7 @@ class AgentProxyApi(Endpoints):
         runtime: Runtime,
         datacenter: str,
         external: ExternalProxies | None = None,
+        sandbox_gaps: Callable[[], list[str]] = list,
     ) -> None:
         """Create the endpoints.
 
@@ -94,6 +96,7 @@ class AgentProxyApi(Endpoints):
         effect, each with the reason.
         """
         self._views = views
+        self._sandbox_gaps = sandbox_gaps
         self._problems = problems
         self._external = external
         self._runtime = runtime
@@ -130,6 +133,7 @@ class AgentProxyApi(Endpoints):
             "Workers": described,
             "Envoys": envoys,
             "Problems": problems,
+            "SandboxGaps": self._sandbox_gaps(),
         }
         return json_response(json_form)
 

@@ -31,11 +31,15 @@ from agent.common.rpc.calls import (
     SignLeafCall,
 )
 from agent.interfaces.api.acl.owners import NameOwnersApi
+from agent.server.ca import revocations
 from agent.server.ca.name_owners import NameOwners
+from agent.server.leader.catalog import CatalogReconciler
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.host_tokens import SHARED_POLICY
 from mesh.acl.owners import FORMER, owned, owner_row
+from mesh.ca.holders import epochs_of, is_revoked, revocations_of
+from mesh.ca.leaf import pem_to_der
 from mesh.errors import NotFound, PermissionDenied, Refused, UnknownToken, Unreachable
 from mesh.gateways.acme.orders import ISSUED_FOR
 from mesh.model.acl import AclOwner, AclPolicy, AclToken, GatewayScope, Grants, HostScope, Rule
@@ -54,6 +58,7 @@ from mesh.model.command import (
 )
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
+from mesh.model.node_ports import NODE_PORT_KEY
 from mesh.model.remotes import Origin, RemoteCluster
 from mesh.model.workload_ports import WORKLOAD_PORTS
 from mesh.resources.document import document_of, entry_of
@@ -123,6 +128,54 @@ def applying(*resources):
 
 def site(host, service, gateway):
     return [*contents.site(host, service, 80, gateway), contents.certificate(host, "letsencrypt")]
+
+
+async def test_a_revocation_covers_the_certificates_of_one_host_and_name_until_a_new_grant(monkeypatch):
+    async with two_hosts() as (_, server, good, evil):
+
+        async def leaf_of(host, name):
+            await server.backend.ask(GrantNamesCall(node=host.node, names=(name,)))
+            return await (await host.run(name)).ask(host.signing(name))
+
+        def revoked(*leaves):
+            epochs = epochs_of(revocations_of(good.store.roots.rows))
+            return [is_revoked(pem_to_der(one.certificate_pem)[0], epochs) for one in leaves]
+
+        kept, first = (await leaf_of(good, "web"), await leaf_of(evil, "db")), await leaf_of(evil, "web")
+        through_another = good.agent.on_behalf(evil.running.cluster.host_token.secret)
+        lost = first, await evil.agent.ask(evil.signing("web")), await through_another.ask(evil.signing("web"))
+        await server.backend.ask(GrantNamesCall(node="evil", names=("web",), revokes=True))
+        again = await leaf_of(evil, "web")
+        assert revoked(*lost, *kept, again) == [True] * 3 + [False] * 3
+        await server.backend.ask(AgentTlsCall(RevokeAgent("evil")))
+        assert revoked(*kept, again) == [False, True, True]
+        assert not revocations_of(revocations.without_expired(good.store.roots.rows, again.valid_before_s + 3600))
+        monkeypatch.setattr(revocations, "REVOCATIONS_MAX", 2)
+        with pytest.raises(Refused, match="certificates stay valid"):
+            await server.backend.ask(GrantNamesCall(node="good", names=("web",), revokes=True))
+        monkeypatch.setattr(revocations, "REVOCATIONS_MAX", 3)
+        with pytest.raises(Refused, match="are revoked"):
+            await server.backend.ask(GrantNamesCall(node="good", names=("web",), revokes=True))
+        assert revoked(*kept) == [True, True]
+
+
+async def test_only_a_grant_gives_a_host_the_certificate_of_the_users_port():
+    async with two_hosts() as (_, server, host, _other):
+
+        async def has_name():
+            leaf = await host.agent.ask(replace(host.signing("door"), with_dns_names=True))
+            return b"mesh-forward" in pem_to_der(leaf.certificate_pem)[0]
+
+        await server.backend.ask(GrantNamesCall(node=host.node, names=("*",)))
+        await host.run("door", kind="mesh-gateway", proxy=Proxy(config={"accept_users": True}))
+        with pytest.raises(PermissionDenied, match="mesh service grant /users=good"):
+            await host.claim("/users")
+        assert not await has_name()
+        await server.backend.ask(GrantNamesCall(node=host.node, names=("/users",)))
+        assert await has_name()
+        pod = {"address": "10.9.0.1", "meta": {"external-source": "kubernetes"}}
+        with pytest.raises(PermissionDenied, match="as that of a pod"):
+            await host.run("web", kind=SIDECAR_KIND, proxy=Proxy("web"), **pod)
 
 
 async def publish(host, name, service, gateway):
@@ -229,6 +282,7 @@ async def test_a_host_claims_no_address_from_transparent_callers():
         commands = [
             virtual,
             sidecar(good),
+            sidecar(meta={"external-source": "kubernetes", NODE_PORT_KEY: "192.0.2.7:61000"}),
             sidecar(proxy=replace(plain, transparent_proxy=TransparentProxy(dialed_directly=True))),
             sidecar(proxy=replace(plain, config={WORKLOAD_PORTS: {"all": True}})),
             ConfigEntrySet(ConfigEntry("service-defaults", "own", direct)),
@@ -247,6 +301,34 @@ async def test_a_host_claims_no_address_from_transparent_callers():
             with pytest.raises(PermissionDenied):
                 await backend.apply(sidecar(address="192.0.2.2"))
         assert isinstance(await own.apply(sidecar(address="127.0.0.1")), Applied)
+
+
+async def test_a_host_that_callers_dial_directly_gets_a_used_address_only_if_it_responds_there():
+    async with two_hosts() as (cluster, server, good, evil):
+        direct = ConfigEntry("proxy-defaults", "global", {"TransparentProxy": {"DialedDirectly": True}})
+        await server.write(ConfigEntrySet(direct), Register(Node("vm", "127.0.0.9")))
+        nodes, gossip = good.store.catalog.nodes, server.cluster.gossip
+        for backend in (evil.agent, evil.token):
+            with pytest.raises(PermissionDenied, match="only the leader sets its address"):
+                await backend.apply(Register(replace(nodes["evil"], address="127.0.0.9")))
+
+        leader = CatalogReconciler(
+            store=good.store,
+            commit=server.write,
+            members=tuple,
+            datacenter="dc1",
+            own_name="s1",
+            responding=gossip.responding,
+        )
+        member = next(one for one in gossip.members() if one.name == "evil")
+        await leader.reconcile(replace(member, address="127.0.0.9"))
+        assert nodes["evil"].address == member.address
+
+        await server.write(Register(replace(nodes["evil"], address="127.0.0.8")), Register(Node("vm", member.address)))
+        await leader.reconcile(member)
+        assert nodes["evil"].address == member.address
+        await cluster.start_client("new")
+        await until(lambda: "new" in nodes)
 
 
 async def test_tokens_from_the_shared_credential_work_only_for_the_names_of_their_hosts():
@@ -272,7 +354,7 @@ async def test_the_list_of_owners_has_only_the_names_and_nodes_that_the_caller_m
     async with two_hosts() as (_, server, _, _):
         rows = {"good": ("db", "web"), "evil": ("web",), FORMER: ("web-old",)}
         await server.write(*(AclSet(AclOwner(node=node, claimed=names)) for node, names in rows.items()))
-        api = NameOwnersApi(server.backend, server.cluster.acl.rights)
+        api = NameOwnersApi(server.backend, server.cluster.acl.rights, "s1")
 
         async def listed(*prefixes):
             rights = AclAuthorizer(Rule(kind, name, is_prefix=True, level="read") for kind, name in prefixes)
@@ -415,7 +497,7 @@ async def test_a_name_must_be_free_in_every_datacenter(is_reachable, reason):
     there.acl.apply(AclSet(AclOwner(node="far", claimed=("web",))), 1, set())
 
     def leader(store):
-        return NameOwners(store, None, verify=trio.lowlevel.checkpoint, ask_remote=ask_remote)
+        return NameOwners(store, None, verify=trio.lowlevel.checkpoint, ask_remote=ask_remote, revoke=None)
 
     async def ask_remote(_datacenter, call):
         if not is_reachable:
