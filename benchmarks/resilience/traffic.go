@@ -273,7 +273,7 @@ func call(text string) {
 				if body == "loaded" {
 					result.Loaded++
 				}
-				if to.Sessions > 0 && succeeded && tick >= p.Rate { // by now, each session has its cookie
+				if to.Sessions > 0 && succeeded && tick >= 4*p.Rate { // by now, each session has its cookie
 					if home, _ := to.homes.LoadOrStore(session, instance); home != instance {
 						result.Moved++
 					}

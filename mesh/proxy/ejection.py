@@ -21,7 +21,7 @@ import random
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from mesh.proxy.balancing.load import LATE_MARGIN_S, MEMORY_S, RECENT_S, Load, late_s
+from mesh.proxy.balancing.load import FACTOR, LATE_MARGIN_S, LONG_STREAK, MEMORY_S, RECENT_S, Load, late_s
 from mesh.proxy.comparison import CONCLUSIVE, Comparison, Score
 from mesh.proxy.ejection_board import EjectionBoard
 from mesh.proxy.failover import DOUBTFUL, DOWN, FAILING, PENALTY_S_MAX, PENALTY_S_MIN, USABLE
@@ -87,17 +87,17 @@ class Peers:
             self.reinforced_until = now + MEMORY_S
         elif now >= self.reinforced_until:
             self.reinforced_until = 0.0
-        if self.is_strained(now):
+        if self.is_strained(now, now - since + PENALTY_S_MIN):
             for one in self.members:
                 has_changed = one.recall(now) or has_changed
         return has_changed or was_reinforced != (self.reinforced_until > 0.0)
 
-    def is_strained(self, now: float, without: "Health | None" = None) -> bool:
+    def is_strained(self, now: float, within_s: float, without: "Health | None" = None) -> bool:
         """Return whether the serving members cannot take more calls, since each has recently failed or slowed down."""
         is_strained = False
         for one in self.members:
             if one is not without and one.is_serving:
-                if now >= one.strained_at + RECENT_S and one.waited_s(now) < _FROZEN_S + late_s(one.usual_s):
+                if now >= one.strained_at + within_s and one.waited_s(now) < _FROZEN_S + late_s(one.usual_s):
                     return False
                 is_strained = True
         return is_strained
@@ -126,8 +126,8 @@ class Health(Load):
     """
 
     __slots__ = (
-        "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_penalty_s", "_probe", "_tag",
-        "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
+        "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_oldest_at", "_penalty_s",
+        "_probe", "_tag", "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
     )  # fmt: skip
 
     def __init__(self, ejector: "Ejector", key: str) -> None:
@@ -145,6 +145,7 @@ class Health(Load):
         self._notice = 0  # the last one on the board that it has posted or read
         self._connect_s = 0.0
         self._penalty_s = 0.0
+        self._oldest_at = -NEVER  # no waiting call began earlier
         self._failed_at = -NEVER
         self._expires_at = NEVER  # of its last ejection; one that follows sooner continues with its penalty
         self._probe: object = None  # the call, until its response begins
@@ -405,8 +406,15 @@ class Health(Load):
         self.last_s = took_s
         if is_success:
             self.observe(took_s, now)
-        if self.waiting and self.peers is not None and self.waited_s(now) > took_s + LATE_MARGIN_S:
+            if self.pace < 0 and self.pace % LONG_STREAK == 0 and not self._outruns_a_peer():
+                self.relearn()  # it has warmed up
+        if self.waiting and self.peers is not None and now - self._oldest_at > took_s + LATE_MARGIN_S:
+            self._oldest_at = now - self.waited_s(now)
             self._drop_long_polls(self.peers, now - late_s(max(took_s, self.usual_s)))
+
+    def _outruns_a_peer(self) -> bool:
+        members: Sequence[Health] = () if self.peers is None else self.peers.members
+        return any(one.latency_s > FACTOR * self.last_s and one.misses < _USELESS_MISSES for one in members)
 
     def _drop_long_polls(self, peers: Peers, before: float) -> None:
         """Stop counting the calls that a much later one has overtaken, unless only this endpoint keeps having such."""
@@ -442,7 +450,7 @@ class Health(Load):
             self._eject(cause, now)
 
     def _is_needed(self, peers: Peers, now: float) -> bool:
-        return self.misses < _USELESS_MISSES and peers.is_strained(now, self)
+        return self.misses < _USELESS_MISSES and peers.is_strained(now, RECENT_S, self)
 
     def _may_go(self, peers: Peers, now: float) -> bool:
         healthy = len([one for one in peers.members if one.healthy])

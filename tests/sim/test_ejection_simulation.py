@@ -283,6 +283,15 @@ def test_a_frozen_instance_does_not_keep_a_configured_share(kind, weight):
     assert bad_share(world.suffer("hang", 20.0)) <= 0.01
 
 
+@pytest.mark.parametrize(("fault", "most"), [("503", 0.01), ("slow", 0.08)])
+def test_a_slow_start_of_all_instances_is_soon_forgotten(fault, most):
+    world = World([Instance("slow"), Instance("slow")], service_s=0.001).open_loop()
+    world.run(1.0)
+    for instance in world.instances:
+        instance.fault = ""
+    assert share(world.suffer(fault, 30.0, warm_s=5.0)) <= most
+
+
 def test_no_probe_follows_one_that_hangs():
     world = World(2, workers=1).closed_loop(4, 0.2)
     world.suffer("503", 5.0, warm_s=1.0)

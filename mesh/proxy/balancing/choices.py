@@ -53,14 +53,15 @@ class LessLoaded(Generic[E]):
 
 def _best(loads: list[Load], at: int, draw: float, now: float, *, on_tie: bool) -> int:
     """Return the position `at`, or that of a rival to which it gives way. `draw` selects the first rival."""
-    others, best = len(loads) - 1, at
+    others, best, load = len(loads) - 1, at, loads[at]
     first = int(draw * others)
-    for step in range(min(others, RIVALS_MAX)):
-        other = at - 1 - (first + step) % others
+    least = len(load.waiting)
+    for step in range(first, first + (others if others < RIVALS_MAX else RIVALS_MAX)):
+        other = at - 1 - step % others
         rival = loads[other]
-        if loads[best].gives_way(rival, now, on_tie=on_tie and best == at):
-            best = other
-            if not rival.waiting:
+        if (len(rival.waiting) < least or on_tie or load.yields) and load.gives_way(rival, now, on_tie=on_tie):
+            best, load, least, on_tie = other, rival, len(rival.waiting), False
+            if not least:
                 break
     return best
 

@@ -7,6 +7,7 @@ therefore does not make the others look slow. Nothing here removes an endpoint; 
 from typing import Final
 
 STREAK: Final = 4  # so many unusual responses in a row are no coincidence
+LONG_STREAK: Final = 16  # of quick responses, which cache hits make common
 FACTOR: Final = 3.0  # a latency is unusual if it differs from the median by this factor
 LATE_MARGIN_S: Final = 0.1  # a late response also takes this much longer
 RECENT_S: Final = 30.0
@@ -35,7 +36,7 @@ class Load:
         self.misses = 0  # consecutive failures and rejections
         self.missed_at = -MEMORY_S  # its last failure, or second rejection in a row
         self.pace = 0  # consecutive late responses, or if negative unusually quick ones
-        self.strained_at = -MEMORY_S  # the last time at which it had a run of either kind
+        self.strained_at = -MEMORY_S  # the last time at which it had a long run of either kind
         self.last_s = 0.0
         self.usual_s = 0.0
         self._samples = 0
@@ -61,9 +62,13 @@ class Load:
             self.usual_s = usual_s * _MEDIAN_STEP if took_s > usual_s else usual_s / _MEDIAN_STEP
             self._usual_at = now
         elif now - self._usual_at > MEMORY_S:
-            self._samples = self.pace = 0
-        else:
+            self.relearn()
+        elif self.pace > 0 or self.pace < -LONG_STREAK:
             self.strained_at = now
+
+    def relearn(self) -> None:
+        """Take the latency of the next responses as the usual one."""
+        self._samples = self.pace = 0
 
     @property
     def latency_s(self) -> float:
