@@ -97,7 +97,7 @@ class Peers:
         is_strained = False
         for one in self.members:
             if one is not without and one.is_serving:
-                if now >= one.strained_at + within_s and one.waited_s(now) < _FROZEN_S + late_s(one.usual_s):
+                if now >= one.strained_at + within_s and not one.is_frozen(now):
                     return False
                 is_strained = True
         return is_strained
@@ -126,8 +126,8 @@ class Health(Load):
     """
 
     __slots__ = (
-        "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_oldest_at", "_penalty_s",
-        "_probe", "_tag", "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
+        "_answered_at", "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_oldest_at",
+        "_penalty_s", "_probe", "_tag", "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
     )  # fmt: skip
 
     def __init__(self, ejector: "Ejector", key: str) -> None:
@@ -146,7 +146,7 @@ class Health(Load):
         self._connect_s = 0.0
         self._penalty_s = 0.0
         self._oldest_at = -NEVER  # no waiting call began earlier
-        self._failed_at = -NEVER
+        self._answered_at = self._failed_at = -NEVER
         self._expires_at = NEVER  # of its last ejection; one that follows sooner continues with its penalty
         self._probe: object = None  # the call, until its response begins
 
@@ -193,6 +193,10 @@ class Health(Load):
         """The time after which a connection attempt without any reply is overdue."""
         peers = self.peers
         return NEVER if peers is None else max(CONNECT_PATIENCE_S_MIN, 2.0 * (self._connect_s or peers.connect_s))
+
+    def is_frozen(self, now: float) -> bool:
+        """Return whether a call has been late for a while, in which the endpoint has responded to nothing."""
+        return min(self.waited_s(now), now - self._answered_at) >= _FROZEN_S + late_s(self.usual_s)
 
     def join(self, peers: Peers | None) -> None:
         """Move to another group, or to none."""
@@ -310,9 +314,13 @@ class Health(Load):
         elif kind != "overflow":
             self._blame("hanging" if kind == "per-try-timeout" else "errors", now, probe=probe, pinned=pinned)
 
-    def ended(self, call: object, now: float, *, probe: bool) -> None:
-        """Record that a call has ended, or its caller has left. An unusually long wait in vain is a timeout."""
-        if call in self.waiting and now - self._stop_waiting(call) > (self.usual_s or LATE_MARGIN_S):
+    def ended(self, call: object, now: float, *, probe: bool, is_idle: bool = False) -> None:
+        """Record that a call has ended, or its caller has left. A long wait is a timeout, unless it `is_idle`."""
+        if (
+            call in self.waiting
+            and now - self._stop_waiting(call) > (FACTOR * self.usual_s or LATE_MARGIN_S)
+            and not is_idle
+        ):
             self._blame("hanging", now, probe=False, pinned=False)
         cause = self.gate.cause
         if cause == "failure_accrual":
@@ -352,6 +360,7 @@ class Health(Load):
             if gate.cause in COMPARED_CAUSES and gate.wake(NEVER):
                 self._ejector.owner.health_changed()
         elif left_s > 0.0 and (self._may_go(peers, now) if is_new else gate.cause in COMPARED_CAUSES):
+            self.misses = _USELESS_MISSES  # until this worker has seen a success
             self._shut(cause, now, left_s)
 
     # ---- connections
@@ -403,7 +412,7 @@ class Health(Load):
         took_s = now - self._stop_waiting(call)
         if took_s < 0.0:
             return
-        self.last_s = took_s
+        self.last_s, self._answered_at = took_s, now
         if is_success:
             self.observe(took_s, now)
             if self.pace < 0 and self.pace % LONG_STREAK == 0 and not self._outruns_a_peer():
@@ -420,7 +429,8 @@ class Health(Load):
         """Stop counting the calls that a much later one has overtaken, unless only this endpoint keeps having such."""
         if self.waited_s(before) <= 0.0:
             return
-        peers.holder, peers.held = self, peers.held + 1 if peers.holder is self else 1
+        is_singled_out = peers.holder is self and any(one is not self and one.is_serving for one in peers.members)
+        peers.holder, peers.held = self, peers.held + 1 if is_singled_out else 1
         if peers.held < SINGLED_OUT_MIN:
             self.waiting = {call: began_at for call, began_at in self.waiting.items() if began_at >= before}
 

@@ -56,6 +56,7 @@ from mesh.proxy.replies import (
     TIMED_OUT,
     UNSENDABLE_RESPONSE,
     Reply,
+    ends_with_status,
     grpc_response,
     is_grpc,
 )
@@ -630,6 +631,9 @@ class Exchange(UpstreamRequest):
             self.complete()
             return
         if self.response_started:
+            head, target = self.response_head, self.plan.target
+            if reply is TIMED_OUT and target.watched and not self.bytes_sent and head and ends_with_status(head):
+                target.failed(self, "per-try-timeout", self.sent_at)  # gRPC headers alone are no outcome
             self.flag(reply.flags)
             self._details = reply.details
             self._reset_caller()

@@ -292,6 +292,12 @@ def test_a_slow_start_of_all_instances_is_soon_forgotten(fault, most):
     assert share(world.suffer(fault, 30.0, warm_s=5.0)) <= most
 
 
+def test_long_polls_at_its_peer_do_not_bring_back_an_instance_that_fails_half_of_its_calls():
+    world = World([Instance(share=0.5), Instance()])
+    world.draw = lambda: {"service_s": 1.0 if world.rng.random() < 0.02 else 0.005}
+    assert bad_share(world.open_loop().suffer("503", 30.0)) <= 0.04
+
+
 def test_no_probe_follows_one_that_hangs():
     world = World(2, workers=1).closed_loop(4, 0.2)
     world.suffer("503", 5.0, warm_s=1.0)

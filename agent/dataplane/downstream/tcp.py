@@ -228,6 +228,11 @@ class TcpAccepted(Accepted):
         """True if the client has sent data, and the server nothing."""
         return self.is_unanswered and not self._awaits_first_bytes
 
+    @property
+    def has_sent(self) -> bool:
+        """True if the client has sent data."""
+        return not self._awaits_first_bytes
+
     def is_busy(self, now: float) -> bool:
         """Return whether a call may be in flight: the server owes a response, or bytes have moved recently."""
         return self._relay is None or self._relay.awaits_far or now - self.progressed_at < BUSY_S
@@ -298,7 +303,10 @@ class TcpAccepted(Accepted):
         if dynamic is not None:
             return None if self._tried else dynamic.choose(self.server_name, self.sock)
         source_hash = xxh64(self.peer.encode()) if self.target.hashes_source_ip else None
-        return self.target.pick(source_hash, self._tried)
+        endpoint = self.target.pick(source_hash, self._tried)
+        if endpoint is None or not endpoint.health.doubtful:
+            return endpoint
+        return self.target.safer_than(endpoint, source_hash, self._tried)  # not every sidecar reports a closed port
 
     def far_connecting(self, sock: socket.socket) -> None:
         """Handle the start of a connection attempt on this upstream socket."""
@@ -406,7 +414,7 @@ class TcpAccepted(Accepted):
 
     def eof_received(self) -> None:
         self.has_given_up = self.reactor.now - self.progressed_at >= _GIVE_UP_S_MIN
-        if self.has_given_up and self._upstream is not None:
+        if self.has_given_up and self.awaits_response and self._upstream is not None:
             self._upstream.endpoint.health.ended(self._upstream, self.reactor.now, probe=False)
         assert self._relay is not None
         self.has_finished = self._relay.bytes_out > 0
@@ -610,7 +618,10 @@ class TcpDialed(Dialed):
     def finished(self) -> None:
         self.endpoint.unconnected.pop(self, None)
         self.endpoint.health.ended(
-            self, self.reactor.now, probe=self._probe and (self.awaits_status or not self.established)
+            self,
+            self.reactor.now,
+            probe=self._probe and (self.awaits_status or not self.established),
+            is_idle=not self._downstream.has_sent,
         )
         self.endpoint.active -= 1
         breaker = self.endpoint.target.breaker

@@ -21,6 +21,7 @@ from mesh.filters.session_persistence.filter import endpoint_token
 from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer, select
+from mesh.proxy.balancing.load import STREAK
 from mesh.proxy.breaker import Breaker
 from mesh.proxy.connection_auth import authenticates_connection, takes_several_requests
 from mesh.proxy.ejection import Health
@@ -29,14 +30,13 @@ from mesh.proxy.failover import MOVES_MAX, choose, spare_attempts
 from mesh.proxy.gate import COMPARED_CAUSES
 from mesh.proxy.hashing import RequestHash, compile_request_hash
 from mesh.proxy.host_counts import Row
-from mesh.proxy.http_exchange import Exchange
+from mesh.proxy.http_exchange import UNCONFIRMED_BYTES_MAX, Exchange
 from mesh.proxy.http_exchange import Target as ExchangeTarget  # `Target` is a released name of `PooledTarget`
 from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.outlier import OutlierDetector
 from mesh.proxy.pool import IDLE_TIMEOUT_S
 from mesh.proxy.replies import CONNECT_FAILED, CONNECT_TIMED_OUT, OVERFLOW, ends_with_status, is_grpc, no_endpoints
 from mesh.proxy.retry import (
-    REPLAY_BYTES_MAX,
     SAFE_RULES,
     STREAM_REFUSED,
     FailureKind,
@@ -60,10 +60,14 @@ def _health_of(endpoint: Endpoint) -> Health:
     return endpoint.health
 
 
+def _may_be_down(health: Health) -> bool:
+    return health.doubtful or health.gate.cause == "application_down"
+
+
 def _may_probe(exchange: Exchange) -> bool:
     """Return whether a request can be retried if it reaches no application. gRPC declares no length."""
     rules, length = exchange.plan.retry, exchange.request.content_length
-    is_small = exchange.request_ended or (length is not None and length <= REPLAY_BYTES_MAX)
+    is_small = exchange.request_ended or (length is not None and length <= UNCONFIRMED_BYTES_MAX)
     return (is_small or is_grpc(exchange.request)) and rules.after_failure("connect")
 
 
@@ -356,6 +360,13 @@ class PooledTarget(TargetBase, ExchangeTarget):
         ejector.review(now)
         return choose(self.balancer, now, request_hash, tried)
 
+    def safer_than(self, endpoint: PooledEndpoint, request_hash: int | None, tried: Sequence[object]) -> PooledEndpoint:
+        """Return a working endpoint in place of one that may be down, if there is any, for a call that cannot move."""
+        other = self.pick(request_hash, (*tried, endpoint))
+        if other is None or not (other.healthy and other.health.is_serving):
+            return endpoint
+        return endpoint if other.health.misses >= STREAK or other.health.is_frozen(self.reactor.now) else other
+
     def fail_over(self, request_hash: int | None, tried: Sequence[object]) -> PooledEndpoint | None:
         """Call `pick`. This is its name in 0.3.0."""
         return self.pick(request_hash, tried)
@@ -436,8 +447,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
             is_sick = endpoint is not None and not endpoint.usable and endpoint.health.gate.cause in COMPARED_CAUSES
             if is_sick and tried and exchange.plan.retry is not SAFE_RULES:
                 endpoint = None  # a retry has better chances on an endpoint that has failed only once
-            elif endpoint is not None and endpoint.health.gate.cause == "application_down" and not _may_probe(exchange):
-                endpoint = self.pick(exchange.request_hash, (*tried, endpoint)) or endpoint
+            elif endpoint is not None and _may_be_down(endpoint.health) and not _may_probe(exchange):
+                endpoint = self.safer_than(endpoint, exchange.request_hash, tried)
         if endpoint is None:
             # An endpoint that refused a stream while closing a connection will accept it on the next one.
             if tried and exchange.plan.retry is SAFE_RULES and exchange.upstream_failure != STREAM_REFUSED:

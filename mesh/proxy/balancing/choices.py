@@ -69,7 +69,7 @@ def _best(loads: list[Load], at: int, draw: float, now: float, *, on_tie: bool) 
 class UnlessFailing(Generic[E]):
     """Another picker's choice, unless that endpoint keeps failing or has stopped responding.
 
-    Single errors and a few long polls change no weight.
+    Single errors and a single long poll change no weight.
     """
 
     __slots__ = ("_draw", "_endpoints", "_load_of", "_loads", "_pick")
@@ -91,7 +91,7 @@ class UnlessFailing(Generic[E]):
         """Pick an endpoint."""
         chosen = self._pick(now, request_hash)
         load = self._load_of(chosen)
-        if (load.yields and load.misses >= STREAK) or (len(load.waiting) >= STREAK and load.is_stalled(now)):
+        if (load.yields and load.misses >= STREAK) or (len(load.waiting) > 1 and load.is_stalled(now)):
             return self._endpoints[_best(self._loads, self._loads.index(load), self._draw(), now, on_tie=False)]
         return chosen
 

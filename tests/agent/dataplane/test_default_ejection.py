@@ -96,9 +96,10 @@ async def test_a_slow_instance_gets_fewer_calls_and_is_reported_with_its_latency
         assert not causes(mesh)
 
 
+@pytest.mark.parametrize("protocol", ["auto", "tcp"])
 @pytest.mark.parametrize("instances", [("sick",), ("good", "sick")])
-async def test_a_restarted_application_gets_calls_before_its_port_check_passes(autojump_clock, instances):
-    async with calling(defaults(), instances=instances) as mesh:
+async def test_a_restarted_application_gets_calls_before_its_port_check_passes(autojump_clock, protocol, instances):
+    async with calling(defaults(protocol), instances=instances) as mesh:
         closed = Check("host", "alias", "alias", output=PORT_CLOSED, service_id="sick-sidecar-proxy")
         await mesh.backend.apply(replace(mesh._rows["sick"], checks=(closed,)))
         await settle(1.0)
