@@ -21,7 +21,7 @@ import random
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from mesh.proxy.balancing.load import LATE_MARGIN_S, MEMORY_S, RECENT_S, Load, late_s
+from mesh.proxy.balancing.load import FACTOR, LATE_MARGIN_S, LONG_STREAK, MEMORY_S, RECENT_S, Load, late_s
 from mesh.proxy.comparison import CONCLUSIVE, Comparison, Score
 from mesh.proxy.ejection_board import EjectionBoard
 from mesh.proxy.failover import DOUBTFUL, DOWN, FAILING, PENALTY_S_MAX, PENALTY_S_MIN, USABLE
@@ -87,17 +87,17 @@ class Peers:
             self.reinforced_until = now + MEMORY_S
         elif now >= self.reinforced_until:
             self.reinforced_until = 0.0
-        if self.is_strained(now):
+        if self.is_strained(now, now - since + PENALTY_S_MIN):
             for one in self.members:
                 has_changed = one.recall(now) or has_changed
         return has_changed or was_reinforced != (self.reinforced_until > 0.0)
 
-    def is_strained(self, now: float, without: "Health | None" = None) -> bool:
+    def is_strained(self, now: float, within_s: float, without: "Health | None" = None) -> bool:
         """Return whether the serving members cannot take more calls, since each has recently failed or slowed down."""
         is_strained = False
         for one in self.members:
             if one is not without and one.is_serving:
-                if now >= one.strained_at + RECENT_S and one.waited_s(now) < _FROZEN_S + late_s(one.usual_s):
+                if now >= one.strained_at + within_s and not one.is_frozen(now):
                     return False
                 is_strained = True
         return is_strained
@@ -126,8 +126,8 @@ class Health(Load):
     """
 
     __slots__ = (
-        "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_penalty_s", "_probe", "_tag",
-        "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
+        "_answered_at", "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_oldest_at",
+        "_penalty_s", "_probe", "_tag", "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
     )  # fmt: skip
 
     def __init__(self, ejector: "Ejector", key: str) -> None:
@@ -145,7 +145,8 @@ class Health(Load):
         self._notice = 0  # the last one on the board that it has posted or read
         self._connect_s = 0.0
         self._penalty_s = 0.0
-        self._failed_at = -NEVER
+        self._oldest_at = -NEVER  # no waiting call began earlier
+        self._answered_at = self._failed_at = -NEVER
         self._expires_at = NEVER  # of its last ejection; one that follows sooner continues with its penalty
         self._probe: object = None  # the call, until its response begins
 
@@ -192,6 +193,10 @@ class Health(Load):
         """The time after which a connection attempt without any reply is overdue."""
         peers = self.peers
         return NEVER if peers is None else max(CONNECT_PATIENCE_S_MIN, 2.0 * (self._connect_s or peers.connect_s))
+
+    def is_frozen(self, now: float) -> bool:
+        """Return whether a call has been late for a while, in which the endpoint has responded to nothing."""
+        return min(self.waited_s(now), now - self._answered_at) >= _FROZEN_S + late_s(self.usual_s)
 
     def join(self, peers: Peers | None) -> None:
         """Move to another group, or to none."""
@@ -309,9 +314,13 @@ class Health(Load):
         elif kind != "overflow":
             self._blame("hanging" if kind == "per-try-timeout" else "errors", now, probe=probe, pinned=pinned)
 
-    def ended(self, call: object, now: float, *, probe: bool) -> None:
-        """Record that a call has ended, or its caller has left. An unusually long wait in vain is a timeout."""
-        if call in self.waiting and now - self._stop_waiting(call) > (self.usual_s or LATE_MARGIN_S):
+    def ended(self, call: object, now: float, *, probe: bool, is_idle: bool = False) -> None:
+        """Record that a call has ended, or its caller has left. A long wait is a timeout, unless it `is_idle`."""
+        if (
+            call in self.waiting
+            and now - self._stop_waiting(call) > (FACTOR * self.usual_s or LATE_MARGIN_S)
+            and not is_idle
+        ):
             self._blame("hanging", now, probe=False, pinned=False)
         cause = self.gate.cause
         if cause == "failure_accrual":
@@ -351,6 +360,7 @@ class Health(Load):
             if gate.cause in COMPARED_CAUSES and gate.wake(NEVER):
                 self._ejector.owner.health_changed()
         elif left_s > 0.0 and (self._may_go(peers, now) if is_new else gate.cause in COMPARED_CAUSES):
+            self.misses = _USELESS_MISSES  # until this worker has seen a success
             self._shut(cause, now, left_s)
 
     # ---- connections
@@ -402,17 +412,25 @@ class Health(Load):
         took_s = now - self._stop_waiting(call)
         if took_s < 0.0:
             return
-        self.last_s = took_s
+        self.last_s, self._answered_at = took_s, now
         if is_success:
             self.observe(took_s, now)
-        if self.waiting and self.peers is not None and self.waited_s(now) > took_s + LATE_MARGIN_S:
+            if self.pace < 0 and self.pace % LONG_STREAK == 0 and not self._outruns_a_peer():
+                self.relearn()  # it has warmed up
+        if self.waiting and self.peers is not None and now - self._oldest_at > took_s + LATE_MARGIN_S:
+            self._oldest_at = now - self.waited_s(now)
             self._drop_long_polls(self.peers, now - late_s(max(took_s, self.usual_s)))
+
+    def _outruns_a_peer(self) -> bool:
+        members: Sequence[Health] = () if self.peers is None else self.peers.members
+        return any(one.latency_s > FACTOR * self.last_s and one.misses < _USELESS_MISSES for one in members)
 
     def _drop_long_polls(self, peers: Peers, before: float) -> None:
         """Stop counting the calls that a much later one has overtaken, unless only this endpoint keeps having such."""
         if self.waited_s(before) <= 0.0:
             return
-        peers.holder, peers.held = self, peers.held + 1 if peers.holder is self else 1
+        is_singled_out = peers.holder is self and any(one is not self and one.is_serving for one in peers.members)
+        peers.holder, peers.held = self, peers.held + 1 if is_singled_out else 1
         if peers.held < SINGLED_OUT_MIN:
             self.waiting = {call: began_at for call, began_at in self.waiting.items() if began_at >= before}
 
@@ -442,7 +460,7 @@ class Health(Load):
             self._eject(cause, now)
 
     def _is_needed(self, peers: Peers, now: float) -> bool:
-        return self.misses < _USELESS_MISSES and peers.is_strained(now, self)
+        return self.misses < _USELESS_MISSES and peers.is_strained(now, RECENT_S, self)
 
     def _may_go(self, peers: Peers, now: float) -> bool:
         healthy = len([one for one in peers.members if one.healthy])

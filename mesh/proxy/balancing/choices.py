@@ -53,14 +53,15 @@ class LessLoaded(Generic[E]):
 
 def _best(loads: list[Load], at: int, draw: float, now: float, *, on_tie: bool) -> int:
     """Return the position `at`, or that of a rival to which it gives way. `draw` selects the first rival."""
-    others, best = len(loads) - 1, at
+    others, best, load = len(loads) - 1, at, loads[at]
     first = int(draw * others)
-    for step in range(min(others, RIVALS_MAX)):
-        other = at - 1 - (first + step) % others
+    least = len(load.waiting)
+    for step in range(first, first + (others if others < RIVALS_MAX else RIVALS_MAX)):
+        other = at - 1 - step % others
         rival = loads[other]
-        if loads[best].gives_way(rival, now, on_tie=on_tie and best == at):
-            best = other
-            if not rival.waiting:
+        if (len(rival.waiting) < least or on_tie or load.yields) and load.gives_way(rival, now, on_tie=on_tie):
+            best, load, least, on_tie = other, rival, len(rival.waiting), False
+            if not least:
                 break
     return best
 
@@ -68,7 +69,7 @@ def _best(loads: list[Load], at: int, draw: float, now: float, *, on_tie: bool) 
 class UnlessFailing(Generic[E]):
     """Another picker's choice, unless that endpoint keeps failing or has stopped responding.
 
-    Single errors and a few long polls change no weight.
+    Single errors and a single long poll change no weight.
     """
 
     __slots__ = ("_draw", "_endpoints", "_load_of", "_loads", "_pick")
@@ -90,7 +91,7 @@ class UnlessFailing(Generic[E]):
         """Pick an endpoint."""
         chosen = self._pick(now, request_hash)
         load = self._load_of(chosen)
-        if (load.yields and load.misses >= STREAK) or (len(load.waiting) >= STREAK and load.is_stalled(now)):
+        if (load.yields and load.misses >= STREAK) or (len(load.waiting) > 1 and load.is_stalled(now)):
             return self._endpoints[_best(self._loads, self._loads.index(load), self._draw(), now, on_tie=False)]
         return chosen
 
