@@ -170,16 +170,8 @@ class Host:
             broker=self._broker,
             acls_enforced=acls_enforced,
         )
-        self._synchronizer = Synchronizer(
-            self.state,
-            backend,
-            runtime,
-            node=lambda: self.node,
-            cluster_size=cluster_size,
-            check_update_interval_s=config.check_update_interval_s,
-        )
+        self._synchronizer = self._make_synchronizer(backend, cluster_size)
         self.propagation: HostPropagation = HostPropagation(self, self._synchronizer, backend)
-        self.leaves.revocations.add(self._synchronizer.server_appeared)  # the leader has also deleted the instances
         self._rule_index = RuleIndex(data_dir and data_dir / "rule-index")
         self.workers = self._make_workers(data_dir, time)
         self.supervisor = self.workers.sidecars
@@ -217,6 +209,18 @@ class Host:
         return Workloads(
             self.state, self.checks, self.sidecars, self.views, self.written, self.propagation.wait_for_callers
         )
+
+    def _make_synchronizer(self, backend: Datacenter, cluster_size: Callable[[], int]) -> Synchronizer:
+        synchronizer = Synchronizer(
+            self.state,
+            backend,
+            self._runtime,
+            node=lambda: self.node,
+            cluster_size=cluster_size,
+            check_update_interval_s=self._config.check_update_interval_s,
+        )
+        self.leaves.revocations.add(synchronizer.server_appeared)  # the leader has also deleted the instances
+        return synchronizer
 
     def _make_edges(self, polls: EdgePolls, cluster_size: Callable[[], int]) -> EdgeReporter:
         return EdgeReporter(

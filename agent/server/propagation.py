@@ -10,12 +10,12 @@ from typing import Final, Protocol
 
 import trio
 
-from agent.cluster.gossip.servers import PIN_TAG, ServerMember, agent_level
+from agent.cluster.gossip.servers import PIN_TAG, ServerMember, agent_level, is_below
 from agent.cluster.state.follow import Settle
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, Confirmations, ConfirmCall, PropagationCall, decode_result
-from agent.server import proxy_status
 from agent.server.ca.node_names import is_revoked
+from agent.server.proxy_status import Server as ProxyStatusServer
 from agent.server.subscriptions.server import SubscriptionServer
 from agent.system.polling import poll_until
 from agent.system.turn import Turn
@@ -34,7 +34,7 @@ MEMBERS_S: Final = 1.0  # how often a round looks for new servers, and for hosts
 MEMBERS_PER_S: Final = 10_000  # that new rounds may scan; in a large cluster, waits that begin together share a round
 
 
-class Server(proxy_status.Server, Protocol):
+class Server(ProxyStatusServer, Protocol):
     """The public parts of a server that `PropagationWaits` uses."""
 
     subscriptions: SubscriptionServer
@@ -132,8 +132,8 @@ class PropagationWaits:
     async def _find_hosts(self, work: _Round) -> None:
         """List the hosts with proxies. While a server is too old to ask its subscribers, list only such servers."""
         store, members, turn = self._server.store, self._server.members(), Turn()
-        servers = {one.name for one in self._server.servers.all()}
-        older = [one.name for one in members if one.name in servers and _known_state(one) == "too old"]
+        servers = {one.name for one in self._server.servers.all() if one.alive}
+        older = [one.name for one in members if one.name in servers and is_below(LEVEL_0_6, one.tags)]
         work.unconfirmed += (UnconfirmedHost(node=node, state="too old") for node in older)
         by_key = {fold(one.name): one for one in members}
         for key, row in () if older else tuple(store.catalog.nodes.items()):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agents.processes import READY_S
+from tests.support.agents.processes import READY_S, wait_until
 from tests.support.host.namespaces import hosts, needs_namespaces
 
 _COMMAND = [sys.executable, "-m", "agent", "demo", "-once"]
@@ -44,7 +44,8 @@ def test_the_demo_shows_everything_it_promises_and_leaves_nothing_behind() -> No
     assert result.returncode == 0, result.stdout + result.stderr
     assert "403 'RBAC: access denied'" in result.stdout
     assert "failed: 0" in result.stdout
-    assert _left_behind(mark) == []
+    assert [one for one in _left_behind(mark) if "sandbox/helper.py" not in one] == []
+    wait_until(lambda: not _left_behind(mark))  # a helper exits after its last worker
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])

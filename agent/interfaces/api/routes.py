@@ -316,7 +316,6 @@ class Api:
                 gateways=gateways,
                 older_agents=partial(self._older_agents, datacenter),
             ).routes(),
-            *PropagationApi(backend, self._host.propagation if is_own else None).routes(),
             *CanariesApi(backend, datacenter, runtime).routes(),
             *OwnersApi(backend, datacenter, runtime).routes(),
             *PeeringApi(backend, datacenter).routes(),
@@ -416,6 +415,9 @@ class Api:
             *TrafficMetricsApi(datacenter, signals, journal, self._runtime).routes(),
             *EgressApi(datacenter, signals).routes(),
             *ProxiesApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
+            *PropagationApi(
+                backend, self._host.propagation if datacenter == self._config.datacenter else None
+            ).routes(),
             *RemoteClustersApi(backend, datacenter, self._cache).routes(),
             *WorkloadsApi(backend, datacenter, self._cache).routes(),
         )

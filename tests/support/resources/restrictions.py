@@ -44,6 +44,8 @@ RESTRICTIONS = dict((
     ("cluster-defaults:Config.max_request_body_bytes", _general("cluster-defaults", Config=_BODY_LIMIT)),
     ("proxy-defaults:Config.strict_paths", _general("proxy-defaults", Config={"strict_paths": True})),
     ("cluster-defaults:Config.strict_paths", _general("cluster-defaults", Config={"strict_paths": True})),
+    ("proxy-defaults:Config.users_only", _general("proxy-defaults", Config={"users_only": True})),
+    ("cluster-defaults:Config.users_only", _general("cluster-defaults", Config={"users_only": True})),
     (f"service-defaults:{_EXTENSION}", extension()),
     (f"proxy-defaults:{_EXTENSION}", _general("proxy-defaults", EnvoyExtensions=extension()["EnvoyExtensions"])),
     ("service-defaults:MaxRequestHeadersKB", {"Kind": "service-defaults", "Name": "api", "MaxRequestHeadersKB": 8}),

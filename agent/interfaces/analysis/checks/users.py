@@ -58,5 +58,5 @@ def check_logins(logins: Iterable[Login]) -> Iterator[Finding]:
     """Report the users whose next login ends their oldest."""
     if full := [user for user, count in Counter(one.user for one in logins).items() if user and count >= LOGINS_MAX]:
         text = f"{list_names(full)}: at the limit of {LOGINS_MAX} logins, so a new login ends the oldest"
-        fix = "end jobs with `mesh logout`, shorten the auth method's -max-token-ttl, or bind more user names"
+        fix = "have jobs log out when they end, shorten the auth method's -max-token-ttl, or bind more user names"
         yield Finding("access", "logins", "warning", text, fix)
