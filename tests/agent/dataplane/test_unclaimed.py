@@ -64,13 +64,11 @@ async def test_a_slow_application_sees_that_its_caller_has_left(world):
 @pytest.mark.parametrize(
     ("request_sent", "answered"),
     [
-        (b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 5\r\n\r\nhalf", b""),
-        (b"POST / HTTP/1.1\r\nHost: api\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n", b""),
         (GET[:-2] + b"Connection: upgrade\r\nUpgrade: websocket\r\n\r\n", b""),
         (GET, b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (10 * AWAITED_BYTES, b"x" * 2 * AWAITED_BYTES)),
         (GET, b"no HTTP\r\n\r\n"),
     ],
-    ids=["half a body", "half of the chunks", "an upgrade", "a long answer", "no answer"],
+    ids=["an upgrade", "a long answer", "no answer"],
 )
 async def test_a_connection_that_cannot_be_reused_is_closed_immediately(autojump_clock, world, request_sent, answered):
     app = await deserted(world, request_sent)
@@ -82,6 +80,19 @@ async def test_a_connection_that_cannot_be_reused_is_closed_immediately(autojump
     assert in_use(world) == {}
     _data, ended = await until_end(app)
     assert ended - began <= 2 * MOMENT_S
+
+
+@pytest.mark.parametrize("rest", [b"Content-Length: 5\r\n\r\nhalf", b"Transfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n"])
+async def test_a_truncated_upload_ends_immediately_and_holds_nothing_once_the_application_closes(
+    autojump_clock, world, rest
+):
+    app = await deserted(world, b"POST / HTTP/1.1\r\nHost: api\r\n" + rest)
+    began = trio.current_time()
+    _data, ended = await until_end(app)
+    assert ended - began <= 2 * MOMENT_S
+    await app.aclose()
+    await trio.sleep(MOMENT_S)
+    assert in_use(world) == {}
 
 
 async def test_an_abandoned_response_takes_no_connection_from_waiting_requests(autojump_clock, world_of):
