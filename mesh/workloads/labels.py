@@ -85,7 +85,7 @@ def parse_labels(labels: Mapping[str, str]) -> Labels:
     return Labels(service=service, ports=ports, check_path=check_path, open_ports=both, meta=meta, open_udp_ports=udp)
 
 
-def container_rules(labels: Labels) -> str:
+def container_rules(labels: Labels, *, closes_udp: bool = True) -> str:
     """Return the `nft -f` script for a container. Only virtual IPs are redirected, and only open ports are reachable.
 
     The sidecar connects to the application from inside the container, so no inbound connection is redirected.
@@ -94,8 +94,7 @@ def container_rules(labels: Labels) -> str:
     inbound = (
         *set_rule("tcp dport {} accept", labels.open_ports),
         *set_rule("udp dport {} accept", sorted({*labels.open_ports, *labels.open_udp_ports})),
-        UDP_REPLIES,
-        "meta l4proto udp reject",
+        *((UDP_REPLIES, "meta l4proto udp reject") if closes_udp else ()),
     )
     return table_script(CONTAINER_TABLE, outbound + guard_chain(inbound))
 

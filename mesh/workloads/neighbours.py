@@ -1,12 +1,15 @@
 """The names that an engine's DNS gives a container for its neighbours, and their place in its hosts file."""
 
 from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 
 from mesh.names import is_mesh_name
 from mesh.proxyconfig.plain_names import NameAddresses
 from mesh.workloads.labels import Labels
+
+ANY_NETWORK: Final = ""  # the network of a container that the engine has not listed yet
 
 _Holders = dict[str, set[str]]  # the services of the containers that have each name; "" for one outside the mesh
 
@@ -16,6 +19,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 
     names: Mapping[str, frozenset[str]]
     labels: Labels | None = None
+    links: Mapping[str, str] = {}  # the names of other containers, by its own aliases for them
 
 
 class Neighbours:
@@ -31,7 +35,7 @@ class Neighbours:
             service = one.labels.service if one.labels else ""
             for network, names in one.names.items():
                 self._holders.setdefault(network, []).extend((name, service) for name in names)
-                if one.labels is not None and one.labels.ports:
+                if one.labels is not None and one.labels.ports and network != ANY_NETWORK:
                     known = shared.get((network, service), names)  # the name of one replica must not lead to another
                     shared[network, service] = (known & names) | ((known | names) & {service})
                     self._open.update([service] if one.labels.open_ports or one.labels.open_udp_ports else [])
@@ -48,15 +52,19 @@ class Neighbours:
         A labelled neighbour's names lead into the mesh even before an intention does, because programs such as nginx
         resolve them only once. A container that the engine has not listed yet may be in any network.
         """
-        member = self._members.get(container_id)
-        networks = frozenset(self._holders if member is None else member.names)
+        member = self._members.get(container_id) or Member(names={ANY_NETWORK: frozenset()})
+        is_listed = ANY_NETWORK not in member.names
+        networks = frozenset((*member.names, ANY_NETWORK) if is_listed else self._holders)
         if networks not in self._visible:
             self._visible[networks] = self._names_in(networks)
         holders, aliases = self._visible[networks]
+        if member.links:  # the engine resolves these first
+            holders = holders | {alias: holders.get(name, {""}) for alias, name in member.links.items()}
+            aliases = {name: callee for name, callee in aliases.items() if callee in holders[name]}
         local = {
             name: allowed.get(callee) or addresses.address_of(callee)
             for name, callee in aliases.items()
-            if member is not None and callee != service and (callee in allowed or callee not in self._open)
+            if is_listed and callee != service and (callee in allowed or callee not in self._open)
         }
         free = {name: address for name, address in allowed.items() if name in holders.get(name, (name,))}
         return {name: address for name, address in (local | free).items() if "" not in holders.get(name, ())}

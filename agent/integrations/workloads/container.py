@@ -18,7 +18,7 @@ from agent.system.netns.network import Network
 from agent.system.syscalls import pidfd_open
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.redirection import OUTBOUND_PORT
-from mesh.workloads.labels import CONTAINER_TABLE, OPEN_PORTS, PORT, Labels
+from mesh.workloads.labels import CONTAINER_TABLE, OPEN_PORTS, PORT, Labels, container_rules
 
 RECORDS: Final = RUN_DIR / "containers"
 _WARNINGS_MAX: Final = 16  # a range of published ports has one for each
@@ -40,6 +40,7 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     stop_signal: str
     closed_ports: tuple[int, ...] = ()  # published, but not open
     resumed: int = 0  # how often it has outlived a drain
+    closes_udp: bool = False  # not if it started before 0.6.0, so that a warning precedes the change
 
 
 def start_time(pid: int) -> str:
@@ -54,6 +55,7 @@ class Container:
         self.record = record
         self.workload_id = f"{record.labels.service}-{record.id[:12]}"
         self.namespace = f"{record.id[:12]}-{record.pid}"
+        self.rules = container_rules(record.labels, closes_udp=record.closes_udp)
         self.changed = trio.Event()  # the engine has reported an event
         self.drained_at: float | None = None
         self.stored = b""  # the record in its file
@@ -131,10 +133,13 @@ class Container:
 
     def _udp_warnings(self) -> Iterator[str]:
         labels, bound = self.record.labels, self.network.udp_listeners()
-        used = {one.port for one in bound if one.port < _EPHEMERAL_PORT_MIN and not ip_address(one.address).is_loopback}
+        used = {one.port for one in bound if not ip_address(one.address).is_loopback}
+        if self.record.closes_udp:  # otherwise a needless warning ends with the next start
+            used = {port for port in used if port < _EPHEMERAL_PORT_MIN}
         if closed := sorted((used | self._published_udp) - {*labels.open_ports, *labels.open_udp_ports}):
             ports = ",".join(f"{port}/udp" for port in closed[:_WARNINGS_MAX])
-            yield f"it receives only replies at {ports}; to accept all datagrams, add that to the label {OPEN_PORTS}"
+            effect = "it receives" if self.record.closes_udp else "from its next start, it will receive"
+            yield f"{effect} only replies at {ports}; to accept all datagrams, add that to the label {OPEN_PORTS}"
 
 
 def _signal_number(name: str) -> int:

@@ -16,15 +16,15 @@ import trio
 
 from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.container import RECORDS, Container, Record, start_time
-from agent.integrations.workloads.engine import Bundle, Details, Engine, Podman, RuntimeState, Summary, decode
+from agent.integrations.workloads.engine import Bundle, Engine, Podman, RuntimeState, Summary, decode
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from agent.system.netns.broker import Broker
 from agent.system.netns.requests import Request, RequestHandler
-from mesh.errors import MeshError, ProtocolError, Refused
+from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
 from mesh.model.host_workloads import WorkloadFailure
 from mesh.workloads.hosts import conflict_warnings
-from mesh.workloads.labels import SERVICE, Labels, container_rules, is_labelled
+from mesh.workloads.labels import SERVICE, Labels, is_labelled
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -33,7 +33,7 @@ DRAINED_S: Final = 60.0  # a container that ignores its stop signal for this lon
 LINGER_S: Final = 2.0  # for the sidecar to read what an exited container has sent
 SWEEP_INTERVAL_S: Final = 1.0, 10.0  # the shortest and the longest time between two lists of an engine's containers
 _INSPECT_BACKOFF_S: Final = 0.01, 2.0  # a container chooses how often its health changes
-_CHECK_INTERVAL_S_MAX: Final = 60.0  # while its checks fail
+_CHECK_INTERVAL_S_MAX: Final = 60.0  # while its rules keep changing, or cannot be set
 _TEXT_CHARACTERS_MAX: Final = 512  # of a failure's parts, which can quote an image's labels
 _RECONNECT_S: Final = 1.0
 _NO_RUNTIME: Final = (
@@ -105,6 +105,7 @@ class Containers:
                 hostname=bundle.hostname,
                 health="starting" if details.config.has_healthcheck else "",
                 stop_signal=str(details.config.stop_signal),
+                closes_udp=True,
             )
             await self._enroll(Container(record), bundle)
         except (MeshError, OSError) as error:
@@ -116,7 +117,7 @@ class Containers:
         try:
             self._require_own_network(container, bundle)
             container.network.route_virtual_ips()
-            await container.network.set_rules(container_rules(container.record.labels))
+            await container.network.set_rules(container.rules)
             self._broker.add(container.namespace, container.network.descriptor)
             await self._agent.enroll(container.workload_id, container.spec())
             await self._write_names(container)
@@ -220,10 +221,11 @@ class Containers:
                 container.drained_at, record.resumed = None, record.resumed + 1
             try:
                 async with self._checking:
-                    if await container.network.set_rules(container_rules(record.labels)):
+                    if await container.network.set_rules(container.rules):
                         _LOG.warning("restored the nftables rules of the container %s", record.name)
+                    else:
+                        backoff.reset()
                 self._publish(container)
-                backoff.reset()
                 logged = ""
             except (MeshError, OSError) as error:
                 if str(error) != logged:
@@ -232,11 +234,12 @@ class Containers:
 
     async def _inspect_on_events(self, container: Container) -> NoReturn:
         record, backoff = container.record, Backoff(*_INSPECT_BACKOFF_S, steady_s=_INSPECT_BACKOFF_S[1])
+        engine = self._engines[record.engine]
         while True:
             container.changed = trio.Event()
             try:
-                container.update(details := await self._engines[record.engine].inspect(record.id))
-                await self._check_labels(container, details)
+                container.update(details := await engine.inspect(record.id))
+                container.label_warnings = await engine.label_warnings(details, Path(record.hosts_file).parent)
                 self._publish(container)
             except (MeshError, OSError):
                 await trio.sleep(_RECONNECT_S)
@@ -244,14 +247,6 @@ class Containers:
                 inspected_at = trio.current_time()
                 await container.changed.wait()
                 await trio.sleep_until(inspected_at + backoff.fail(inspected_at))
-
-    async def _check_labels(self, container: Container, details: Details) -> None:
-        """Warn if an earlier release has enrolled a container with its image's labels."""
-        try:
-            await self._engines[container.record.engine].labels(details, Path(container.record.hosts_file).parent)
-            container.label_warnings = ()
-        except (MeshError, OSError) as error:
-            container.label_warnings = (f"its next start will fail: {error}",)
 
     # ---- the engines
 
@@ -269,13 +264,20 @@ class Containers:
 
     async def _sweep_often(self, engine: Engine) -> NoReturn:
         shortest_s, longest_s = SWEEP_INTERVAL_S
-        started_at = -longest_s
+        started_at, logged = -longest_s, ""
         while True:
             self._sweeps[engine.name] = trio.Event()
-            with suppress(MeshError):
+            try:
                 may_start = self._agent.is_connected and trio.current_time() >= started_at + longest_s
                 started_at = trio.current_time() if may_start else started_at
                 await self._sweep(engine, may_start=may_start)
+                logged = ""
+            except Unreachable:
+                pass  # the engine is stopped or not installed
+            except MeshError as error:
+                if str(error) != logged:
+                    _LOG.warning("cannot list the containers of %s, so names may be outdated: %s", engine.name, error)
+                logged = str(error)
             await trio.sleep(shortest_s)
             with trio.move_on_after(longest_s):
                 await self._sweeps[engine.name].wait()

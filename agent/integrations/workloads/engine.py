@@ -5,6 +5,7 @@ Docker even starts containers before it serves its API.
 """
 
 import json
+import math
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
@@ -15,21 +16,29 @@ import httpx
 import msgspec
 import trio
 
-from agent.common.http.api_client import AgentClient, Params
+from agent.common.http.api_client import AgentClient, ApiError, Params
 from agent.system.files import replace_file
 from mesh.errors import LimitExceeded, MeshError, NotFound, ProtocolError, Refused, Unreachable
 from mesh.workloads.labels import RUNTIME, Labels, is_labelled, mesh_labels, operator_labels, parse_labels
-from mesh.workloads.neighbours import Member, Neighbours
+from mesh.workloads.neighbours import ANY_NETWORK, Member, Neighbours
 
 T = TypeVar("T")
 
 _ENGINES_HOSTS_FILE: Final = re.compile(r".*/[0-9a-f]{64}/(userdata/)?hosts")
 _DOCKER_FILE: Final = "config.v2.json"
+_DOCKER_HOST_FILE: Final = "hostconfig.json"
 _PODMAN_FILES: Final = "*containers.json"  # newer releases have a second one for `--rm`
 _IMAGE_LABELS_FILE: Final = "mesh-image-labels.json"  # beside the hosts file, so that the engine removes it
+_NO_IMAGE_FILE: Final = "mesh-image-missing"  # marks a container that keeps the labels of an earlier release
 FILE_BYTES_MAX: Final = 4 << 20  # an image chooses the size of its labels and its environment
 RESPONSE_BYTES_MAX: Final = 32 << 20
 _IMAGE_WAIT_S: Final = 10.0
+_NEIGHBOURS_WAIT_S: Final = 2.0  # for the images of all neighbours together
+_NEIGHBOURS_RETRY_S: Final = 30.0  # after that wait has timed out, unless the engine responds earlier
+_NO_IMAGE: Final = (
+    "its image no longer exists, so Mesh cannot check which labels the image has set; "
+    "create the container again, such as with `docker compose up --force-recreate`"
+)
 _WITHOUT_DNS: Final = ("bridge", "podman", "host", "none")
 _EVENTS: Final = {
     "type": ["container"],
@@ -49,6 +58,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     labels: dict[str, str] | None = None
     healthcheck: _Healthcheck | None = None
     stop_signal: str | int = ""
+    hostname: str = ""
 
     @property
     def has_healthcheck(self) -> bool:
@@ -80,6 +90,8 @@ class _HostConfig(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 class _Endpoint(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     aliases: list[str] | None = None
+    dns_names: list[str] | None = msgspec.field(name="DNSNames", default=None)  # empty before the first start
+    links: list[str] | None = None  # NAME, NAME:ALIAS or /NAME:/CALLER/ALIAS
 
 
 class _NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -93,6 +105,7 @@ class _Image(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 class _StoredContainer(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     image: str = ""
+    names: list[str] | None = None
 
 
 class Details(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -113,11 +126,21 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     @property
     def dns_names(self) -> dict[str, frozenset[str]]:
         """Its names in each network that has DNS."""
+        own = self.name.lstrip("/"), self.config.hostname
         return {
-            network: frozenset(name.lower() for name in (self.name.lstrip("/"), *((one and one.aliases) or ())))
-            for network, one in ((self.network_settings or _NetworkSettings()).networks or {}).items()
-            if network not in _WITHOUT_DNS
+            network: frozenset(name.lower() for name in (*own, *(one.aliases or ()), *(one.dns_names or ())) if name)
+            for network, one in self._dns_endpoints().items()
         }
+
+    @property
+    def links(self) -> dict[str, str]:
+        """The names of its linked containers, by the alias that only this container resolves."""
+        links = (link.lower().split(":") for one in self._dns_endpoints().values() for link in one.links or ())
+        return {parts[-1].rpartition("/")[2]: parts[0].lstrip("/") for parts in links}
+
+    def _dns_endpoints(self) -> dict[str, _Endpoint]:
+        networks = (self.network_settings or _NetworkSettings()).networks or {}
+        return {network: one or _Endpoint() for network, one in networks.items() if network not in _WITHOUT_DNS}
 
     @property
     def should_run(self) -> bool:
@@ -250,12 +273,14 @@ class Engine:
         self._changes = 0  # counts starts and lists, which outdate the neighbours
         self._loaded_at = -1
         self._loading = trio.Lock()
+        self._retry_images_at = -math.inf
 
     async def containers(self) -> list[Summary]:
         """Return all containers, running or not."""
         self._changes += 1  # Docker's files are readable even if the list fails
         listed = self._listed = decode(await self._call("GET", "/containers/json", {"all": 1}), list[Summary])
         self._changes += 1
+        self._retry_images_at = -math.inf
         self._images = {one.image: self._images[one.image] for one in listed if one.image in self._images}
         return listed
 
@@ -271,13 +296,18 @@ class Engine:
         """
         async with self._loading:
             if (changes := self._changes) != self._loaded_at:
-                members = {}
+                members, now = {}, trio.current_time()
+                deadline = now + _NEIGHBOURS_WAIT_S if now >= self._retry_images_at else now
                 for container_id, details, folder in self._all_details(hosts_file):
                     labels = enrolled(container_id)
-                    if labels is None and is_labelled(details.config.labels or {}):
-                        with suppress(MeshError, OSError):  # its start reports that
+                    needs_labels = labels is None and is_labelled(details.config.labels or {})
+                    if needs_labels and not self._lacks_runtime(container_id, details, hosts_file):
+                        # Stored labels need no wait, so they outlast the deadline. Its own start reports an error.
+                        with trio.move_on_at(deadline) as lookup, suppress(MeshError, OSError):
                             labels = await self.labels(details, folder)
-                    members[container_id] = Member(names=details.dns_names, labels=labels)
+                        if lookup.cancelled_caught and deadline > now:
+                            self._retry_images_at = deadline + _NEIGHBOURS_RETRY_S
+                    members[container_id] = Member(names=details.dns_names, labels=labels, links=details.links)
                     await trio.lowlevel.checkpoint()
                 self._neighbours, self._loaded_at = Neighbours(members), changes
             return self._neighbours
@@ -288,6 +318,26 @@ class Engine:
             with suppress(OSError, MeshError):  # it is being created or removed
                 yield folder.name, _read(folder / _DOCKER_FILE, Details), folder
 
+    def _lacks_runtime(self, container_id: str, details: Details, hosts_file: Path) -> bool:
+        """Return whether a container is known to have another runtime, so that its labels claim no service."""
+        with suppress(OSError, MeshError):  # it is being created or removed
+            return _read(hosts_file.parents[1] / container_id / _DOCKER_HOST_FILE, _HostConfig).runtime != RUNTIME
+        return False
+
+    async def label_warnings(self, details: Details, folder: Path) -> tuple[str, ...]:
+        """Check the labels of an enrolled container, which an earlier release may have taken from its image.
+
+        If the image is gone, the container keeps these labels, because the next reboot would otherwise stop it.
+        Raises OSError.
+        """
+        try:
+            await self.labels(details, folder)
+        except NotFound:
+            replace_file(folder / _NO_IMAGE_FILE, b"", durable=False)
+        except (MeshError, OSError) as error:
+            return (f"its next start will fail: {error}",)
+        return (_NO_IMAGE,) if (folder / _NO_IMAGE_FILE).exists() else ()
+
     async def labels(self, details: Details, folder: Path | None) -> Labels:
         """Return the settings that the operator has given a container. Raises MeshError or OSError.
 
@@ -297,7 +347,8 @@ class Engine:
         with suppress(OSError, ProtocolError):
             of_image = _read(folder / _IMAGE_LABELS_FILE, dict[str, str]) if folder else None
         if of_image is None:
-            of_image = await self._image_labels(details.image) if details.image else {}
+            has_image = details.image and not (folder and (folder / _NO_IMAGE_FILE).exists())
+            of_image = await self._image_labels(details.image) if has_image else {}
             if folder:
                 replace_file(folder / _IMAGE_LABELS_FILE, msgspec.json.encode(of_image), durable=False)
         return parse_labels(operator_labels(details.config.labels or {}, of_image))
@@ -305,7 +356,12 @@ class Engine:
     async def _image_labels(self, image: str) -> dict[str, str]:
         with trio.move_on_after(_IMAGE_WAIT_S):
             if image not in self._images:
-                config = decode(await self._call("GET", f"/images/{image}/json"), _Image).config
+                try:
+                    config = decode(await self._call("GET", f"/images/{image}/json"), _Image).config
+                except ApiError as error:
+                    if error.status != httpx.codes.NOT_FOUND:
+                        raise
+                    raise NotFound(_NO_IMAGE) from error
                 self._images[image] = mesh_labels((config or Config()).labels or {})
             return self._images[image]
         raise Unreachable(f"{self.name} did not report the labels of its image in time; start it again")
@@ -347,17 +403,41 @@ class Engine:
 class Podman(Engine):
     """Podman, through the API that it shares with Docker."""
 
+    def __init__(self, name: str, socket: str, proof: str) -> None:
+        super().__init__(name, socket, proof)
+        self._stored: list[_StoredContainer] = []  # as of the latest start, until there is a newer list
+
+    async def containers(self) -> list[Summary]:
+        stored, listed = self._stored, await super().containers()
+        if self._stored is stored:
+            self._stored = []
+        return listed
+
+    def _lacks_runtime(self, container_id: str, details: Details, hosts_file: Path) -> bool:
+        """The list has no runtime, but each start in the mesh leaves a file."""
+        folder = hosts_file.parents[2] / container_id / hosts_file.parent.name
+        return details.state.running and not (folder / _IMAGE_LABELS_FILE).exists()
+
     @property
     def knows_neighbours(self) -> bool:
         return self._listed is not None
 
     def _all_details(self, hosts_file: Path) -> Iterator[tuple[str, Details, Path | None]]:
-        """Yield the containers of the latest list, because a new list would wait for a held start."""
-        for one in self._listed or ():
+        """Yield the containers of the latest list, because a new list would wait for a held start.
+
+        Podman's storage adds the names of newer containers, but not their networks.
+        """
+        listed = {one.id: one for one in self._listed or ()}
+        for new in self._stored:
+            if new.id not in listed:
+                anywhere = _NetworkSettings(networks={ANY_NETWORK: _Endpoint(aliases=new.names)})
+                yield new.id, Details(name="", config=Config(), network_settings=anywhere), None
+        for one in listed.values():
+            state = _State(running=one.state == "running")
             name, config = next(iter(one.names or ()), ""), Config(labels=one.labels)
             yield (
                 one.id,
-                Details(name=name, config=config, image=one.image, network_settings=one.network_settings),
+                Details(name=name, config=config, image=one.image, state=state, network_settings=one.network_settings),
                 None,
             )
 
@@ -368,15 +448,16 @@ class Podman(Engine):
             if events := (await self._call("GET", "/events", {"stream": "false", "filters": filters})).splitlines():
                 labels = decode(events[-1], _Event).actor.attributes
                 config = Config(labels=labels, healthcheck=_Healthcheck(test=["CMD"]))
-                return Details(name=labels.get("name", ""), config=config, image=_podman_image(state))
+                return Details(name=labels.get("name", ""), config=config, image=self._read_storage(state))
             await trio.sleep(_JOURNAL_RETRY_S)
         raise NotFound("Podman logged no event with its labels; set events_logger to journald or file")
 
-
-def _podman_image(state: RuntimeState) -> str:
-    """Return the ID of a container's image, or "" for `--rootfs`. An event has only its name, which can move."""
-    for path in Path(state.bundle).parents[1].glob(_PODMAN_FILES):
-        for one in _read(path, list[_StoredContainer]):
+    def _read_storage(self, state: RuntimeState) -> str:
+        """Return the ID of a container's image, or "" for `--rootfs`. An event has only its name, which can move."""
+        paths = Path(state.bundle).parents[1].glob(_PODMAN_FILES)
+        self._stored = [one for path in paths for one in _read(path, list[_StoredContainer])]
+        self._changes += 1
+        for one in self._stored:
             if one.id == state.id:
                 return one.image
-    raise NotFound("Podman's storage does not list its image; do not use --transient-store")
+        raise NotFound("Podman's storage does not list its image; do not use --transient-store")

@@ -3,21 +3,21 @@
 import os
 import shutil
 import subprocess
+import threading
 
 from mesh.errors import ConfigError
 
 _SYSTEM_FOLDERS = "/usr/sbin:/sbin"  # not on every PATH, such as cron's
 _NFT_TIMEOUT_S = 30.0  # nft blocks while another process changes the rules
+_LISTING_TIMEOUT_S = 5.0
+LISTING_BYTES_MAX = 1 << 20
 
 
 def run_nft(*arguments: str, script: str = "") -> str:
     """Run `nft` with `script` as its input, and return its output. Raises ConfigError if it fails."""
-    program = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:{_SYSTEM_FOLDERS}")
-    if program is None:
-        raise ConfigError("`nft` was not found: install the package nftables")
     try:
         result = subprocess.run(
-            [program, *arguments], input=script, capture_output=True, text=True, timeout=_NFT_TIMEOUT_S
+            [_program(), *arguments], input=script, capture_output=True, text=True, timeout=_NFT_TIMEOUT_S
         )
     except subprocess.TimeoutExpired as error:
         raise ConfigError(f"the `nft` command timed out after {_NFT_TIMEOUT_S:.0f} s; nothing was changed") from error
@@ -27,3 +27,26 @@ def run_nft(*arguments: str, script: str = "") -> str:
         raise ConfigError("only root can read or change nftables rules: run this with sudo")
     reason = next(iter(result.stderr.splitlines()), f"status {result.returncode}")
     raise ConfigError(f"nft failed, and nothing was changed: {reason}")
+
+
+def list_table(name: str) -> str:
+    """Return a table's rules, or "" if it is missing or too large. A container with NET_ADMIN can fill its tables."""
+    command = _program(), "list", "table", "inet", name
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
+        assert process.stdout is not None
+        timeout = threading.Timer(_LISTING_TIMEOUT_S, process.kill)
+        timeout.start()
+        try:
+            listing = process.stdout.read(LISTING_BYTES_MAX)
+            is_complete = len(listing) < LISTING_BYTES_MAX and process.wait() == 0
+        finally:
+            timeout.cancel()
+            process.kill()
+    return listing.decode(errors="replace") if is_complete else ""
+
+
+def _program() -> str:
+    program = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:{_SYSTEM_FOLDERS}")
+    if program is None:
+        raise ConfigError("`nft` was not found: install the package nftables")
+    return program

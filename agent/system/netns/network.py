@@ -13,9 +13,8 @@ import trio
 from agent.system.net.connections import reset_connections
 from agent.system.net.listening import Listener, listeners
 from agent.system.net.netlink import CREATE_OR_REPLACE, attributes, command, query
-from agent.system.net.nft import run_nft
+from agent.system.net.nft import list_table, run_nft
 from agent.system.netns.namespace import call_inside, enter_namespace
-from mesh.errors import ConfigError
 from mesh.redirection import SOCKET_MARK
 
 T = TypeVar("T")
@@ -119,20 +118,15 @@ class Network:
         if is_repeated:
             # The kernel counts every change of the namespace's rules, so most checks need no `nft`.
             generation = _generation()
-            if generation == self._generation or (self._listing and self._list() == self._listing):
+            if generation == self._generation or (self._listing and list_table(self._table) == self._listing):
                 self._generation = generation
                 return False
         self._script, before = "", _generation()
         run_nft("-f", "-", script=script)
-        self._listing, self._generation = self._list(), _generation()
+        self._listing, self._generation = list_table(self._table), _generation()
         if self._generation == before + 1:  # otherwise the listing may have another program's change
             self._script = script
         return is_repeated
-
-    def _list(self) -> str:
-        with suppress(ConfigError):
-            return run_nft("list", "table", "inet", self._table)
-        return ""
 
     async def _call(self, function: Callable[[], T]) -> T:
         return await call_inside(self.descriptor, function, _LIMITER)

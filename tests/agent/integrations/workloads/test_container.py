@@ -7,6 +7,7 @@ import signal
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from agent.integrations.workloads.container import Container, Record, start_time
 from agent.integrations.workloads.engine import Details, decode
@@ -126,3 +127,11 @@ async def test_a_lease_on_the_hosts_file_fails_the_write_without_a_wait(containe
 def test_only_a_failed_start_of_a_restarting_container_is_repeated(runtime, policy, error, should_run):
     found = details(State={"Error": error}, HostConfig={"Runtime": runtime, "RestartPolicy": {"Name": policy}})
     assert found.should_run == should_run
+
+
+@pytest.mark.parametrize("closes_udp", [False, True])
+def test_a_container_of_an_earlier_release_keeps_its_udp_ports_until_its_next_start(container, closes_udp):
+    with closing(Container(replace(container.record, closes_udp=closes_udp))) as adopted:
+        adopted.update(details(HostConfig={"PortBindings": {"7/udp": []}}))
+        (warning,) = adopted._udp_warnings()
+    assert ("udp reject" in adopted.rules, "next start" in warning) == (closes_udp, not closes_udp)

@@ -1,0 +1,105 @@
+"""The neighbours and labels that follow from an engine's files and a fake of its API."""
+
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from agent.integrations.workloads.engine import Engine, Podman, RuntimeState
+from mesh.errors import NotFound
+from mesh.proxyconfig.plain_names import NameAddresses, name_address
+
+CACHE = {"mesh.service": "cache", "mesh.port": "80"}
+WEB = RuntimeState(id="web", pid=1, bundle="")
+
+
+def create(folder, name, *, runtime="mesh", image="", endpoint=None, **config):
+    stored = {"Name": f"/{name}", "Image": image, "Config": config, "NetworkSettings": {"Networks": {"shop": endpoint}}}
+    (folder / name).mkdir()
+    (folder / name / "config.v2.json").write_text(json.dumps(stored))
+    (folder / name / "hostconfig.json").write_text(json.dumps({"Runtime": runtime}))
+
+
+@asynccontextmanager
+async def serving(folder, responses=None, kind=Engine):
+    """Yield an engine whose API has these responses by path. Without any, it never responds."""
+
+    async def respond(stream):
+        body = responses.get((await stream.receive_some()).split()[1].decode().partition("?")[0])
+        await stream.send_all(f"HTTP/1.0 {404 if body is None else 200} \r\n\r\n{json.dumps(body)}".encode())
+
+    with trio.socket.socket(trio.socket.AF_UNIX) as sock:
+        await sock.bind(path := str(folder / "sock"))
+        sock.listen()
+        async with trio.open_nursery() as nursery:
+            if responses is not None:
+                await nursery.start(trio.serve_listeners, respond, [trio.SocketListener(sock)])
+            yield kind("Engine", path, path)
+            nursery.cancel_scope.cancel()
+
+
+async def cache_is_in_mesh(engine, hosts_file):
+    found = await engine.neighbours(hosts_file, {}.get)
+    return "cache" in found.host_names("web", "web", {"cache": name_address("cache")}, NameAddresses({}))
+
+
+@pytest.mark.parametrize(
+    ("neighbour", "links", "is_in_mesh"),
+    [
+        ({}, [], True),
+        ({"Hostname": "cache"}, [], False),
+        ({"endpoint": {"DNSNames": ["cache"]}}, [], False),
+        ({}, ["redis:cache"], False),
+        ({}, ["/redis:/web/cache"], False),
+        ({"Labels": CACHE}, ["redis:cache", "redis"], True),
+        ({"Labels": CACHE, "Hostname": "cache"}, [], True),
+        ({"Labels": CACHE, "Hostname": "cache", "runtime": "runc"}, [], False),
+    ],
+)
+async def test_a_neighbour_outside_the_mesh_keeps_all_its_names(tmp_path, neighbour, links, is_in_mesh):
+    create(tmp_path, "web", endpoint={"Links": links})
+    create(tmp_path, "redis", **neighbour)
+    async with serving(tmp_path) as engine:
+        assert await cache_is_in_mesh(engine, tmp_path / "web/hosts") == is_in_mesh
+
+
+async def test_only_an_enrolled_container_keeps_its_labels_without_its_image(tmp_path):
+    create(tmp_path, "web", image="gone", Labels=CACHE)
+    async with serving(tmp_path, {}) as engine:
+        details = await engine.describe(WEB, tmp_path / "web/hosts")
+        with pytest.raises(NotFound, match="--force-recreate"):
+            await engine.labels(details, tmp_path / "web")
+        for _ in range(2):
+            assert "--force-recreate" in (await engine.label_warnings(details, tmp_path / "web"))[0]
+            assert (await engine.labels(details, tmp_path / "web")).service == "cache"
+
+
+async def test_a_silent_engine_delays_only_one_start_and_stored_labels_still_count(autojump_clock, tmp_path):
+    for name in ("web", "one", "two", "cache"):
+        create(tmp_path, name, image=name, Labels=CACHE | {"mesh.service": name})
+    (tmp_path / "cache/mesh-image-labels.json").write_text("{}")
+    async with serving(tmp_path) as engine:
+        for _ in range(3):
+            await engine.describe(WEB, tmp_path / "web/hosts")
+            assert await cache_is_in_mesh(engine, tmp_path / "web/hosts")
+    assert trio.current_time() == 2
+
+
+async def test_a_container_that_podman_has_not_listed_keeps_its_name_until_it_is_removed(tmp_path):
+    (tmp_path / "containers.json").write_text(json.dumps([{"id": one, "names": [one]} for one in ("web", "cache")]))
+    hosts_file = tmp_path / "web/userdata/hosts"
+    async with serving(tmp_path, {"/events": {"Actor": {"ID": "web"}}, "/containers/json": []}, Podman) as engine:
+        for _ in range(2):
+            await engine.describe(RuntimeState(id="web", pid=1, bundle=str(hosts_file.parent)), hosts_file)
+            assert not await cache_is_in_mesh(engine, hosts_file)
+            await engine.containers()
+            assert await cache_is_in_mesh(engine, hosts_file)
+
+
+@pytest.mark.parametrize(("state", "is_in_mesh"), [("created", True), ("running", False)])
+async def test_a_labelled_container_that_podman_runs_outside_the_mesh_keeps_its_name(tmp_path, state, is_in_mesh):
+    row = {"Id": "a", "State": state, "Names": ["/cache"], "Labels": CACHE, "NetworkSettings": {"Networks": {"n": {}}}}
+    async with serving(tmp_path, {"/containers/json": [row]}, Podman) as engine:
+        await engine.containers()
+        assert await cache_is_in_mesh(engine, tmp_path / "web/userdata/hosts") == is_in_mesh
