@@ -1,7 +1,7 @@
 """`mesh service grant|revoke|list`, and the claims of the other commands. The servers decide who owns a name."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, cast
 
@@ -104,17 +104,21 @@ def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
     for node, of_node in names.items():
         api.put(f"{_PATH}/revoke", body={"Node": node, "Names": of_node})
         click.echo(f"Revoked {', '.join(map(str, of_node))} from {node}.")
-    _warn_of_older_agents(api)
+    for text in revocation_warnings(names, cast(list[dict[str, Any]], api.aside("/v1/agent/members") or [])):
+        click.echo(printable(f"Warning: {text}"), err=True)
 
 
-def _warn_of_older_agents(api: Api) -> None:
-    from agent.cluster.gossip.servers import is_below  # late: other commands import this module, and must start fast
+def revocation_warnings(nodes: Iterable[str], members: Sequence[dict[str, Any]]) -> Iterator[str]:
+    """Yield the reasons why sidecars may still accept the revoked certificates of these nodes."""
+    from agent.cluster.gossip.servers import SERVER_ROLE, is_below  # late: other commands import this module
     from agent.interfaces.analysis.checks.finding import list_names
 
-    members = cast(list[dict[str, Any]], api.aside("/v1/agent/members") or [])
+    servers = {fold(one["Name"]) for one in members if (one["Tags"] or {}).get("role") == SERVER_ROLE}
+    for node in nodes:
+        if fold(node) in servers:
+            yield f"{node} is a server, so other sidecars accept the certificates that it holds until they expire"
     if older := [one["Name"] for one in members if one["Status"] == 1 and is_below(LEVEL_0_6, one["Tags"])]:
-        text = f"sidecars on {list_names(older)} accept the revoked certificates until you upgrade those agents"
-        click.echo(printable(f"Warning: {text}"), err=True)
+        yield f"sidecars on {list_names(older)} accept the revoked certificates until you upgrade those agents"
 
 
 @click.command("list", cls=FreeCommand)
