@@ -253,6 +253,11 @@ def _host_name(target: TargetConfig) -> str | None:
 
 
 def _transport(builder: Builder, name: str, target: TargetConfig, *, is_http: bool) -> Json:
+    if target.sends_proxy_header:
+        raw = extension("envoy.transport_sockets.raw_buffer", "transport_sockets.raw_buffer.v3.RawBuffer")
+        message = "transport_sockets.proxy_protocol.v3.ProxyProtocolUpstreamTransport"
+        fields = {"config": {"version": "V1"}, "transport_socket": raw}
+        return {"transport_socket": extension("envoy.transport_sockets.upstream_proxy_protocol", message, fields)}
     if target.plain:
         if target.tls is None or not is_usable(target.tls):
             return {}

@@ -31,6 +31,9 @@ BODY_BYTES_MAX: Final = 32 * 1024  # a JWT with many groups
 RATE: Final = RateLimit(tokens_max=200, tokens_per_fill=50, fill_interval_s=1.0)  # of each user or anonymous address
 SITE_RATE: Final = RateLimit(tokens_max=400, tokens_per_fill=100, fill_interval_s=1.0)  # of an IPv6 /48
 ANONYMOUS_RATE: Final = RateLimit(tokens_max=2000, tokens_per_fill=500, fill_interval_s=1.0)  # protects the leader
+# Requests above the quiet rate of their address or site get only half of the anonymous rate, so others can log in.
+QUIET_RATE: Final = RateLimit(tokens_max=10, tokens_per_fill=1, fill_interval_s=1.0)
+BUSY_RATE: Final = RateLimit(tokens_max=1000, tokens_per_fill=250, fill_interval_s=1.0)
 CLIENTS_MAX: Final = 4096  # with a rate limit of their own
 
 
@@ -38,6 +41,7 @@ def request_limiter(judge: AuthorizerLookup, rng: random.Random) -> Callable[[st
     """Return a function that counts a request for its token's user, or else for its address, or raises an error."""
     buckets: OrderedDict[str | int, TokenBucket] = OrderedDict()
     anonymous = TokenBucket(ANONYMOUS_RATE, rng, now=trio.current_time())
+    busy = TokenBucket(BUSY_RATE, rng, now=trio.current_time())
 
     def take(client: str | int, rate: RateLimit, now: float) -> bool:
         bucket = buckets[client] = buckets.get(client) or TokenBucket(rate, rng, now=now)
@@ -56,7 +60,10 @@ def request_limiter(judge: AuthorizerLookup, rng: random.Random) -> Callable[[st
             raise LimitExceeded(
                 f"the gateway receives too many API requests from {user or 'your address'}; retry later"
             )
-        if not user and not anonymous.take(now):
+        if user:
+            return
+        has_share = take(f"quiet {site or address}", QUIET_RATE, now) or busy.take(now)
+        if not (has_share and anonymous.take(now)):
             raise LimitExceeded("the gateway receives too many API requests; retry later")
 
     return limit

@@ -1,7 +1,7 @@
 """The limits of the users' port, on a real HTTP server that gets the addresses as from a gateway's worker."""
 
 import random
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -11,7 +11,7 @@ from agent.common.http.request import ApiResponse, Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.interfaces.analysis.checks import users
-from agent.interfaces.api.user_routes import RATE, SITE_RATE, request_limiter, user_routes
+from agent.interfaces.api.user_routes import ANONYMOUS_RATE, RATE, SITE_RATE, request_limiter, user_routes
 from agent.system.runtime import Runtime
 from mesh.errors import LimitExceeded
 from mesh.model.users import LOGINS_MAX
@@ -83,3 +83,17 @@ async def test_the_networks_of_one_ipv6_site_share_a_limit(mock_clock):
     with pytest.raises(LimitExceeded):
         limit("", "2001:db8:0:ffff::1")
     limit("", "2001:db8:1::1")
+
+
+async def test_busy_addresses_leave_a_share_of_the_anonymous_rate_to_others(mock_clock):
+    limit = request_limiter(None, random.Random(1))
+    for second in range(10):
+        admitted = 0
+        for number in range(40 * RATE.tokens_per_fill):
+            with suppress(LimitExceeded):
+                limit("", f"192.0.2.{number % 40}")
+                admitted += 1
+        for _ in range(5):
+            limit("", f"198.51.100.{second}")
+        mock_clock.jump(1)
+    assert admitted <= ANONYMOUS_RATE.tokens_per_fill
