@@ -372,6 +372,8 @@ def test_removed_rules_and_names_are_restored(hosts):
     inside = "nsenter --net --target $(docker inspect -f '{{.State.Pid}}' root_web_1)"
     app.require(f"{inside} nft delete table inet mesh-container; docker exec root_web_1 sh -c ': >/etc/hosts'")
     app.eventually(f"docker exec root_web_1 {CALL_DB}")
+    app.require("truncate --size=0 /srv/local")  # the port was open while the rules were missing
+    assert app.run(f"curl -sS -m 20 {address_of(app, 'root_web_1')}:8000")[0] == 7
 
 
 def test_podman_enrolls_checks_and_drains_a_container(hosts):
