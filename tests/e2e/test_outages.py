@@ -45,7 +45,7 @@ def test_stopping_every_agent_fails_no_call(world):
         load.wait(200)
         for agent in (web, server, callee):
             agent.start()
-        wait_until(lambda: callee.writes() and json.loads(web.get("/v1/health/connect/api?passing")))
+        wait_until(lambda: callee.writes() and json.loads(web.get("/v1/health/connect/api?passing") or "[]"))
         load.wait(200)
     assert load.failures == []
     assert echoes(stream)
