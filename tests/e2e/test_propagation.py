@@ -12,6 +12,7 @@ from tests.support.agents.meshed_cluster import APP_PORT, TO_API, TO_ECHO, meshe
 from tests.support.agents.processes import wait_until
 from tests.support.agents.proxies import BOTH, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
+from tests.support.envoy.envoys import DEFAULT_DRAIN_S
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.socket_peers import Application, get
 
@@ -24,6 +25,8 @@ STRICT = {"MESH_WAIT": f"{DEADLINE_S}s", "MESH_STRICT_WAIT": "true"}
 def world(tmp_path_factory, proxies):
     """`web` on c1 calls `api` on c1 and c2, and `echo` on c2. A follower, which has no stream, runs the gateway."""
     settings = {"gossip_lan": {"suspicion_mult": 64}, **proxies.agent_settings()}  # a frozen host stays alive
+    if proxies.name != WORKERS:
+        proxies.envoys.drain_s = DEFAULT_DRAIN_S  # each deny starts a drain, whose end resets pooled connections
     with meshed(tmp_path_factory.mktemp("propagation"), servers=2, proxies=proxies, settings=settings) as made:
         leader = made.cluster.leader()
         edge = made.edge = next(one for one in made.cluster.servers if one is not leader)

@@ -16,6 +16,8 @@ from tests.support.host.loopback import free_ports
 GRPC_PORT = 8502
 SETTINGS = {"ports": {"grpc": GRPC_PORT}}  # for agents without -dev
 
+DEFAULT_DRAIN_S = 600  # Envoy's own, which outlasts the tests of a module
+
 
 class Envoy:
     """The Envoy of one service instance or gateway."""
@@ -138,7 +140,7 @@ class EnvoyProxies(Proxies):
         """Check for NACKs. Let drains end first, so that they close no connection of the next test."""
         running = self.envoys.running.values()
         assert running
-        wait_until(lambda: not any(envoy.is_draining() for envoy in running))
+        wait_until(lambda: self.envoys.drain_s == DEFAULT_DRAIN_S or not any(envoy.is_draining() for envoy in running))
         self.envoys.assert_no_nacks()
 
     def pid(self, agent: AgentProcess, instance: str) -> int:
