@@ -95,9 +95,6 @@ class AttemptTarget(Protocol):
     def failed(self, attempt: Attempt, kind: FailureKind, sent_at: float) -> None:
         """Record that the attempt's endpoint failed to respond."""
 
-    def caller_left(self, attempt: Attempt) -> None:
-        """Record that the caller has stopped waiting, although the attempt continues."""
-
     def is_peer(self, spiffe_id: str) -> bool:
         """Return whether `spiffe_id` is an identity of the target's endpoints."""
 

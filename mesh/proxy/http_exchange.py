@@ -86,7 +86,10 @@ _NOWHERE: Final = frozenset(
 
 
 class Target(AttemptTarget, Protocol):
-    """The destination of a request. It provides channels and admits retries."""
+    """The destination of a request. It provides channels and admits retries.
+
+    The optional method `caller_left(attempt)` records that the caller has stopped waiting for an attempt in flight.
+    """
 
     @property
     def name(self) -> str: ...
@@ -547,8 +550,9 @@ class Exchange(UpstreamRequest):
             if self.dispatcher.reactor.now - self.request_ended_at > HALF_CLOSE_S:
                 self.flag("DC")
                 self._gave_up = not self.response_started
-                if self.plan.target.watched:
-                    self.plan.target.caller_left(self)
+                caller_left = getattr(self.plan.target, "caller_left", None)
+                if caller_left is not None and self.plan.target.watched:
+                    caller_left(self)
             if self.channel is not None and self.is_body_sent:
                 self.channel.shutdown_write()
 
