@@ -107,6 +107,9 @@ class HostPropagation:
 
     def _fault_of(self, proxy: Service) -> str:
         host, proxy_id = self._host, proxy.service_id
+        served = host.sidecars.accepted.get(proxy_id) or host.gateways.accepted(proxy)
+        if served is not None and served.is_revoked:
+            return ""  # it is stopped on purpose
         if self._synchronizer.is_denied(proxy_id):
             return "the servers deny its registration"
         if host.credentials.is_outdated(proxy_id):

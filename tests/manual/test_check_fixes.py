@@ -118,6 +118,17 @@ def test_the_commands_that_show_details_run_where_they_are_printed(cluster):
         assert (status, "Error" in output) == (124 * is_endless, False), f"{command}\n{output}"
 
 
+@runs("service grant")
+def test_a_revoked_service_is_granted_and_added_again(cluster):
+    server, host = cluster["server"], cluster["host"]
+    host.require("mesh service add till -port 8001")
+    server.require("mesh service revoke -strict-wait till=host")
+    server.require(f"{fixes(host, 'till.*mesh service grant')[0]} till=host")
+    host.require("mesh service add -strict-wait till -port 8001")
+    wait_until_gone(host, "till.*mesh service grant")
+    host.require("mesh service remove till")
+
+
 @runs("reload", "maint", "connect envoy")
 def test_root_repairs_its_own_host(cluster):
     host = cluster["host"]
