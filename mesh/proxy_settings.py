@@ -314,6 +314,11 @@ class ProxySettings:
         "The fields of that header besides `By` and `Hash`",
         since=LEVEL_0_1, restricts=False, proxies="sidecars",
     )
+    in_process_calls = Setting(
+        _FLAG, True, "Calls to and from sidecars of the same host "
+        "[stay in the worker](connection-reuse.md#calls-within-a-host)",
+        since=LEVEL_0_6, restricts=False, proxies="sidecars",
+    )
     route_labels = Setting(
         _FLAG, False, "Prometheus gets [series for each learned route](metrics.md#learned-routes)",
         since=LEVEL_0_6, restricts=False, proxies="sidecars",

@@ -36,6 +36,7 @@ from agent.dataplane.telemetry.traffic_metrics import count_calls, count_egress,
 from agent.dataplane.tls.identities import Identities
 from agent.dataplane.tls.tickets import TicketSecret
 from agent.dataplane.upstream.dialed import Dialed
+from agent.dataplane.upstream.local_calls import LocalCalls
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.usage import ServiceKey, UsageLog
 from mesh.authz.observed import ObservedListener
@@ -110,8 +111,17 @@ class Tables:
         self._listeners = Listeners(reactor)
         self._namespaces = Namespaces(reactor, self._namespace_removed)
         self._identities = Identities()
+        self._local = LocalCalls(reactor, self._listeners)
         self._builder = AcceptorBuilder(
-            reactor, rng, self.names, self.usage, self._virtual_acceptor, self.tickets, host_counts, ask_agent
+            reactor,
+            rng,
+            self.names,
+            self.usage,
+            self._virtual_acceptor,
+            self.tickets,
+            host_counts,
+            ask_agent,
+            self._local,
         )
         self._acceptors: dict[AcceptorKey, Acceptor] = {}
         self._called = CalledPorts(self._acceptors)
@@ -155,6 +165,7 @@ class Tables:
             used = frozenset(sidecar.network_namespace for sidecar in config.sidecars) - {""}
             self._namespaces.configure(config.netns_broker, used)
         self._listeners.commit(opened, change.closed)
+        self._local.update(change.before, change.after)
         if not all(map(is_ip, _dialed_addresses(change.after) ^ _dialed_addresses(change.before))):
             self.names.want(_dialed_addresses(config.sidecars))
         if former_tracer is None:

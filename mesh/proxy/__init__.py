@@ -7,7 +7,7 @@ Request headers        verbatim, forwarded, edge_hosts, client_cert, client_cert
 Routing                route_matching, route_index, conditions, match_budget, rewrite
 HTTP exchanges         exchange_states, http_exchange, interfaces, replies, grpc_call, grpc_status
 Retries and hedging    attempts, retry, retry_budget, app_unreachable
-TCP and tunnels        relay, relay_drain, relay_guard
+TCP and tunnels        relay, relay_framing, relay_drain, relay_guard
 Load balancing         balancing, hashing, failover
 Ejection               ejection, gate, comparison, ejection_board, outlier, failure_accrual
 Connection pools       endpoint_pool, pool, keep_alive, accept_guard, handshake_pacer, connection_auth, liveness

@@ -15,6 +15,7 @@ from mesh.proxy.replies import Reply
 SOCKET_BYTES: Final = 24 * 1024  # with its TLS state
 REQUEST_BYTES: Final = 8 * 1024
 RETAINED_BYTES_MAX: Final = 32 * 1024 * 1024
+IDLE_RELAYS_LOAD: Final = 0.5  # above this, an mTLS connection closes with its TCP relay
 YIELD_LOAD: Final = 0.75  # above this, a worker lets the others accept new connections first
 STREAMS_LOAD: Final = 0.85
 KEEP_ALIVE_LOAD: Final = 0.9  # above this, connections close after their requests, or idle ones would fill the reserve

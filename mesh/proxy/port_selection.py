@@ -8,7 +8,8 @@ A handshake selects only one protocol, so `h2~<port>` stands for the port togeth
 announces HTTP/1 to a sidecar that detects protocols, which then does not connect to its application for an idle caller.
 `mesh-mux` and `mesh-mux~<port>` announce HTTP/1 too, and allow the caller to multiplex it. `mesh-bound` and
 `mesh-bound~<port>` announce HTTP/1 on a connection that belongs to one client (`mesh.proxy.connection_auth`).
-`mesh-tcp` and `mesh-tcp~<port>` ask whether the application has accepted a relay (`mesh.proxy.app_unreachable`).
+`mesh-relay` and `mesh-relay~<port>` announce TCP relays, which reuse the connection (`mesh.proxy.relay_framing`) and
+begin with a status (`mesh.proxy.app_unreachable`).
 """
 
 from collections.abc import Iterable
@@ -21,7 +22,7 @@ _PORT_WITH_HTTP2: Final = "h2~"
 _PORT_WITH_HTTP1: Final = "h1~"
 _MULTIPLEXING: Final = "mesh-mux"
 _BINDING: Final = "mesh-bound"
-_RELAY: Final = "mesh-tcp"
+_RELAY: Final = "mesh-relay"
 _HTTP: Final = ("h2", "http/1.1")
 
 
@@ -51,7 +52,7 @@ def binding_protocol(port_name: str) -> str:
 
 
 def relay_protocol(port_name: str) -> str:
-    """Return the protocol with which sidecars agree that the callee's first byte is the status of a TCP relay."""
+    """Return the protocol with which sidecars agree that a connection carries TCP relays in frames."""
     return f"{_RELAY}~{port_label(port_name)}" if port_name else _RELAY
 
 

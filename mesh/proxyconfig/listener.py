@@ -202,6 +202,7 @@ class ListenerConfig(msgspec.Struct, frozen=True):
     server_names: tuple[str, ...] = ()
     identity: ChainIdentity | None = None
     detected: DetectedConfigs | None = None  # a data plane that detects protocols serves these instead
+    in_process_calls: bool = False  # its targets reach the sidecars of their own worker without a socket
 
     @property
     def port_name(self) -> str:
@@ -359,6 +360,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
         stats=_stats(sidecar, listener, "inbound"),
         connections_max=listener.connections_max,
         connection_defaults=sidecar.connection_defaults,
+        in_process_calls=sidecar.in_process_calls,
         bind_address=listener.bind_address,
         bind_port=listener.bind_port,
     )
@@ -402,6 +404,7 @@ def _outbound(sidecar: SidecarConfig, listener: OutboundListener) -> ListenerCon
         stats=_stats(sidecar, listener, "outbound", upstream=listener.target.name),
         connections_max=listener.connections_max,
         connection_defaults=sidecar.connection_defaults,
+        in_process_calls=sidecar.in_process_calls,
         transparent=TransparentConfig(
             listener.mesh_only,
             listener.outside,

@@ -23,6 +23,7 @@ from agent.dataplane.io.resolver import Names
 from agent.dataplane.telemetry.metrics import TargetMetrics
 from agent.dataplane.telemetry.tracing import Tracer
 from agent.dataplane.tls.tickets import TicketSecret
+from agent.dataplane.upstream.local_calls import LocalCalls
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.usage import UsageLog
 from mesh.filters.base import AskAgent
@@ -56,7 +57,9 @@ class AcceptorBuilder:
         tickets: TicketSecret | None = None,
         host_counts: HostCounts | None = None,
         ask_agent: AskAgent | None = None,
+        local_calls: LocalCalls | None = None,
     ) -> None:
+        self._local_calls = local_calls
         self._reactor = reactor
         self._rng = rng
         self._names = names
@@ -88,6 +91,7 @@ class AcceptorBuilder:
             row = None if is_application else rows(f"target {target.name}")  # the application has no circuit breaker
             pooled = PooledTarget(reactor, self._rng, metrics, self._names, row)
             pooled.home, pooled.keeps_version, pooled.is_local = namespace, detects, is_application
+            pooled.local_calls = self._local_calls
             return pooled
 
         default = new_target(config.router.target)

@@ -10,7 +10,6 @@ HTTP conditions never allows. A connection on which neither side has spoken coun
 """
 
 import socket
-import ssl
 from typing import Final
 
 from agent.dataplane.downstream.accepted import Accepted, Client
@@ -124,17 +123,15 @@ class DetectingAcceptor(TcpAcceptor):
     def _may_begin(self) -> bool:
         return True  # `admit_relay` counts connections against the rate limit, and `http` counts requests
 
-    def _relay(
-        self, sock: socket.socket, client: Client, context: ssl.SSLContext | None, server_name: str, random: bytes = b""
-    ) -> None:
+    def _new_connection(self, sock: socket.socket, client: Client, server_name: str) -> TcpAccepted | None:
         undecided = Undecided(self, sock, client)
         undecided.server_name = server_name
         self.undecided.add(undecided)
-        if context is None:
-            undecided.attach()
-            undecided.start()
-        else:
-            undecided.attach_tls(context, server_side=True)
+        return undecided
+
+    def _start_plain(self, accepted: TcpAccepted) -> None:
+        accepted.attach()
+        accepted.start()
 
     def identify(self, accepted: TcpAccepted) -> bool:
         """Identify the caller after the TLS handshake. Its authorization depends on the protocol."""

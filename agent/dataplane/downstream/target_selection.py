@@ -38,7 +38,7 @@ from mesh.traffic.tcp_route import TcpRule, needs_server_name, rule_for
 
 NewTarget = Callable[[TargetConfig], PooledTarget]
 Rows = Callable[[str], Row | None]  # by name, the counts that are shared with the host's other workers
-_TargetSettings = tuple[SidecarIdentity, str, PoolPolicy, int]  # the same for all targets of a listener
+_TargetSettings = tuple[SidecarIdentity, str, PoolPolicy, int, bool]  # the same for all targets of a listener
 
 # Even an idle target has timers, counts to share every second, and dozens of metric series.
 STARTED_TARGETS_MAX: Final = 100
@@ -73,7 +73,13 @@ class ListenerRouter:
             else:
                 self.bucket = self.owner.bucket
             return
-        settings = identity, router.locality, config.connection_defaults, config.http.response_head_bytes_max
+        settings = (
+            identity,
+            router.locality,
+            config.connection_defaults,
+            config.http.response_head_bytes_max,
+            config.in_process_calls,
+        )
         has_same_settings, self._settings = settings == self._settings, settings
         self._wanted = {wanted.name: wanted for wanted in (*router.targets, *router.filter_targets)}
         if router.target.name != self.target.name:  # counters and ejections belong to the name, such as a version's
@@ -121,8 +127,9 @@ class ListenerRouter:
 
     def _configure(self, target: PooledTarget, config: TargetConfig) -> None:
         assert self._settings is not None
-        identity, locality, connection_defaults, response_head_bytes_max = self._settings
+        identity, locality, connection_defaults, response_head_bytes_max, in_process_calls = self._settings
         _update_target(target, config, identity, locality)
+        target.calls_in_process = in_process_calls and isinstance(target.transport, MutualTls)
         target.trust_domain = identity.trust_domain
         target.keepalive = keepalive_of(connection_defaults)
         target.response_head_bytes_max = response_head_bytes_max

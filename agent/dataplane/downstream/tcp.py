@@ -8,14 +8,15 @@ from collections.abc import Callable
 from typing import Protocol
 
 from agent.dataplane.downstream.accepted import Accepted, Client
-from agent.dataplane.io.connection import NEVER
+from agent.dataplane.io.connection import NEVER, Connection
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.records import RECORDS_BYTES_MAX
 from agent.dataplane.tls.sniffer import TLS_RECORD
-from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed, dial_socket
+from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed, socket_for
 from agent.dataplane.upstream.dynamic_endpoints import Rejected, Unresolved
 from agent.dataplane.upstream.endpoint import FAILURE_EWMA_S, Endpoint
+from agent.dataplane.upstream.idle_relay import keep_idle, take_idle
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import MutualTls
 from mesh.proxy.access_log.connection import LoggedConnection
@@ -29,6 +30,7 @@ from mesh.proxy.port_selection import selects_relay
 from mesh.proxy.proxy_protocol import proxy_line
 from mesh.proxy.relay import Relay
 from mesh.proxy.relay_drain import Http1Drain, Http2Drain, RelayDrain, is_http2_server
+from mesh.proxy.relay_framing import RelayFraming
 from mesh.proxy.replies import OUTDATED_DETAILS, Reply
 from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, REPLAY_BYTES_MAX, FailureKind
 from mesh.proxy.unusual_requests import is_unusual
@@ -46,6 +48,16 @@ def detect_protocol(first: bytes) -> str:
         return "tls"
     protocol = client_protocol(first)
     return "opaque" if protocol == "incomplete" or (protocol == "http" and is_unusual(first)) else protocol
+
+
+def _negotiate(connection: Connection, *, is_caller: bool) -> bool:
+    """Apply the handshake's ALPN protocol, and return whether the relay begins with a status."""
+    if connection.framing is not None:
+        return True
+    is_selected = connection.tls is not None and selects_relay(connection.tls.selected_alpn_protocol())
+    if is_selected and connection.memory is None:
+        connection.framing = RelayFraming(connection.reactor.now, is_caller=is_caller)
+    return is_selected
 
 
 class Acceptor(Protocol):
@@ -122,7 +134,7 @@ class TcpAccepted(Accepted):
 
     def opened(self) -> None:
         """Identify and authorize the caller after the TLS handshake, and start or close."""
-        self._owes_status = self.tls is not None and selects_relay(self.tls.selected_alpn_protocol())
+        self._owes_status = _negotiate(self, is_caller=False)
         if self.acceptor.identify(self):
             self.start()
         else:
@@ -152,7 +164,8 @@ class TcpAccepted(Accepted):
             return
         self._tried += (endpoint,)
         try:
-            sock = dial_socket(endpoint.ip_address(), target.pool_policy, target.namespace)
+            idle = take_idle(endpoint)
+            sock = socket_for(endpoint) if idle is None else idle.sock
         except OSError as error:
             reason = error.strerror or str(error)
             endpoint.connect_failed(reason)
@@ -169,7 +182,7 @@ class TcpAccepted(Accepted):
             self._upstream.source_ip = target.callers.source_of(self)
         if target.ejector.suspends and self.named_endpoint is None and self._moves < MOVES_MAX:
             endpoint.unconnected[self._upstream] = self._move
-        self._upstream.begin()
+        self._upstream.begin(idle)
 
     def _move(self) -> None:
         """Connect to another endpoint. The first attempt continues, because it shows whether its endpoint works."""
@@ -520,7 +533,7 @@ class TcpDialed(Dialed):
         if endpoint.ewma is not None:
             endpoint.ewma.observe(now - self._dialed_at, now)
         endpoint.health.waited_for_connection(self, now)
-        self.awaits_status = self.tls is not None and selects_relay(self.tls.selected_alpn_protocol())
+        self.awaits_status, self.keeper = _negotiate(self, is_caller=True), keep_idle
         if not self.awaits_status:
             endpoint.health.relay_began(now, probe=self._probe)
         if self.is_abandoned:

@@ -3,14 +3,16 @@
 import socket
 import ssl
 
-from agent.dataplane.downstream.accepted import Client
+from agent.dataplane.downstream.accepted import Accepted, Client
 from agent.dataplane.downstream.acceptor import BaseAcceptor
 from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.denied_http import DeniedHttp
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
+from agent.dataplane.downstream.idle_callers import IdleCallers
 from agent.dataplane.downstream.stats import ListenerStats
 from agent.dataplane.downstream.target_selection import TcpRouter
 from agent.dataplane.downstream.tcp import TcpAccepted
+from agent.dataplane.io.listener import count_open, is_full
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.unanswered import UnansweredConnections
 from agent.dataplane.tls.identity import SidecarIdentity
@@ -41,6 +43,7 @@ class TcpAcceptor(BaseAcceptor):
         self.connection_defaults = PoolPolicy()
         self.loops = LoopGuard()
         self.unanswered = UnansweredConnections()
+        self._idle = IdleCallers(tls, self._reopen)
         self._sniffers: set[Sniffer] = set()  # connections that TLS routes wait for
         self._denied_http: DeniedHttp | None = None  # created for the first such connection
 
@@ -52,6 +55,7 @@ class TcpAcceptor(BaseAcceptor):
         self.target = self.router.target
         self.connection_defaults = config.connection_defaults
         super().update(config, identity)
+        self._idle.close_outdated()
         for accepted in tuple(self.accepted):
             if accepted.carries_http and not self.is_routed(accepted):
                 accepted.request_reconnect()
@@ -101,6 +105,7 @@ class TcpAcceptor(BaseAcceptor):
     def drain(self, *, idle_s: float = 0.0) -> None:
         """Let open relays continue until they end, idle or not."""
         self.tls.close()
+        self._idle.close()
         for sniffer in tuple(self._sniffers):
             sniffer.close()
         if self._denied_http is not None:
@@ -112,6 +117,7 @@ class TcpAcceptor(BaseAcceptor):
         return len(self.accepted) + (0 if self._denied_http is None else self._denied_http.open_count)
 
     def abort_all(self) -> None:
+        self._idle.close()
         if self._denied_http is not None:
             self._denied_http.abort_all()
         for accepted in tuple(self.accepted):
@@ -164,13 +170,36 @@ class TcpAcceptor(BaseAcceptor):
     def _relay(
         self, sock: socket.socket, client: Client, context: ssl.SSLContext | None, server_name: str, random: bytes = b""
     ) -> None:
+        accepted = self._new_connection(sock, client, server_name)
+        if accepted is None:
+            self._close(sock, client)
+            return
+        if random:
+            accepted.hello_random = random
+            self.loops.opened(random)
+        if context is None:
+            self._start_plain(accepted)
+        else:
+            accepted.keeper = self._idle.keep
+            accepted.attach_tls(context, server_side=True)
+
+    def _reopen(self, idle: Accepted) -> None:
+        """Treat a caller's next relay as a new connection. At a limit, the caller gets its rejection on a new one."""
+        has_room = not is_full(self) and self._may_begin()
+        accepted = self._new_connection(idle.sock, idle.client, idle.server_name) if has_room else None
+        if accepted is None:
+            idle.close()
+        else:
+            count_open(self)
+            accepted.reopen(idle)
+
+    def _new_connection(self, sock: socket.socket, client: Client, server_name: str) -> TcpAccepted | None:
         target = self.router.choose(server_name)
         if target is None:
             text = "a connection to %s with the server name %r was closed: no TCP or TLS route gives it a destination"
             self.reactor.repeats.warning("no route", text, self.name, server_name)
             self.metrics.flagged("NR")
-            self._close(sock, client)
-            return
+            return None
         accepted = TcpAccepted(self.reactor, sock, self, target, client)
         accepted.on_response = self.unanswered.responded
         accepted.server_name = server_name
@@ -178,12 +207,9 @@ class TcpAcceptor(BaseAcceptor):
         self.accepted.add(accepted)
         if not target.fails_over:  # otherwise its cluster is not known yet
             accepted.count_relay()
-        if random:
-            accepted.hello_random = random
-            self.loops.opened(random)
-        if context is not None:
-            accepted.attach_tls(context, server_side=True)
-            return
+        return accepted
+
+    def _start_plain(self, accepted: TcpAccepted) -> None:
         accepted.attach(paused=True)
         if self._admit(accepted):
             accepted.start()

@@ -1,4 +1,8 @@
-"""A non-blocking plaintext or TLS socket on the reactor, with write buffering, watermarks and half-close."""
+"""A non-blocking plaintext or TLS socket on the reactor, with write buffering, watermarks and half-close.
+
+Between two sidecars there are two more transports, which subclasses do not notice. With `memory`, the peer is in this
+worker, and `tls` only identifies it. With `framing`, the TLS connection outlives this object, and is reused.
+"""
 
 import contextlib
 import errno
@@ -10,16 +14,18 @@ from collections.abc import Callable
 from typing import Final
 
 from agent.dataplane.io.flow import Flow
+from agent.dataplane.io.memory_socket import MemorySocket
 from agent.dataplane.io.peer_monitor import PEER_TIMED_OUT, PeerMonitor
 from agent.dataplane.io.pipe import PASSED_BYTES_MAX, Pipe
 from agent.dataplane.io.reactor import EVENTS_AT_ONCE, HANG_UP, LONG_EVENTS, READABLE, WRITABLE, Handler, Reactor, Timer
 from agent.dataplane.io.socket_calls import is_readable, receive, receive_into, send_some
-from agent.dataplane.io.sockets import is_loopback
+from agent.dataplane.io.sockets import is_loopback, unacknowledged_bytes
 from agent.dataplane.tls import records as tls_records
 from agent.dataplane.tls.contexts import peer_chain_der
 from agent.dataplane.tls.records import encrypted_size
 from mesh.ca.holders import is_revoked
 from mesh.proxy.liveness import Keepalive
+from mesh.proxy.relay_framing import FramingError, RelayFraming
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]  # IPv4 and IPv6, as in the socket module
 
@@ -43,6 +49,7 @@ DISCARDED_BYTES_MIN: Final = 128 * 1024  # per read, because unwanted data is no
 UPLOAD_TIMEOUT_S: Final = 30.0
 UPLOAD_IDLE_S: Final = 5.0  # for each DISCARDED_BYTES_MIN
 UPLOAD_BYTES_MAX: Final = 128 * 1024 * 1024
+RESET_BEHIND_BYTES_MAX: Final = 16 * 1024  # with more in flight, a reset must discard them, which a frame cannot
 
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
@@ -57,8 +64,8 @@ class Connection(Handler):
         "_armed_at", "_close_when_flushed", "_connecting", "_discarded_bytes", "_discarding", "_flow", "_full_bytes",
         "_handshaking", "_held", "_interest", "_just_opened", "_linger", "_local_address", "_out", "_out_bytes",
         "_paid_at", "_paused", "_read_bytes", "_shut", "_suspended", "_timer", "_upload_deadline", "_was_reset",
-        "closed", "deadline", "descriptor", "events_in_read", "flush_timeout_s", "heard", "monitor", "number",
-        "passed_bytes_max", "reactor", "saw_eof", "sock", "tls", "write_blocked",
+        "closed", "deadline", "descriptor", "events_in_read", "flush_timeout_s", "framing", "heard", "keeper", "memory",
+        "monitor", "number", "passed_bytes_max", "reactor", "saw_eof", "sock", "tls", "write_blocked",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket) -> None:
@@ -70,6 +77,9 @@ class Connection(Handler):
         self._armed_at = NEVER
         self._timer: Timer | None = None
         self.descriptor = sock.fileno()
+        self.memory: MemorySocket | None = reactor.memory.sockets.get(self.descriptor)  # the same object as `sock`
+        self.framing: RelayFraming | None = None
+        self.keeper: Callable[[Connection], Connection | None] | None = None  # returns the socket's owner while idle
         self.closed = False
         self._interest = READABLE
         self._suspended = False
@@ -107,6 +117,8 @@ class Connection(Handler):
         if paused:
             self._paused, self._interest = True, 0
         self.reactor.register(self.descriptor, self, self._interest)
+        if self.memory is not None:
+            self.memory.accept_offer(None)
 
     def attach_tls(self, context: ssl.SSLContext, *, server_side: bool) -> None:
         """Start a TLS handshake on an accepted socket. `opened` or `lost` follows."""
@@ -119,11 +131,32 @@ class Connection(Handler):
         self.reactor.replace_handler(self.descriptor, self)
         self.tls, self._held, self._just_opened = former.tls, former._held, former._just_opened
         self._interest, self._out, self._out_bytes = former._interest, former._out, former._out_bytes
+        self.framing, self.keeper = former.framing, former.keeper
         former.closed = True
         former._cancel_deadline()
+        former._stop_monitor()
         self.reactor.call_soon(former.released)
         if self._held:
             self.reactor.call_soon(self._decrypt_held)
+
+    def reopen(self, idle: "Connection") -> None:
+        """Begin the next relay on an idle connection. `opened` follows, at the callee before this returns."""
+        self.take_over(idle)
+        framing = self.framing
+        assert framing is not None
+        self._send_frames(framing.open())
+        if framing.phase == "relaying":
+            # After the next poll, the relay's status has usually carried the confirmation.
+            self.reactor.call_soon(lambda: self.reactor.call_soon(self._confirm))
+            try:
+                self.opened()
+            except Exception as error:  # the reactor would report it to `idle`
+                self.fault(error)
+                raise
+
+    def _confirm(self) -> None:
+        if self.framing is not None and not self.closed:
+            self._send_frames(self.framing.confirm())
 
     def connect(self, address: tuple[str, int], *, handshakes: bool) -> None:
         """Start connecting.
@@ -146,21 +179,29 @@ class Connection(Handler):
         """Abandon the current socket and its handshake. Call `connect` next."""
         self.reactor.close(self.descriptor, self.sock, suspended=self._suspended)
         self.sock, self.descriptor = sock, sock.fileno()
-        self.tls = None
-        self._handshaking = self._suspended = False
+        self.tls = self.memory = self.framing = None
+        self._handshaking = self._suspended = self._shut = self._was_reset = False
         self._drop_output()
 
     def start_tls(self, context: ssl.SSLContext, *, server_side: bool, server_name: str | None = None) -> None:
         """Start TLS on an open socket. `opened` follows when the handshake is complete."""
-        self.tls = tls_records.wrap(context, server_side=server_side, server_name=server_name)
         self._handshaking = True
+        if self.memory is not None:
+            self.memory.accept_offer(context)
+            return
+        self.tls = tls_records.wrap(context, server_side=server_side, server_name=server_name)
         if not server_side:
             self._handshake(self.tls, b"")
 
     def monitor_peer(self, address: str, keepalive: Keepalive) -> None:
         """Fail the connection if the host at `address` stops responding. A local application needs no monitor."""
-        if not self.closed and (self.tls is not None or not is_loopback(address)):
+        if not self.closed and self.memory is None and (self.tls is not None or not is_loopback(address)):
             self.monitor = PeerMonitor(self.reactor, self.sock, address, keepalive, self._peer_died)
+
+    def _stop_monitor(self) -> None:
+        if self.monitor is not None:
+            self.monitor.stop()
+            self.monitor = None
 
     def _peer_died(self) -> None:
         self.reset_on_close()  # else the kernel would keep retransmitting
@@ -262,7 +303,8 @@ class Connection(Handler):
             if self._paused:
                 self._stop_reports(mask)
             elif self.saw_eof and mask & HANG_UP:
-                self._read()  # after the peer's FIN, a read does not report its reset
+                if self.framing is None or self._close_when_flushed:  # a half-close in a frame is no FIN
+                    self._read()  # after the peer's FIN, a read does not report its reset
                 self._stop_reports(mask)
                 self.hung_up()
             else:
@@ -375,7 +417,7 @@ class Connection(Handler):
 
     def read_if_ready(self) -> None:
         """Read without waiting for the reactor. Polling first is cheaper than the exception of an empty read."""
-        if self._held or is_readable(self.sock):
+        if self._held or (is_readable(self.sock) if self.memory is None else self.memory.is_readable()):
             self._read()
 
     def _read(self) -> None:
@@ -386,6 +428,10 @@ class Connection(Handler):
         if self._held:  # these bytes come first, and the poller may run before the call from `resume_reading`
             self._decrypt_held()
             return
+        memory = self.memory
+        if memory is not None and self._handshaking:
+            self._open_in_memory(memory)
+            return
         wanted = self._read_bytes
         if wanted > READ_BYTES_FIRST and self.reactor.budget.is_tight:
             wanted = self._read_bytes = READ_BYTES_FIRST  # this is buffered if its reader has stalled
@@ -395,7 +441,9 @@ class Connection(Handler):
         data: bytes | memoryview = b""
         in_pipe = 0
         try:
-            if onto is not None and self.tls is None and onto.tls is None and _pipe.usable():
+            if memory is not None:
+                data = memory.receive(wanted if onto is None else self.passed_bytes_max)
+            elif onto is not None and self.tls is None and onto.tls is None and _pipe.usable():
                 in_pipe = _pipe.fill(self.descriptor)
             elif onto is None and self.tls is None and wanted <= READ_BYTES_FIRST:
                 data = receive(self.sock, wanted)
@@ -418,7 +466,7 @@ class Connection(Handler):
             self._handle_data(data)
 
     def _handle_data(self, data: bytes | memoryview) -> None:
-        if self.tls is None:
+        if self.tls is None or self.memory is not None:
             if data:
                 self._deliver(data)
             else:
@@ -487,9 +535,42 @@ class Connection(Handler):
         if failure:
             self._lose(failure)
             return
+        if self.framing is not None:
+            self._receive_frames(self.framing, data, is_last=ended)
+            return
         if data and not self.saw_eof:
             self._deliver(data)
         if ended and not self.closed:
+            self._receive_eof()
+
+    def _receive_frames(self, framing: RelayFraming, frames: memoryview, *, is_last: bool) -> None:
+        before = framing.phase
+        framing.is_reusable = framing.is_reusable and not is_last
+        try:
+            data = framing.receive(frames)
+        except FramingError as error:
+            self.reset_on_close()
+            self._lose(str(error))
+            return
+        if framing.phase != "relaying":
+            if is_last:
+                self._lose("the connection was closed")
+            elif framing.phase != before:
+                self.phase_changed(framing)
+            return
+        if before == "opening":
+            data = bytes(data)  # the callback may write, and with that overwrite the buffer
+            self.opened()
+        if data and not (self.closed or self.closing or self.saw_eof):
+            self._deliver(data)
+        if self.closed:
+            return
+        if framing.got_reset:
+            if self._keep(resets=True):
+                self.lost(os.strerror(errno.ECONNRESET))
+            else:
+                self._lose(os.strerror(errno.ECONNRESET))
+        elif framing.got_end or is_last:
             self._receive_eof()
 
     def _deliver(self, data: bytes | memoryview) -> None:
@@ -526,8 +607,17 @@ class Connection(Handler):
             return
         self._held = behind
         self._send_for_tls()
-        if self.closed:
-            return
+        if not self.closed:
+            self._end_handshake()
+
+    def _open_in_memory(self, memory: MemorySocket) -> None:
+        self.tls, memory.session = memory.session, None
+        if self.tls is not None:
+            self._end_handshake()
+        elif not (memory.needs_socket and self.handshake_refused("")):
+            self._lose(os.strerror(errno.ECONNRESET))
+
+    def _end_handshake(self) -> None:
         self._handshaking = False
         self._just_opened = True
         self.forgive()
@@ -551,11 +641,26 @@ class Connection(Handler):
         """Return the number of bytes that `write` has accepted and the kernel has not."""
         return self._out_bytes
 
+    @property
+    def unacknowledged_bytes(self) -> int:
+        """Return the number of bytes that have been sent and have not reached the peer's socket."""
+        return unacknowledged_bytes(self.sock) if self.memory is None else self.memory.lost_bytes
+
     def write(self, data: bytes | memoryview) -> None:
         """Send data, and buffer what the kernel does not take. The caller must check `write_blocked`."""
         if self._shut or self.closed:
             return
-        self._send(data if self.tls is None else tls_records.encrypt(self.tls, data))
+        if self.tls is None or self.memory is not None:
+            self._send(data)
+        else:
+            self._send(tls_records.encrypt(self.tls, data if self.framing is None else self.framing.send(data)))
+
+    def _send_frames(self, frames: bytes) -> None:
+        if frames and self.tls is not None:
+            self._send(tls_records.encrypt(self.tls, frames))
+
+    def _send_some(self, data: bytes | memoryview) -> int:
+        return send_some(self.sock, data) if self.memory is None else self.memory.send(data)
 
     def _send_for_tls(self) -> bool:
         """Send the TLS layer's own pending output, and return whether there was any."""
@@ -570,7 +675,7 @@ class Connection(Handler):
             self._count_output(len(data))
         else:
             try:
-                sent = send_some(self.sock, data)
+                sent = self._send_some(data)
             except BlockingIOError:
                 sent = 0
             except OSError as error:
@@ -611,21 +716,24 @@ class Connection(Handler):
         # Defer the failure, because the writer is mid-call. Data that the peer sent before it left is still read.
         self._drop_output()
         self._shut = True
+        if self.framing is not None:
+            self.framing.is_reusable = False
         self._was_reset = error.errno == errno.ECONNRESET  # EPIPE means that the peer had half-closed first
         reason = error.strerror or str(error)
         self.reactor.call_soon(lambda: self._lose_after_reading(reason))
 
     def _lose_after_reading(self, reason: str) -> None:
-        if not (self.closed or self._paused or self.saw_eof or self._handshaking):
+        if self._shut and not (self.closed or self._paused or self.saw_eof or self._handshaking):
             self._read()
-        self._lose(reason)
+        if self._shut:  # otherwise the socket has been replaced
+            self._lose(reason)
 
     def _flush(self) -> None:
         out = self._out
         written = 0  # buffers sent completely
         for data in out:
             try:
-                sent = send_some(self.sock, data)
+                sent = self._send_some(data)
             except BlockingIOError:
                 break
             except OSError as error:
@@ -644,7 +752,7 @@ class Connection(Handler):
             if self._close_when_flushed:
                 self._end_after_flush()
                 return
-            if self._shut:
+            if self._shut and (self.framing is None or not self.framing.sent_end):
                 self._shut_socket()
         if self.write_blocked and self._out_bytes < WRITE_BYTES_LOW:
             self.write_blocked = False
@@ -657,6 +765,9 @@ class Connection(Handler):
         if self._shut or self.closed:
             return
         self._shut = True
+        if self.framing is not None and self.framing.is_reusable:
+            self._send_frames(self.framing.end())
+            return
         self._notify_close()
         if not self._out:
             self._shut_socket()
@@ -664,6 +775,14 @@ class Connection(Handler):
     def _notify_close(self) -> None:
         if self.tls is None or self._handshaking:
             return
+        if self.memory is not None:
+            for data in self._out:  # they take the same memory at either end
+                self.memory.send(data, is_last=True)
+            self._drop_output()
+            self._set_interest(self._interest & ~WRITABLE)
+            self._shut_socket()
+            return
+        self._confirm()
         tls_records.end(self.tls)
         self._send_for_tls()
 
@@ -675,7 +794,7 @@ class Connection(Handler):
 
     def close(self, *, linger: bool = False) -> None:
         """Close after the buffered data is sent. With `linger`, first read and discard input for a moment."""
-        if self.closed or self._close_when_flushed:
+        if self.closed or self._close_when_flushed or self._keep(resets=False):
             return
         self._close_when_flushed = True
         self._linger = linger and not self.saw_eof
@@ -716,9 +835,28 @@ class Connection(Handler):
 
     def abort(self) -> None:
         """Close immediately with a reset, so that the peer does not mistake truncated data for complete."""
-        if not self.closed:
+        if not self.closed and not self._keep(resets=True):
             self.reset_on_close()
             self._finish()
+
+    def _keep(self, *, resets: bool) -> bool:
+        """Finish, and leave the socket open for the next relay. If that is not possible, only return False."""
+        framing, keeper = self.framing, self.keeper
+        if framing is None or keeper is None or self._out or self._suspended or self._close_when_flushed:
+            return False
+        if not framing.may_finish(self.reactor.now, resets=resets):
+            return False
+        idle = None if resets and self.unacknowledged_bytes > RESET_BEHIND_BYTES_MAX else keeper(self)
+        if idle is None:
+            return False
+        self._close_when_flushed = not resets
+        idle.take_over(self)
+        idle.resume_reading()
+        idle.forgive()
+        idle._send_frames(framing.finish(resets=resets))
+        idle.phase_changed(framing)
+        self.finished()
+        return True
 
     def close_if_revoked(self, epochs: dict[str, int]) -> None:
         """Fail the connection if its peer's certificate is revoked. A handshake ends with the same check."""
@@ -741,9 +879,7 @@ class Connection(Handler):
         if not self.closed:
             self.closed = True
             self._cancel_deadline()
-            if self.monitor is not None:
-                self.monitor.stop()
-                self.monitor = None
+            self._stop_monitor()
             self._drop_output()
             self._flow = None
             self.reactor.close(self.descriptor, self.sock, suspended=self._suspended)
@@ -773,6 +909,9 @@ class Connection(Handler):
 
     def opened(self) -> None:
         """Handle the success of the TLS handshake. No application data has been delivered yet."""
+
+    def phase_changed(self, framing: RelayFraming) -> None:
+        """Handle the phases `finished` and `ready` of a connection that a `keeper` has returned."""
 
     def lingers(self) -> None:
         """Handle the start of `lingering`, which lasts at most LINGER_TIMEOUT_S."""

@@ -35,21 +35,31 @@ class Acceptor(Protocol):
         """Take ownership of a non-blocking connection."""
 
 
+def is_full(acceptor: Acceptor) -> bool:
+    """Return whether the host's workers together have reached the acceptor's limit of open connections."""
+    other_workers = 0 if acceptor.row is None else acceptor.row.elsewhere(CONNECTIONS)
+    return acceptor.metrics.active + other_workers >= acceptor.connections_max
+
+
 def admit(acceptor: Acceptor, reactor: Reactor, port: int, peer: str) -> bool:
     """Count a new connection. Return True and count it as open, unless the acceptor's limit is reached."""
-    metrics = acceptor.metrics
-    metrics.connections += 1
-    row = acceptor.row
-    other_workers = 0 if row is None else row.elsewhere(CONNECTIONS)
-    if metrics.active + other_workers >= acceptor.connections_max:
-        metrics.overflow += 1
+    if is_full(acceptor):
+        acceptor.metrics.connections += 1
+        acceptor.metrics.overflow += 1
         text = "port %d: rejected a connection from %s: the limit of %d open connections is reached"
         reactor.repeats.warning("overflow", text, port, peer, acceptor.connections_max)
         return False
+    count_open(acceptor)
+    return True
+
+
+def count_open(acceptor: Acceptor) -> None:
+    """Count a new connection that is within the limit."""
+    metrics, row = acceptor.metrics, acceptor.row
+    metrics.connections += 1
     metrics.active += 1
     if row is not None:
         row.tell(metrics.active, 0, 0, 0)
-    return True
 
 
 class ReservedDescriptor:
@@ -130,11 +140,13 @@ class Listener:
                     raise
                 self._shed_connection(acceptor, error)
                 return False
-            self._pass_to_acceptor(acceptor, sock, client)
+            self.pass_on(sock, client)
         return True
 
-    def _pass_to_acceptor(self, acceptor: Acceptor, sock: socket.socket, client: Client) -> None:
-        reactor = self._reactor
+    def pass_on(self, sock: socket.socket, client: Client) -> None:
+        """Pass a new connection to the acceptor, or close it if a limit is reached."""
+        reactor, acceptor = self._reactor, self._acceptor
+        assert acceptor is not None
         if not reactor.capacity.admits_connection(reactor.sockets, reactor.now):
             acceptor.metrics.accept_failures += 1
             reactor.warn_overloaded()

@@ -63,6 +63,10 @@ class Listeners:
         """Pass a listener's new connections to `acceptor`."""
         self._listeners[key].serve(acceptor)
 
+    def find(self, key: ListenerKey) -> Listener | None:
+        """Return the listener with this key, unless it has stopped accepting."""
+        return self._listeners.get(key)
+
     def stop_accepting(self, key: ListenerKey) -> bool:
         """Close this worker's copy of a socket, which a successor may share. Return False if it was already closed."""
         listener = self._listeners.pop(key, None)

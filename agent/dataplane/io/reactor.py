@@ -17,12 +17,14 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol
 
 import trio
 
 from agent.dataplane.io.body_files import BodyFiles
 from agent.dataplane.io.calibration import typical_event_s
+from agent.dataplane.io.memory_socket import FIRST_DESCRIPTOR, UNWATCHED, MemoryPoller, MemorySocket
 from agent.dataplane.io.slow_work import SlowWork
 from agent.dataplane.io.stalled_streams import StalledStreams
 from agent.dataplane.io.trio_watch import TrioWatch
@@ -46,6 +48,7 @@ CALIBRATION_INTERVAL_S: Final = 1.0  # between measurements of an ordinary event
 SHORT_TURN_EVENTS: Final = 8  # a turn with no more events than this is not timed
 EVENTS_AT_ONCE: Final = 64  # per turn, about 5 ms of work; the rest come first in the next turn
 COSTLY_EVENTS: Final = 4  # consecutive quick events after which a connection leaves the costly lane
+MEMORY_ROUNDS: Final = 6  # per turn; enough to open a memory connection and pass its first data
 CANCELLED_TIMERS_MAX: Final = 1024  # the heap is swept above this, if they outnumber the live timers
 FAULTS_LOGGED_MAX = 20  # tracebacks per worker life: a repeating fault must not fill the disk
 
@@ -324,6 +327,7 @@ class Reactor:
         self.workers = 1  # that share the memory and the listening sockets
         self.capacity = Capacity(client_descriptors_max(), usable_memory_bytes())
         self.budget = self.capacity.budget
+        self.memory = MemoryPoller(self.budget, self._wake)
         self.stalled_streams = StalledStreams(self._call_later, self.budget)
         self.slow_work = SlowWork(self._clock, self._call_later)
         self.body_files = BodyFiles(self._call_later, lambda text: self.repeats.warning("body files", "%s", text))
@@ -344,7 +348,9 @@ class Reactor:
     def register(self, descriptor: int, handler: Handler, mask: int) -> None:
         """Start watching a descriptor."""
         self._handlers[descriptor] = handler
-        if descriptor == self._newcomers.current:  # see `hand_over`
+        if descriptor <= FIRST_DESCRIPTOR:
+            self.memory.watch(descriptor, mask)
+        elif descriptor == self._newcomers.current:  # see `hand_over`
             self._newcomers.current = -1
             self.poller.modify(descriptor, mask)
         else:
@@ -377,6 +383,9 @@ class Reactor:
 
     def register_newcomer(self, descriptor: int, handler: Handler, mask: int) -> None:
         """Start watching a connection that needs a handshake. It has low priority until it leaves the lane."""
+        if descriptor <= FIRST_DESCRIPTOR:
+            self.register(descriptor, handler, mask)
+            return
         self._handlers[descriptor] = handler
         self._lanes[descriptor] = self._newcomers
         self._newcomers.add(descriptor, mask)
@@ -389,7 +398,9 @@ class Reactor:
 
     def register_costly(self, descriptor: int, mask: int) -> None:
         """Move a socket to the costly lane, where it stays until several consecutive events are quick."""
-        if self._lanes.get(descriptor) is self._costly:
+        if descriptor <= FIRST_DESCRIPTOR:
+            self.memory.sockets[descriptor].costly_events = COSTLY_EVENTS
+        elif self._lanes.get(descriptor) is self._costly:
             self._costly.stay(descriptor)
         else:
             self.suspend(descriptor)
@@ -400,13 +411,17 @@ class Reactor:
 
     def leave_lane(self, descriptor: int) -> None:
         """Restore a socket's normal priority, if it is in a lane."""
-        if descriptor in self._lanes:
+        if descriptor <= FIRST_DESCRIPTOR:
+            self.memory.sockets[descriptor].costly_events = 0
+        elif descriptor in self._lanes:
             self._lanes.pop(descriptor).leave(descriptor)
 
     def modify(self, descriptor: int, mask: int) -> None:
         """Change a descriptor's event mask. Hang-ups are always reported."""
         lane = self._lanes.get(descriptor)
-        if lane is None:
+        if descriptor <= FIRST_DESCRIPTOR:
+            self.memory.watch(descriptor, mask)
+        elif lane is None:
             self.poller.modify(descriptor, mask)
         else:
             lane.modify(descriptor, mask)
@@ -414,7 +429,9 @@ class Reactor:
     def suspend(self, descriptor: int) -> None:
         """Stop all events of a descriptor, including hang-ups, until `resume`."""
         lane = self._lanes.get(descriptor)
-        if lane is None:
+        if descriptor <= FIRST_DESCRIPTOR:
+            self.memory.watch(descriptor, UNWATCHED)
+        elif lane is None:
             self.poller.unregister(descriptor)
         else:
             lane.suspend(descriptor)
@@ -431,7 +448,9 @@ class Reactor:
     def resume(self, descriptor: int, mask: int) -> None:
         """Undo `suspend`."""
         lane = self._lanes.get(descriptor)
-        if lane is None:
+        if descriptor <= FIRST_DESCRIPTOR:
+            self.memory.watch(descriptor, mask)
+        elif lane is None:
             self.poller.register(descriptor, mask)
         else:
             lane.resume(descriptor, mask)
@@ -447,7 +466,7 @@ class Reactor:
         if lane is not None:
             lane.forget(descriptor)
         self._suspects.discard(descriptor)
-        if self._in_turn:
+        if self._in_turn and descriptor > FIRST_DESCRIPTOR:
             self._closing.append(sock)
         else:
             sock.close()
@@ -480,7 +499,8 @@ class Reactor:
 
     def call_after_others(self, descriptor: int, callback: Callable[[], None]) -> None:
         """Run a descriptor's callback immediately, or in the costly lane's turn if the descriptor is in that lane."""
-        if self._lanes.get(descriptor) is self._costly:
+        in_memory = self.memory.sockets.get(descriptor)
+        if self._lanes.get(descriptor) is self._costly or (in_memory is not None and in_memory.costly_events):
             self._costly.calls.append(callback)
         else:
             callback()
@@ -561,7 +581,7 @@ class Reactor:
             self._closing.clear()
 
     def _has_work(self) -> bool:
-        return bool(self._soon) or bool(self._newcomers.events) or bool(self._costly.calls)
+        return bool(self._soon) or bool(self._newcomers.events) or bool(self._costly.calls) or bool(self.memory.pending)
 
     def _idle_s(self, now: float, until: float) -> float:
         """Return how long the poller may wait before a deferred call, a timer or `until` is due."""
@@ -590,6 +610,11 @@ class Reactor:
             self.usual_s = (self.usual_s + self._measure()) / 2
         self._serve(ready)
         self._run_due()
+        rounds = 0
+        while self.memory.pending and rounds < MEMORY_ROUNDS:
+            rounds += 1
+            self._serve_memory()
+            self._run_due()
         self._in_turn = False
         self.last_turn_s = self._clock() - self.now if len(ready) > SHORT_TURN_EVENTS else 0.0
         return bool(ready) or self._has_work()
@@ -608,6 +633,22 @@ class Reactor:
             others = True
         if costly.is_ready or costly.calls:
             costly.serve(others=others)
+
+    def _serve_memory(self) -> None:
+        pending, self.memory.pending = self.memory.pending, []
+        for sock in pending:
+            if sock.costly_events:
+                sock.costly_events -= 1
+                self._costly.calls.append(partial(self._dispatch_memory, sock))
+            else:
+                self._dispatch_memory(sock)
+
+    def _dispatch_memory(self, sock: MemorySocket) -> None:
+        mask = sock.events()
+        if mask:
+            self.dispatch([(sock.descriptor, mask)])
+        sock.is_pending = False
+        sock.notify()
 
     async def run(self, watch: TrioWatch | None = None) -> None:
         """Run the event loop until cancelled.

@@ -86,6 +86,20 @@ def is_loopback(address: str) -> bool:
     return address.startswith("127.") or address == "::1"
 
 
+def own_source(address: str, port: int) -> str:
+    """Return the source address of a connection to an address of this host, or "" if the route may leave the host.
+
+    Binding the address would prove nothing on a host with `ip_nonlocal_bind`.
+    """
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.connect((address, port))  # sends nothing
+            source: str = probe.getsockname()[0]
+    except OSError:
+        return ""
+    return source if source == address or is_loopback(address) else ""
+
+
 def leave_unpaced(sock: socket.socket, address: str) -> None:
     """Select the simplest congestion control for a loopback socket that is about to connect or listen.
 

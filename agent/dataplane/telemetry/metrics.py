@@ -288,10 +288,10 @@ class TargetMetrics:
 
     __slots__ = (
         "abandoned", "active", "bytes_received", "bytes_sent", "calls_failed", "calls_refused", "classes",
-        "connect_failures", "connections", "connections_active", "endpoints", "healthy", "identity_failures",
-        "imported", "labels", "latency", "not_http", "number", "overflow", "overflowed", "pending", "relays",
-        "relays_failed", "relays_stalled", "relays_unanswered", "requests", "resets", "retries", "stalls", "total",
-        "unserved",
+        "connect_failures", "connections", "connections_active", "connections_in_process", "connections_reused",
+        "endpoints", "healthy", "identity_failures", "imported", "labels", "latency", "not_http", "number", "overflow",
+        "overflowed", "pending", "relays", "relays_failed", "relays_stalled", "relays_unanswered", "requests", "resets",
+        "retries", "stalls", "total", "unserved",
     )  # fmt: skip
 
     def __init__(self, labels: dict[str, str]) -> None:
@@ -307,6 +307,8 @@ class TargetMetrics:
         self.latency = Histogram()
         self.connections = 0
         self.connections_active = 0
+        self.connections_in_process = 0
+        self.connections_reused = 0
         self.connect_failures = 0
         self.identity_failures = 0
         self.overflow = 0
@@ -388,6 +390,10 @@ class TargetMetrics:
         counts = counts_of(self, is_http=True)
         yield "mesh_target_requests_total", labels, counts.requests
         yield "mesh_target_failures_total", labels, counts.failed
+        if self.connections_in_process:
+            yield "mesh_target_in_process_connections_total", labels, self.connections_in_process
+        if self.connections_reused:
+            yield "mesh_target_reused_connections_total", labels, self.connections_reused
         if self.relays:
             yield "mesh_target_tcp_connections_total", labels, self.relays
             yield "mesh_target_tcp_failures_total", labels, self.relays_failed

@@ -6,7 +6,6 @@ from agent.dataplane.downstream.http1_session import Http1Session
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.io.connection import NEVER
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.sockets import unacknowledged_bytes
 from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed
 from agent.dataplane.upstream.endpoint import Endpoint
 from mesh.http.h1 import END, ClientConnection, Rejected, ResponseEvent, Trailers
@@ -200,7 +199,7 @@ class HttpChannel(Dialed, Channel, PooledConnection):
             self.close()
             return
         # The peer's FIN acknowledges all that it had received. Without a byte of the request, it closed before that.
-        if self.reused and 0 < self._request_bytes <= unacknowledged_bytes(self.sock) + self.buffered_bytes:
+        if self.reused and 0 < self._request_bytes <= self.unacknowledged_bytes + self.buffered_bytes:
             self._nothing_sent = True
         # A partial response is a protocol error, unless the application is reacting to a half-close.
         follows_caller = self._shut and self._codec.verbatim

@@ -1,12 +1,13 @@
 """Outbound connections, which are used only after connecting, the TLS handshake and server verification."""
 
 import socket
+import ssl
 from typing import Final
 
 from agent.dataplane.io.connection import NEVER, Connection
 from agent.dataplane.io.namespaces import IPV4, IPV6, Namespace, Waiter
 from agent.dataplane.io.peer_monitor import set_keepalive
-from agent.dataplane.io.reactor import Reactor
+from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.io.sockets import bind_for_source_ip, leave_unpaced, tcp_socket
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls
@@ -20,6 +21,7 @@ CONNECT_TIMED_OUT = "connection timeout"
 NAMESPACE_REMOVED = "its network namespace was removed"
 
 _HANDSHAKE_PATIENCE: Final = 3.0  # times the patience for TCP, because TLS also waits for two busy proxies
+REOPEN_S: Final = 1.0  # for an idle connection to confirm a relay, before a new connection replaces it
 _AWAITED: Final = socket.socket(socket.AF_UNIX)  # closed; a connection has it until the broker's socket arrives
 _AWAITED.close()
 
@@ -36,6 +38,14 @@ def dial_socket(ip_address: str, pool: PoolPolicy | None = None, namespace: Name
     return _AWAITED if stocked is None else _prepare_socket(stocked, ip_address, pool)
 
 
+def socket_for(endpoint: Endpoint) -> socket.socket:
+    """Do as `dial_socket` for an endpoint, but return a memory socket if this worker serves its sidecar."""
+    target, address = endpoint.target, endpoint.ip_address()
+    local = target.local_calls if target.calls_in_process and target.namespace is None else None
+    sock = None if local is None else local.socket_to(address, endpoint.port)
+    return dial_socket(address, target.pool_policy, target.namespace) if sock is None else sock
+
+
 def _family(ip_address: str) -> int:
     return IPV6 if ":" in ip_address else IPV4
 
@@ -49,19 +59,19 @@ def _prepare_socket(sock: socket.socket, ip_address: str, pool: PoolPolicy | Non
     return sock
 
 
-def _has_peer(sock: socket.socket) -> bool:
-    """Return whether the TCP handshake is complete. The kernels do that, however busy the two proxies are."""
-    try:
-        sock.getpeername()
-    except OSError:
-        return False
-    return True
-
-
 class Dialed(Connection):
     """An outbound connection to an endpoint. Subclasses implement `ready_to_use` and `failed`."""
 
-    __slots__ = ("_dialed_at", "_ip_address", "_is_patient", "endpoint", "established", "source_ip", "transport")
+    __slots__ = (
+        "_dialed_at",
+        "_ip_address",
+        "_is_patient",
+        "_reopening",
+        "endpoint",
+        "established",
+        "source_ip",
+        "transport",
+    )
 
     def __init__(self, reactor: Reactor, sock: socket.socket, endpoint: Endpoint) -> None:
         super().__init__(reactor, sock)
@@ -72,22 +82,48 @@ class Dialed(Connection):
         self._ip_address = ""
         self._dialed_at = reactor.now
         self._is_patient = False  # the deadline is that of `connect_patience_s`
+        self._reopening: Timer | None = None  # until an idle connection has confirmed the relay
 
-    def begin(self) -> None:
-        """Connect, handshake and verify. `ready_to_use` or `failed` follows, but never before this returns."""
+    def begin(self, idle: Connection | None = None) -> None:
+        """Connect, handshake and verify. `ready_to_use` or `failed` follows, but never before this returns.
+
+        An `idle` connection saves the first two steps, unless it turns out to be dead.
+        """
         patience_s, timeout_s = self.endpoint.health.connect_patience_s, self.endpoint.target.connect_timeout_s
         self._is_patient = patience_s < timeout_s
         self.set_deadline(self.reactor.now + min(patience_s, timeout_s))
         self._ip_address = self.endpoint.ip_address()
-        self._connect()
+        if idle is None:
+            self._connect()
+        else:
+            self._reopening = self.reactor.call_at(
+                self.reactor.now + min(REOPEN_S, timeout_s / 2), self._reopen_overdue
+            )
+            self.reopen(idle)
+
+    def _reopen_overdue(self) -> None:
+        if not self.closed:
+            self.endpoint.close_idle_relays()
+            self._lose(CONNECT_TIMED_OUT)
+
+    def _end_reopening(self) -> bool:
+        timer, self._reopening = self._reopening, None
+        if timer is not None:
+            timer.cancel()
+        return timer is not None
+
+    def _lose(self, reason: str) -> None:
+        """Replace an idle connection that has not confirmed the relay, and so has carried none of its data."""
+        if self._end_reopening() and not (self.closed or self.closing):
+            self.reset_on_close()
+            if self._reconnect():
+                return
+        super()._lose(reason)
 
     def continue_from(self, former: "Dialed") -> None:
         """Take over an established connection, with its transport and the monitor of its peer."""
         self.take_over(former)
         self.transport, self.established, self._ip_address = former.transport, True, former._ip_address
-        if former.monitor is not None:
-            former.monitor.stop()
-            former.monitor = None
         self._monitor()
 
     def _connect(self) -> None:
@@ -154,6 +190,15 @@ class Dialed(Connection):
                 context = transport.http1_context
         self.start_tls(context(), server_side=False, server_name=self.endpoint.mesh_sni or transport.server_name)
 
+    def start_tls(self, context: ssl.SSLContext, *, server_side: bool, server_name: str | None = None) -> None:
+        local = self.endpoint.target.local_calls
+        if self.memory is None or local is None:
+            super().start_tls(context, server_side=server_side, server_name=server_name)
+            return
+        self._handshaking = True
+        if not local.connect(self.memory, context, server_name) and not self._reconnect():
+            self._lose("the sidecar has stopped listening")
+
     def carries_http1(self) -> bool:
         return False
 
@@ -172,6 +217,8 @@ class Dialed(Connection):
     def handshake_refused(self, reason: str) -> bool:
         """Reconnect with all key exchange groups after a handshake failure, because a host may allow only P-384."""
         endpoint = self.endpoint
+        if self.memory is not None:
+            return self._reconnect()
         if not isinstance(self.transport, MutualTls):
             return False
         if endpoint.refuses_quick_curve or quick_curve() is None or "HANDSHAKE_FAILURE" not in reason:
@@ -190,6 +237,10 @@ class Dialed(Connection):
     def opened(self) -> None:
         """Verify the server's identity and port before any of its data is used."""
         assert self.tls is not None
+        if self._end_reopening():
+            self.endpoint.target.metrics.connections_reused += 1
+        elif self.memory is not None:
+            self.endpoint.target.metrics.connections_in_process += 1
         try:
             self.transport.verify(self.tls, self.endpoint.spiffe_id)
         except InvalidIdentity as error:
@@ -223,11 +274,19 @@ class Dialed(Connection):
         health, now = self.endpoint.health, self.reactor.now
         fails_at = self._dialed_at + self.endpoint.target.connect_timeout_s
         overdue_at = self._dialed_at + _HANDSHAKE_PATIENCE * health.connect_patience_s
-        is_early = now < overdue_at and _has_peer(self.sock)
+        is_early = now < overdue_at and self._has_peer()
         self._is_patient = is_early and overdue_at < fails_at
         self.set_deadline(overdue_at if self._is_patient else fails_at)
         if not is_early and self.sock is not _AWAITED:
             health.connect_overdue(now)
+
+    def _has_peer(self) -> bool:
+        """Return whether the peer's host has responded. The kernels do that, however busy the two proxies are."""
+        try:
+            self.sock.getpeername()
+        except OSError:
+            return False
+        return self._reopening is None or not self.unacknowledged_bytes
 
     def deadline_passed(self) -> None:
         """Fail the connection attempt with a connect timeout."""

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 
+from agent.dataplane.io.connection import Connection
 from agent.dataplane.upstream.target_base import TargetBase
 from agent.system.net.listening import is_local
 from mesh.acl.ports import leads_to
@@ -33,9 +34,10 @@ class Endpoint:
     """
 
     __slots__ = (
-        "_failing", "_is_ejected", "active", "address", "denied", "ewma", "health", "host", "hosts", "id", "imported",
-        "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority", "refuses_quick_curve", "rejects_alpn",
-        "removed", "server_name", "source_ip", "spiffe_id", "target", "unanswered", "unconnected", "weight",
+        "_failing", "_is_ejected", "active", "address", "denied", "ewma", "health", "host", "hosts", "id",
+        "idle_relays", "imported", "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority",
+        "refuses_quick_curve", "rejects_alpn", "removed", "server_name", "source_ip", "spiffe_id", "target",
+        "unanswered", "unconnected", "weight",
     )  # fmt: skip
 
     def __init__(self, target: TargetBase, config: EndpointConfig) -> None:
@@ -63,6 +65,7 @@ class Endpoint:
         self.locality = config.locality
         self.joined_at = target.reactor.now
         self.unconnected: dict[object, Callable[[], None]] = {}
+        self.idle_relays: dict[Connection, None] = {}  # least recently used first
         self.ewma: PeakEwma | None = None
         self.unanswered: dict[Attempt, float] = {}
         self._failing = False
@@ -80,8 +83,15 @@ class Endpoint:
         self.priority = config.priority
         self.locality = config.locality
         self.denied = config.denied
-        self.mesh_sni, self.spiffe_id = config.server_name, config.spiffe_id
+        if (self.mesh_sni, self.spiffe_id) != (config.server_name, config.spiffe_id):
+            self.mesh_sni, self.spiffe_id = config.server_name, config.spiffe_id
+            self.close_idle_relays()
         return recovered
+
+    def close_idle_relays(self) -> None:
+        """Close the connections that wait for another TCP relay."""
+        for idle in tuple(self.idle_relays):
+            idle.close()
 
     @property
     def healthy(self) -> bool:

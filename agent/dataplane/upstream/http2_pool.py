@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, dial_socket
+from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, socket_for
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.http2_channel import Http2Channel, StreamOwner
 from mesh.proxy.interfaces import Attempt
@@ -134,7 +134,7 @@ class StreamPool(StreamOwner):
         if not target.breaker.take_connection(len(self._connecting) + len(self._connections)):
             return False
         try:
-            sock = dial_socket(endpoint.ip_address(), target.pool_policy, target.namespace)
+            sock = socket_for(endpoint)
         except OSError as error:  # no descriptor left, or a name without an address
             reason = error.strerror or str(error)
             target.breaker.connection_ended()

@@ -4,7 +4,7 @@ from agent.dataplane.upstream.abandoned_responses import AbandonedResponses
 from agent.dataplane.upstream.accept_probe import AcceptProbe
 from agent.dataplane.upstream.bound_channel import BoundChannel
 from agent.dataplane.upstream.channel import ChannelOwner, HttpChannel
-from agent.dataplane.upstream.dialed import dial_socket
+from agent.dataplane.upstream.dialed import Dialed, dial_socket, socket_for
 from agent.dataplane.upstream.http2_pool import StreamPool
 from agent.dataplane.upstream.multiplexed import MultiplexedChannel, MultiplexedPool, MultiplexedStream
 from agent.dataplane.upstream.target_base import TargetBase
@@ -89,8 +89,8 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
         self._close_idle(outdated_only=False)
 
     def _close_idle(self, *, outdated_only: bool) -> None:
-        for channel in self.pool.unused:
-            assert isinstance(channel, HttpChannel)
+        for channel in (*self.pool.unused, *self.idle_relays):
+            assert isinstance(channel, Dialed)
             if not outdated_only or channel.transport is not self.target.transport:
                 channel.close()
         if self._probe is not None:
@@ -129,7 +129,7 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
     def dial(self, attempt: Attempt | None) -> PooledConnection | None:
         target = self.target
         try:
-            sock = dial_socket(self.ip_address(), target.pool_policy, target.namespace)
+            sock = socket_for(self)
         except OSError as error:  # no descriptor left, or a name without an address
             reason = error.strerror or str(error)
             self.connect_failed(reason)

@@ -6,6 +6,7 @@ from agent.dataplane.io.namespaces import Namespace
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.resolver import Names
 from agent.dataplane.telemetry.metrics import TargetMetrics
+from agent.dataplane.upstream.local_calls import LocalCalls
 from agent.dataplane.upstream.transport import Transport
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.proxy.breaker import Breaker
@@ -39,6 +40,8 @@ class TargetBase(Owner):
         self.home: Namespace | None = None  # of its sidecar's application
         self.namespace: Namespace | None = None  # of its connections, unless that is the worker's
         self.transport: Transport
+        self.local_calls: LocalCalls | None = None
+        self.calls_in_process = False  # its sidecar's settings allow `local_calls`
         self.pool_policy = PoolPolicy()
         self.keepalive = DEFAULT_KEEPALIVE  # the sidecar's, for whatever `pool_policy` does not set
         self.is_local = False  # the only endpoint is the sidecar's application

@@ -9,6 +9,7 @@ import trio
 
 from agent.dataplane.tls.contexts import server_context
 from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_OVERLOADED, RELAY_UNREACHED
+from mesh.proxy.relay_framing import RelayFraming
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.traffic.policy import RetryPolicy
 from tests.agent.dataplane.detecting_scene import OK, REQUEST
@@ -185,14 +186,19 @@ async def test_a_tcp_connection_is_closed_if_no_instance_runs(autojump_clock, wo
 
 @pytest.mark.parametrize(
     ("port_name", "alpn", "first"),
-    [("", (), b""), ("", ("mesh-tcp",), RELAY_ACCEPTED), ("db", ("mesh-tcp~db", "consul~db"), RELAY_ACCEPTED)],
+    [("", (), b""), ("", ("mesh-relay",), RELAY_ACCEPTED), ("db", ("mesh-relay~db", "consul~db"), RELAY_ACCEPTED)],
 )
 async def test_only_a_caller_that_asks_gets_a_status(autojump_clock, world_of, port_name, alpn, first):
     world = world_of(protocol="tcp", port_name=port_name)
     caller = await other_proxy(world, alpn)
     await caller.do_handshake()
     await send_and_end(await world.app(), b"hello")
-    assert (await until_end(caller))[0] == first + b"hello"
+    framing, received = RelayFraming(0.0, is_caller=True), b""
+    while not received.endswith(b"hello"):
+        data = await caller.receive_some()
+        assert data
+        received += framing.receive(memoryview(data)) if alpn else data
+    assert received == first + b"hello"
 
 
 @pytest.mark.parametrize("rejects_alpn", [False, True])
@@ -202,7 +208,7 @@ async def test_a_server_that_sends_no_status_is_relayed_unchanged(autojump_clock
     client = await world.connect()
     if rejects_alpn:
         first = await world.app()
-        assert b"mesh-tcp" in await first.receive_some()
+        assert b"mesh-relay" in await first.receive_some()
         await first.send_all(NO_APPLICATION_PROTOCOL)
     context = server_context(*AUTHORITY.leaf("api"), (AUTHORITY.root.root_cert_pem,))
     with trio.fail_after(10):
@@ -216,9 +222,10 @@ async def test_a_tcp_connection_moves_from_an_overloaded_sidecar(autojump_clock,
     world.apply(protocol="tcp", version=2, target={"endpoints": endpoints})
     client = await world.connect()
     await client.send_all(b"ping")
-    context = server_context(*AUTHORITY.leaf("api"), (AUTHORITY.root.root_cert_pem,), alpn_protocols=["mesh-tcp"])
+    context = server_context(*AUTHORITY.leaf("api"), (AUTHORITY.root.root_cert_pem,), alpn_protocols=["mesh-relay"])
     for reply in (RELAY_OVERLOADED, RELAY_ACCEPTED + b"pong"):
         sidecar = trio.SSLStream(await world.app(), context, server_side=True)
-        assert await sidecar.receive_some() == b"ping"
-        await sidecar.send_all(reply)
+        framing = RelayFraming(0.0, is_caller=False)
+        assert framing.receive(memoryview(await sidecar.receive_some())) == b"ping"
+        await sidecar.send_all(framing.send(reply))
     assert await client.receive_some() == b"pong"
