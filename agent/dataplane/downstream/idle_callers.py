@@ -9,6 +9,7 @@ from collections.abc import Callable
 from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.io.connection import Connection
+from agent.dataplane.io.reactor import HANG_UP
 from mesh.proxy.capacity import IDLE_RELAYS_LOAD
 from mesh.proxy.relay_framing import RelayFraming
 
@@ -55,6 +56,12 @@ class IdleCaller(Accepted):
         super().__init__(former.reactor, former.sock, former.client)
         self._callers = callers
         self.server_name = former.server_name
+
+    def ready(self, mask: int) -> None:
+        if mask & HANG_UP:
+            self.abort()  # an OPEN may still be readable, but its caller has given up
+        else:
+            super().ready(mask)
 
     def phase_changed(self, framing: RelayFraming) -> None:
         reopen = self._callers.reopen

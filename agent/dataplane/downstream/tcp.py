@@ -9,6 +9,7 @@ from typing import Protocol
 
 from agent.dataplane.downstream.accepted import Accepted, Client
 from agent.dataplane.io.connection import NEVER, Connection
+from agent.dataplane.io.memory_socket import UNREAD_BYTES_MAX
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.records import RECORDS_BYTES_MAX
@@ -39,6 +40,7 @@ from mesh.traffic_metrics.instances import RESET
 
 IDLE_TIMEOUT_S = 3600.0  # no byte either way: Envoy's TCP proxy default
 BUSY_S = 1.0  # covers the pauses within a transaction
+_LATENCY_S_MIN = 0.001  # otherwise an instance in this worker would seem infinitely fast
 _GIVE_UP_S_MIN = 0.05  # a half-close that follows the client's bytes sooner only marks their end
 
 
@@ -341,7 +343,9 @@ class TcpAccepted(Accepted):
         relay = Relay(self, far)
         self._relay = relay
         far.relay = relay
-        self.passed_bytes_max = far.passed_bytes_max = RECORDS_BYTES_MAX  # Envoy buffers as much for a slow reader
+        # Envoy buffers as much for a slow reader. In memory, this worker has the buffers of both sidecars.
+        is_in_memory = self.memory is not None or far.memory is not None
+        self.passed_bytes_max = far.passed_bytes_max = UNREAD_BYTES_MAX if is_in_memory else RECORDS_BYTES_MAX
         self._set_timeouts()
         self.flush_timeout_s = far.flush_timeout_s = self._idle_s
         self.resume_reading()
@@ -483,6 +487,7 @@ class TcpDialed(Dialed):
     """The upstream side of a relay."""
 
     __slots__ = (
+        "_asked_at",
         "_downstream",
         "_has_outcome",
         "_has_spoken",
@@ -496,6 +501,7 @@ class TcpDialed(Dialed):
     def __init__(self, reactor: Reactor, sock: socket.socket, endpoint: Endpoint, downstream: TcpAccepted) -> None:
         super().__init__(reactor, sock, endpoint)
         self._downstream = downstream
+        self._asked_at = reactor.now
         self._has_spoken = False
         self._has_outcome = False
         self._pinned = downstream.named_endpoint is not None
@@ -530,16 +536,23 @@ class TcpDialed(Dialed):
     def ready_to_use(self) -> None:
         endpoint, now = self.endpoint, self.reactor.now
         endpoint.unconnected.pop(self, None)
-        if endpoint.ewma is not None:
-            endpoint.ewma.observe(now - self._dialed_at, now)
         endpoint.health.waited_for_connection(self, now)
         self.awaits_status, self.keeper = _negotiate(self, is_caller=True), keep_idle
         if not self.awaits_status:
-            endpoint.health.relay_began(now, probe=self._probe)
+            self._report_start()
+        elif not self.is_reused:
+            self._asked_at = now
         if self.is_abandoned:
             self.abort()
         else:
             self._downstream.far_ready(self)
+
+    def _report_start(self) -> None:
+        """Report that the relay has begun. To a sidecar, its latency is one round trip, whatever the transport is."""
+        endpoint, now = self.endpoint, self.reactor.now
+        if endpoint.ewma is not None:
+            endpoint.ewma.observe(max(_LATENCY_S_MIN, now - self._asked_at), now)
+        endpoint.health.relay_began(now, probe=self._probe)
 
     def failed(self, reason: str) -> None:
         probe, self._probe = self._probe, False
@@ -578,7 +591,7 @@ class TcpDialed(Dialed):
         endpoint, now, status = self.endpoint, self.reactor.now, data[:1]
         if status == RELAY_ACCEPTED:
             self.awaits_status = False
-            endpoint.health.relay_began(now, probe=self._probe)
+            self._report_start()
             self._downstream.far_accepted(self)
             if len(data) > 1:
                 self.data_received(data[1:])

@@ -136,6 +136,8 @@ class Connection(Handler):
         former._cancel_deadline()
         former._stop_monitor()
         self.reactor.call_soon(former.released)
+        if self.framing is not None and self.framing.phase == "relaying":
+            self.reactor.call_soon(self._receive_last_frame)  # it may have arrived with the data that `former` has read
         if self._held:
             self.reactor.call_soon(self._decrypt_held)
 
@@ -558,19 +560,24 @@ class Connection(Handler):
             elif framing.phase != before:
                 self.phase_changed(framing)
             return
+        framing.got_end = framing.got_end or is_last
         if before == "opening":
             data = bytes(data)  # the callback may write, and with that overwrite the buffer
             self.opened()
         if data and not (self.closed or self.closing or self.saw_eof):
             self._deliver(data)
-        if self.closed:
+        self._receive_last_frame()
+
+    def _receive_last_frame(self) -> None:
+        framing = self.framing
+        if self.closed or framing is None or framing.phase != "relaying":
             return
         if framing.got_reset:
             if self._keep(resets=True):
                 self.lost(os.strerror(errno.ECONNRESET))
             else:
                 self._lose(os.strerror(errno.ECONNRESET))
-        elif framing.got_end or is_last:
+        elif framing.got_end:
             self._receive_eof()
 
     def _deliver(self, data: bytes | memoryview) -> None:
@@ -850,10 +857,11 @@ class Connection(Handler):
         if idle is None:
             return False
         self._close_when_flushed = not resets
+        frames = framing.finish(resets=resets)
         idle.take_over(self)
         idle.resume_reading()
         idle.forgive()
-        idle._send_frames(framing.finish(resets=resets))
+        idle._send_frames(frames)
         idle.phase_changed(framing)
         self.finished()
         return True

@@ -59,19 +59,22 @@ def _prepare_socket(sock: socket.socket, ip_address: str, pool: PoolPolicy | Non
     return sock
 
 
+def _has_peer(sock: socket.socket) -> bool:
+    """Return whether the TCP handshake is complete. The kernels do that, however busy the two proxies are."""
+    try:
+        sock.getpeername()
+    except OSError:
+        return False
+    return True
+
+
 class Dialed(Connection):
     """An outbound connection to an endpoint. Subclasses implement `ready_to_use` and `failed`."""
 
     __slots__ = (
-        "_dialed_at",
-        "_ip_address",
-        "_is_patient",
-        "_reopening",
-        "endpoint",
-        "established",
-        "source_ip",
+        "_dialed_at", "_ip_address", "_is_patient", "_reopening", "endpoint", "established", "is_reused", "source_ip",
         "transport",
-    )
+    )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket, endpoint: Endpoint) -> None:
         super().__init__(reactor, sock)
@@ -79,6 +82,7 @@ class Dialed(Connection):
         self.transport = endpoint.target.transport
         self.source_ip = endpoint.source_ip
         self.established = False
+        self.is_reused = False  # it has needed no handshake
         self._ip_address = ""
         self._dialed_at = reactor.now
         self._is_patient = False  # the deadline is that of `connect_patience_s`
@@ -96,15 +100,21 @@ class Dialed(Connection):
         if idle is None:
             self._connect()
         else:
-            self._reopening = self.reactor.call_at(
-                self.reactor.now + min(REOPEN_S, timeout_s / 2), self._reopen_overdue
-            )
+            wait_s = min(REOPEN_S, timeout_s / 2, patience_s / 2)  # a new connection must still be in time
+            self._reopening = self.reactor.call_at(self.reactor.now + wait_s, self._check_reopening)
             self.reopen(idle)
 
-    def _reopen_overdue(self) -> None:
-        if not self.closed:
+    def _check_reopening(self) -> None:
+        """Give up an idle connection whose path is dead, or whose sidecar stays silent."""
+        if self.closed:
+            return
+        gives_up_at = self._dialed_at + min(REOPEN_S, self.endpoint.target.connect_timeout_s / 2)
+        if self.unacknowledged_bytes:
             self.endpoint.close_idle_relays()
-            self._lose(CONNECT_TIMED_OUT)
+        elif self.reactor.now < gives_up_at:
+            self._reopening = self.reactor.call_at(gives_up_at, self._check_reopening)
+            return
+        self._lose(CONNECT_TIMED_OUT)
 
     def _end_reopening(self) -> bool:
         timer, self._reopening = self._reopening, None
@@ -237,7 +247,8 @@ class Dialed(Connection):
     def opened(self) -> None:
         """Verify the server's identity and port before any of its data is used."""
         assert self.tls is not None
-        if self._end_reopening():
+        self.is_reused = self._end_reopening()
+        if self.is_reused:
             self.endpoint.target.metrics.connections_reused += 1
         elif self.memory is not None:
             self.endpoint.target.metrics.connections_in_process += 1
@@ -255,7 +266,8 @@ class Dialed(Connection):
     def _establish(self) -> None:
         self.established = True
         self.endpoint.connect_succeeded()
-        self.endpoint.health.reached(self.reactor.now - self._dialed_at, self.reactor.now)
+        took_s = NEVER if self.is_reused else self.reactor.now - self._dialed_at  # sets the patience for handshakes
+        self.endpoint.health.reached(took_s, self.reactor.now)
         self.deadline = NEVER
         self._monitor()
         self.ready_to_use()
@@ -274,19 +286,11 @@ class Dialed(Connection):
         health, now = self.endpoint.health, self.reactor.now
         fails_at = self._dialed_at + self.endpoint.target.connect_timeout_s
         overdue_at = self._dialed_at + _HANDSHAKE_PATIENCE * health.connect_patience_s
-        is_early = now < overdue_at and self._has_peer()
+        is_early = now < overdue_at and _has_peer(self.sock)
         self._is_patient = is_early and overdue_at < fails_at
         self.set_deadline(overdue_at if self._is_patient else fails_at)
         if not is_early and self.sock is not _AWAITED:
             health.connect_overdue(now)
-
-    def _has_peer(self) -> bool:
-        """Return whether the peer's host has responded. The kernels do that, however busy the two proxies are."""
-        try:
-            self.sock.getpeername()
-        except OSError:
-            return False
-        return self._reopening is None or not self.unacknowledged_bytes
 
     def deadline_passed(self) -> None:
         """Fail the connection attempt with a connect timeout."""

@@ -45,6 +45,7 @@ def _is_wanted(connection: Dialed) -> bool:
     endpoint, reactor, transport = connection.endpoint, connection.reactor, connection.transport
     return (
         not endpoint.removed
+        and endpoint.target.pool_policy.requests_max != 1
         and transport is endpoint.target.transport
         and connection.tls is not None
         and connection.tls.server_hostname == (endpoint.mesh_sni or transport.server_name)

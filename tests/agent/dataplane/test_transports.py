@@ -14,6 +14,7 @@ from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.sockets import own_source
 from mesh.proxy.relay_framing import FRAMED_BYTES_MAX, REUSE_S
 from mesh.proxy.sidecar_config import SourceRule
+from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import AUTHORITY, at_rest, is_a, until_end
 from tests.support.agents.workers import Authority
 
@@ -174,6 +175,42 @@ async def test_either_sidecar_can_keep_the_socket(autojump_clock, world_of, serv
     change(world, service, in_process_calls=False)
     await session(world)
     assert sum(one.descriptor >= 0 for one in connections(world)) == 2 + 4
+
+
+@pytest.mark.parametrize("resets", [False, True])
+async def test_an_end_that_arrives_with_a_request_reaches_the_http_session(autojump_clock, world_of, resets):
+    world = world_of(protocol="tcp", in_process=False, detects=True)
+    client = await world.connect()
+    await world.app()  # speculative
+    [callee] = [one for one in connections(world) if one.tls is not None and one.tls.server_side]
+    callee.pause_reading()
+    await client.send_all(b"GET / HTTP/1.1\r\nHost: api\r\n\r\n")
+    await trio.sleep(0.01)
+    reset(client) if resets else await client.send_eof()
+    await trio.sleep(0.01)
+    callee.resume_reading()
+    with trio.fail_after(1):
+        await until_end(await world.app())
+
+
+async def test_a_stalled_callee_keeps_its_pool_and_opens_no_abandoned_relay(autojump_clock, world_of):
+    world = world_of(protocol="tcp", in_process=False)
+    await end(*await session(world), *await session(world))
+    stalled = connections(world, IdleCaller)
+    for idle in stalled:
+        idle.pause_reading()
+        idle.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # the kernel's clock does not jump
+    await session(world)
+    for idle in stalled:
+        idle.resume_reading()
+    await session(world)
+    assert counter(world, REUSED) == 1
+
+
+async def test_one_request_for_each_connection_turns_reuse_off(autojump_clock, world_of):
+    world = world_of(protocol="tcp", in_process=False, target={"pool": PoolPolicy(requests_max=1)})
+    await call(world)
+    assert connections(world) == []
 
 
 def test_only_an_address_of_this_host_is_local():
