@@ -158,6 +158,7 @@ class Tables:
             self._logs.abandon(logs)
             raise
         # Nothing below can fail.
+        self._reactor.refresh()  # a waiting request must count as older than this change
         self._logs.commit(logs)
         self.usage.directory = config.directory
         self._identities.commit(identities, change.before, config.sidecars)

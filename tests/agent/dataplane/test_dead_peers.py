@@ -3,6 +3,7 @@
 import ctypes
 import socket
 import struct
+from functools import partial
 
 import pytest
 import trio
@@ -24,6 +25,11 @@ def lose_packets(connections):
         connection.sock.setsockopt(
             socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
         )
+
+
+@pytest.fixture
+def world_of(world_of):
+    return partial(world_of, in_process=False)
 
 
 async def connected(world, first=b"x"):

@@ -448,7 +448,7 @@ async def shop():
     async with manifest_mesh("north/a") as mesh:
         for version, zone in (("v1", "b"), ("v2", "a"), ("v3", "b")):
             await mesh.add("api", f"api-{version}", zone=zone, version=version)
-        await mesh.add("one")
+        await mesh.add("one", proxy_config={"in_process_calls": False})  # its rows inspect the sockets
         await mesh.add("mixed")
         with await mesh.add_silent("mixed", "silent"):
             await mesh.add("web", calls=("api", "one", "mixed"))

@@ -251,7 +251,7 @@ def test_sidecars_upgrade_to_http2_only_if_both_support_it(pair):
 
 def test_an_idle_connection_uses_tcp_keepalive(pair):
     """Else the streams of a host that has lost its power would stay for hours."""
-    hops = pair.hops(**SPOKEN)
+    hops = pair.hops(**SPOKEN, in_process=False)
     App(hops.listener, served)
     client = client_of(hops)
     assert client.answer(client.call()).grpc_status == b"0"

@@ -188,6 +188,7 @@ class ManifestMesh:
         mode: str = "",
         tags: tuple[str, ...] = (),
         admin_port: int = 0,
+        proxy_config: Mapping[str, object] | None = None,
         **meta: str,
     ) -> Application:
         """Register an instance with a sidecar. `calls` lists its upstreams as `name` or `name:port`.
@@ -219,6 +220,7 @@ class ManifestMesh:
             local_service_ports=ports,
             upstreams=tuple(upstreams),
             mode=mode,
+            config=dict(proxy_config or {}),
         )
         port = self.sidecar_ports[instance] = 21000 + number
         node = Node(f"host{zone}", self.address, meta={"region": "north", "zone": zone} if zone else {})
