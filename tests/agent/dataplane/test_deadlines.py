@@ -14,6 +14,7 @@ from agent.dataplane.io.connection import HANDSHAKE_TIMEOUT_S, LINGER_TIMEOUT_S,
 from agent.dataplane.io.reactor import READABLE, Reactor
 from mesh.authz import SourceRule
 from mesh.proxy.pool import LOCAL_IDLE_TIMEOUT_S
+from mesh.proxy.relay_framing import REUSE_S
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import is_a, stop_monitors, until_end
@@ -238,6 +239,7 @@ async def test_a_closed_tcp_relay_leaves_no_reference_cycles(autojump_clock, wor
             await second.aclose()
             await until_end(first)
             await trio.sleep(0.01)
+        await trio.sleep(REUSE_S)
         assert living_tls_connections() == before
     finally:
         gc.enable()

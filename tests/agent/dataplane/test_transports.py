@@ -13,7 +13,7 @@ from agent.dataplane.downstream.idle_callers import IdleCaller
 from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.sockets import own_source
 from mesh.proxy.relay_framing import FRAMED_BYTES_MAX, REUSE_S
-from mesh.proxy.sidecar_config import SourceRule
+from mesh.proxy.sidecar_config import ListenerKey, SourceRule
 from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import AUTHORITY, at_rest, is_a, until_end
 from tests.support.agents.workers import Authority
@@ -211,6 +211,22 @@ async def test_one_request_for_each_connection_turns_reuse_off(autojump_clock, w
     world = world_of(protocol="tcp", in_process=False, target={"pool": PoolPolicy(requests_max=1)})
     await call(world)
     assert connections(world) == []
+
+
+@pytest.mark.parametrize(("service", "port"), [("web", 9191), ("api", 21000)])
+async def test_a_pod_is_neither_end_of_a_memory_connection(autojump_clock, world_of, tmp_path, service, port):
+    world = world_of(protocol="tcp", in_process=True)
+    config = replace(world.tables.config, netns_broker=str(tmp_path / "missing.sock"))
+    world.tables.apply(replace(config, sidecars=()))
+    listener = socket.create_server((world.address, port))
+    listener.setblocking(False)
+    world.tables.adopt({ListenerKey(world.address, port, "pod"): listener})
+    sidecars = [replace(one, network_namespace="pod" * (one.service == service)) for one in config.sidecars]
+    world.tables.apply(replace(config, sidecars=tuple(sidecars)))
+    await world.connect()
+    await trio.sleep(1)
+    assert counter(world, "envoy_cluster_upstream_cx_total") > 0
+    assert counter(world, IN_PROCESS) == 0
 
 
 def test_only_an_address_of_this_host_is_local():
