@@ -28,6 +28,10 @@ PREFIX = "/etc/mesh"
 # Parts of the standard library for development, terminals and desktops. GNU Readline is under the GPL.
 UNUSED_STANDARD = """__pycache__ site-packages config-* ensurepip idlelib pydoc_data test tkinter turtle* venv curses
 _curses* _tkinter* readline* _test* _xx* xx* _ctypes_test*"""
+# Top-level modules that neither Mesh nor its libraries import: tools, protocols, and the fallbacks of C modules.
+UNUSED_MODULES = """unittest doctest.py pdb.py bdb.py pydoc.py pickletools.py optparse.py tabnanny.py pyclbr.py trace.py
+modulefinder.py xmlrpc wsgiref dbm shelve.py mailbox.py imaplib.py poplib.py smtplib.py wave.py _pydecimal.py _pyio.py
+_pydatetime.py"""
 # Tests and examples, and what Rich needs for source code and Markdown.
 UNUSED_INSTALLED = """bin .lock mesh-*/direct_url.json **/*.pyi trio/_tests trio/_core/_tests acme/_internal/tests
 botocore/data/*/*/examples-1.json pygments pygments-* markdown_it* mdurl*"""
@@ -63,6 +67,7 @@ def add_python(tree: Path, conda: Path) -> list[dict]:
     shutil.copytree(
         conda / "lib" / PYTHON, tree / "lib" / PYTHON, ignore=shutil.ignore_patterns(*UNUSED_STANDARD.split())
     )
+    remove([tree / "lib" / PYTHON / name for name in UNUSED_MODULES.split()])
     (tree / "bin").mkdir()
     binaries = [shutil.copy(conda / "bin" / PYTHON, tree / "bin/python3"), *tree.rglob("*.so")]
     for binary in binaries:  # the list grows
@@ -77,7 +82,11 @@ def remove_unused(site: Path) -> None:
     unused = [path for pattern in UNUSED_INSTALLED.split() for path in site.glob(pattern)]
     for service in site.glob("botocore/data/*/"):
         unused += sorted(service.iterdir())[:-1] if service.name in AWS_SERVICES else [service]  # or old API versions
-    for path in unused:
+    remove(unused)
+
+
+def remove(paths: list[Path]) -> None:
+    for path in paths:
         shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
 
 
@@ -94,6 +103,7 @@ def add_mesh(tree: Path, work: Path) -> None:
     remove_unused(site)
     # Stripping can damage a library that auditwheel has patched. These have no patches, and most of the symbols.
     unstripped = ("yaml/*.so", "msgpack/*.so", "httptools/*/*.so", "msgspec/*.so", "cryptography/**/*.so", "*.so")
+    unstripped += ("re2/*.so", "bcrypt/*.so", "google/_upb/*.so", "backports/zstd/*.so", "charset_normalizer/*.so")
     run(binutil("strip"), "--strip-unneeded", *(path for pattern in unstripped for path in site.glob(pattern)))
     shutil.copy(ROOT / "packaging/files/sitecustomize.py", site)
     shutil.copy(ROOT / "packaging/files/mesh", tree / "bin")

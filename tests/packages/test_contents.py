@@ -44,7 +44,8 @@ def test_binaries_look_for_libraries_only_in_the_tree_and_the_system(binaries):
 
 def test_the_libraries_work_without_the_parts_that_the_build_removes(root):
     script = """
-import rich.console, rich.live, rich.table
+import acme.client, agent.app, agent.dataplane.worker, bcrypt, datetime, decimal, dns.update, httpx, jwt, re2
+import opentelemetry.proto.trace.v1.trace_pb2, rich.console, rich.live, rich.table
 from botocore.session import Session
 
 for name in ("ec2", "route53", "sts"):
