@@ -459,6 +459,10 @@ class ProxySettings:
         _FLAG, False, "Access rules hold for [every reading](transparency.md#ambiguous-paths) of a path",
         since=LEVEL_0_5, restricts=True, in_new_clusters=True,
     )
+    scale_workers = Setting(
+        _FLAG, False, "A quiet host runs [one worker](../how-to/sizing.md#number-of-workers)",
+        since=LEVEL_0_6, restricts=False, in_new_clusters=True,
+    )
     # fmt: on
 
 

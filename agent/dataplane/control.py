@@ -9,6 +9,7 @@ last configuration when its agent disconnects.
 | `Configure(config)` | `Ack(version)`, or `Nack(version, error)`: the previous configuration stays in effect |
 | `Reconfigure(change)` | as `Configure`, for the sidecars that have changed |
 | `Ping()` | `Pong(...)` |
+| `Ping(reconnects=True)` | `Ack(version)` |
 | `Stats()` | `StatsReply(prometheus)` |
 | `Drain(deadline_s, ...)` | `Ack(version)`, then it stops accepting, finishes open requests, and exits |
 | `Adopt(keys)` and sockets | `Ack(version)`: the next configuration uses them for its matching listeners |
@@ -24,8 +25,9 @@ last configuration when its agent disconnects.
 | `ProbeHosts(addresses)` | `Ack(version)`, then it closes the connections to these hosts that get no response |
 | `Answer(number, data)` | `Ack(version)` |
 
-Two messages are not replies. After the first `Usage` on a connection, the worker sends `Demand()` whenever it needs a
+Some messages are not replies. After the first `Usage` on a connection, the worker sends `Demand()` whenever it needs a
 service that is not loaded. After a `Ping` with `answers`, it sends the requests of its filters as `Ask(number, data)`.
+It sends a `Load` for each `Ping` with `reports_load`, and from then on also every second while it is not quiet.
 
 `Pong.protocol` is the worker's protocol version, which determines the requests that an agent sends. Fields are only
 ever added, with defaults. A message is never sent to a peer that does not know it. The versions added:
@@ -39,7 +41,7 @@ ever added, with defaults. A message is never sent to a peer that does not know 
 7. Usage, Demand, ProbeHosts, `on_demand` listeners, and gateways with the `edits` of Reconfigure
 8. FindOutdated, the mesh's TLS versions and cipher suites, external authorization, and protocol detection
 9. Ask, Answer, targets without an idle timeout, and a gateway's limit per client that follows the worker's capacity
-10. ListPairs, and rules for learning
+10. ListPairs, Load, and rules for learning
 """
 
 import struct
@@ -54,6 +56,7 @@ from mesh.model.pairs import Pair
 from mesh.proxy.description import Description
 from mesh.proxy.outdated import OutdatedConnections, OutdatedRequest
 from mesh.proxy.resources import ListenerKey
+from mesh.proxy.scaling import Load
 from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
 from mesh.proxy.tap import TapFilter, TapRecord
 from mesh.traffic_metrics.memory import Shown
@@ -81,6 +84,8 @@ class Reconfigure(msgspec.Struct, frozen=True, tag=True):
 
 class _PingOptions(msgspec.Struct, frozen=True, kw_only=True):
     answers: bool = False  # the agent accepts `Ask` on this connection
+    reports_load: bool = False  # the agent accepts `Load` on this connection
+    reconnects: bool = False  # the worker asks its HTTP clients to reconnect, which moves them to other workers
 
 
 class Ping(_PingOptions, frozen=True, tag=True):
@@ -324,6 +329,7 @@ Reply = (
     | Demand
     | OutdatedReply
     | Ask
+    | Load
 )
 
 REQUESTS: Codec[Request] = Codec(Request)

@@ -48,6 +48,7 @@ from agent.dataplane.memory import FreedMemory
 from agent.dataplane.process.agent_requests import AgentRequests
 from agent.dataplane.process.confinement import confine, first_grants
 from agent.dataplane.process.control_socket import bind_control_socket, is_same_file, remove_control_socket
+from agent.dataplane.process.load import LoadMeter, request_reconnects
 from agent.dataplane.process.responder import Responder
 from agent.dataplane.process.shutdown import DEFAULT_DRAIN, Shutdown
 from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit, reap_children
@@ -60,6 +61,7 @@ from agent.system.sandbox.client import start_helper
 from agent.system.ticks import tick_after
 from agent.system.worker_code import worker_code
 from mesh.errors import ConfigError, MeshError
+from mesh.proxy.scaling import QUIET_STRAIN
 
 _LOG = logging.getLogger("mesh.dataplane")
 
@@ -105,6 +107,9 @@ class Worker:
         self._subscriber: DescriptorStream | None = None  # the control connection that asked for `Usage` last
         self._demanded = trio.Event()
         self._tables.usage.on_demand = self._note_demand
+        self._meter = LoadMeter(self._reactor)
+        self._load_subscriber: DescriptorStream | None = None  # the control connection that asked for `Load` last
+        self._load_due = trio.Event()
 
     async def run(self, listener: trio.SocketListener) -> None:
         """Serve until the agent or a signal requests a drain, then drain and remove the control socket."""
@@ -117,6 +122,7 @@ class Worker:
             nursery.start_soon(self._keep_up, path, made)
             nursery.start_soon(self._export_metrics)
             nursery.start_soon(self._announce_demand)
+            nursery.start_soon(self._announce_load)
             nursery.start_soon(self._requests.run)
             nursery.start_soon(self._release_memory)
             if self._exit_with_agent:
@@ -150,6 +156,11 @@ class Worker:
             self._host_memory.look()
             counts = self._host_memory.counts
             self._reactor.share_memory(1 if counts is None else 1 + len(counts.others))
+            if self._load_subscriber is not None:
+                self._meter.keep_used_memory()
+                self._meter.measure(self._tables.open_connections)
+                if self._meter.load.strain()[0] >= QUIET_STRAIN:
+                    self._load_due.set()
             self._tables.share()
             self._tables.close_expired()
             self._tables.collect_pairs()
@@ -176,6 +187,13 @@ class Worker:
             frames = self._subscriber
             if frames is not None:
                 await self._notify(frames, Demand())
+
+    async def _announce_load(self) -> None:
+        while True:
+            await self._load_due.wait()
+            self._load_due = trio.Event()
+            if self._load_subscriber is not None:
+                await self._notify(self._load_subscriber, self._meter.load)
 
     async def _notify(self, frames: DescriptorStream, message: Reply) -> None:
         try:
@@ -277,6 +295,13 @@ class Worker:
                     case Ping(answers=True):
                         self._requests.connect(partial(self._notify, frames))
                         reply = self._responder.respond(request)
+                    case Ping(reports_load=True):
+                        self._load_subscriber = frames
+                        self._load_due.set()
+                        reply = self._responder.respond(request)
+                    case Ping(reconnects=True):
+                        request_reconnects(self._reactor)
+                        reply = Ack(self._tables.config.version)
                     case _:
                         reply = self._responder.respond(request)
                 await self._send(frames, reply, sockets)

@@ -331,6 +331,7 @@ class Host:
             data_dir=data_dir,
             exit_with_agent=config.dev_mode,
             workers=config.proxy_workers or default_workers(),
+            scales=not config.proxy_workers,
             drain_time_s=config.proxy_drain_time_s,
             clock_ahead_s=lambda: time.ahead_s,
             broker=self._broker,

@@ -77,6 +77,10 @@ class Capacity:
         state_bytes = sockets * SOCKET_BYTES + self.requests * REQUEST_BYTES
         return max(sockets / self._sockets_max, state_bytes / self._state_bytes_max)
 
+    def memory_needed(self, sockets: int) -> int:
+        """Return the memory with which the current connections and requests would be a load of YIELD_LOAD."""
+        return int(2 * (sockets * SOCKET_BYTES + self.requests * REQUEST_BYTES) / YIELD_LOAD)
+
     def rejection(self, sockets: int) -> Reply:
         """Return the reply that names the scarcer resource."""
         return NO_FILES if sockets / self._sockets_max >= self.load(sockets) else NO_MEMORY

@@ -524,6 +524,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     egress_ports: Annotated[tuple[int, ...], HARMLESS_0_6] = ()  # the only ones that are redirected; empty for all
     listed_hosts: Annotated[tuple[tuple[str, int], ...], HARMLESS_0_6] = ()  # of ServiceEntries, while only observing
     in_process_calls: Annotated[bool, ProxySettings.in_process_calls] = True
+    scale_workers: Annotated[bool, ProxySettings.scale_workers] = False  # read by the agent
 
     def inbound_key(self, listener: InboundListener) -> ListenerKey:
         """Return the key of the socket for one of this sidecar's inbound ports."""

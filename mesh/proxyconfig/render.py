@@ -115,6 +115,7 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
         peers_are_verbatim=not facts.host.has_agents_before_0_5,
         strict_paths=settings.strict_paths,
         in_process_calls=settings.in_process_calls,
+        scale_workers=settings.scale_workers,
         route_labels=settings.route_labels,
         connection_defaults=connection_defaults(proxy.config, warnings),
         network_namespace=socket_namespace(facts.service),

@@ -1,9 +1,11 @@
 """Several workers with real traffic: killed, replaced, refused, taken over and upgraded without a lost connection."""
 
+import logging
 import os
 import re
 import signal
 import socket
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -18,12 +20,18 @@ from agent.host.workers import supervisor as supervisor_module
 from agent.host.workers.place import Worker
 from agent.host.workers.process import WorkerStarter
 from agent.host.workers.supervisor import WorkerSupervisor
+from agent.system.netns.client import BrokerClient
 from agent.system.runtime import Runtime
 from mesh.errors import Refused, Unreachable
+from mesh.proxy import scaling
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.sidecar_config import EndpointConfig, WorkerConfig
+from mesh.traffic.policy import PoolPolicy
+from tests.support.agents.brokers import BrokerProcess
+from tests.support.agents.clusters import until
 from tests.support.agents.processes import READY_S, gone, is_alive
 from tests.support.agents.workers import Authority
+from tests.support.host import namespaces
 from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.peers.socket_peers import Application, Load, Peer, get
 
@@ -50,9 +58,20 @@ class Host:
             protocol=self._protocol, **options,
         )  # fmt: skip
 
-    async def supervise(self, nursery, workers=2) -> WorkerSupervisor:
-        supervisor = WorkerSupervisor(runtime=Runtime(seed=1), data_dir=self.folder, workers=workers)
+    async def supervise(self, nursery, workers=2, **options) -> WorkerSupervisor:
+        supervisor = WorkerSupervisor(runtime=Runtime(seed=1), data_dir=self.folder, workers=workers, **options)
         await nursery.start(supervisor.run)
+        return supervisor
+
+    def scaling_config(self) -> WorkerConfig:
+        config = self.config(target={"pool": PoolPolicy(idle_timeout_s=1.0)})  # an idle connection keeps its worker
+        return replace(config, sidecars=tuple(replace(one, scale_workers=True) for one in config.sidecars))
+
+    async def scale(self, nursery, workers=3) -> WorkerSupervisor:
+        """Return a configured supervisor that runs up to so many workers."""
+        supervisor = await self.supervise(nursery, workers, scales=True)
+        supervisor.subscribe(lambda: self.pids.update(worker.pid for worker in supervisor.workers))
+        await supervisor.configure(self.scaling_config())
         return supervisor
 
     async def all_ready(self, supervisor, count=2) -> list[int]:
@@ -449,3 +468,158 @@ async def test_a_worker_with_the_first_protocol_gets_only_calls_that_it_supports
     assert [type(request) for request in received] == [Ping, Stats, Drain, Ping]
     assert supervisor.workers[0].client.pid != os.getpid()
     assert await host.statuses() == {200}
+
+
+@pytest.fixture
+def patient_scaling(monkeypatch):
+    """Keep a slow machine, or its open file limit, from adding workers."""
+    monkeypatch.setattr(scaling, "BUSY_SHARE", 1000.0)
+    monkeypatch.setattr(scaling, "SILENT_S", 1000.0)
+    monkeypatch.setattr(scaling, "SOCKETS_MIN", 0)
+    monkeypatch.setattr(supervisor_module, "PING_INTERVAL_S", 0.2)
+
+
+def _shrink_soon(monkeypatch):
+    monkeypatch.setattr(scaling, "QUIET_S", 0.0)
+    monkeypatch.setattr(scaling, "UNUSED_S", 2.0)
+
+
+async def _all_accept(host, supervisor) -> bool:
+    before = {worker: _accepted(await worker.statistics()) for worker in supervisor.workers}
+    assert await host.statuses(60) == {200}
+    return all([_accepted(await worker.statistics()) > count for worker, count in before.items()])
+
+
+@pytest.mark.usefixtures("patient_scaling")
+async def test_workers_are_added_and_removed_under_load_without_a_failed_request(host, nursery, monkeypatch, caplog):
+    caplog.set_level(logging.INFO)
+    supervisor = await host.scale(nursery)
+    first = supervisor.pid
+    with closing(host.stream()) as kept, Load(host.address, OUTBOUND, requests_per_s=100) as load:
+        await trio.to_thread.run_sync(load.wait, 50)
+        assert supervisor.starts == 1
+        with monkeypatch.context() as patch:
+            patch.setattr(scaling, "BUSY_SHARE", 0.001)
+            pids = await host.all_ready(supervisor, 3)
+        await until(lambda: get(host.address, OUTBOUND, peer=kept)[0] == 200 and kept.told_to_close)
+        assert await _all_accept(host, supervisor)
+        _shrink_soon(monkeypatch)
+        for pid in set(pids) - {first}:
+            await gone(pid)
+        assert await host.statuses(40) == {200}
+        monkeypatch.setattr(scaling, "BUSY_SHARE", 0.001)
+        await host.all_ready(supervisor, 3)
+        assert await _all_accept(host, supervisor)
+    assert load.failures == []
+    assert re.findall(r"from (\d) to (\d)", caplog.text) == [("1", "3"), ("3", "2"), ("2", "1"), ("1", "3")]
+    assert "is down" not in caplog.text
+
+
+@pytest.mark.usefixtures("patient_scaling")
+async def test_a_tcp_pool_adds_workers_and_keeps_those_that_it_uses(host_of, nursery, monkeypatch):
+    host = host_of(protocol="tcp")
+    supervisor = await host.scale(nursery, 2)
+
+    def echo(peer):
+        peer.send(b"x")
+        assert peer.read(1) == b"x"
+        return peer
+
+    with ExitStack() as stack:
+        pool = [echo(stack.enter_context(closing(host.stream()))) for _ in range(scaling.RELAYS_MAX)]
+        pids = await host.all_ready(supervisor)
+        pool += [echo(stack.enter_context(closing(host.stream()))) for _ in range(30)]
+        monkeypatch.setattr(scaling, "RELAYS_MAX", 1000)
+        _shrink_soon(monkeypatch)
+        await trio.sleep(2 * scaling.UNUSED_S)
+        assert [worker.pid for worker in supervisor.workers] == pids
+        for peer in pool:
+            echo(peer)
+    await until(lambda: len(supervisor.workers) == 1)
+
+
+@pytest.mark.usefixtures("patient_scaling")
+async def test_new_connections_survive_a_crash_of_the_only_worker(host, nursery, monkeypatch):
+    monkeypatch.setattr(supervisor_module, "STEADY_S", 1000.0)
+    supervisor = await host.scale(nursery)
+    for count in (1, 3):  # the second crash starts the others
+        (only,) = supervisor.workers
+        os.kill(only.pid, signal.SIGKILL)
+        assert await host.statuses(30) == {200}
+        assert only.pid not in await host.all_ready(supervisor, count)
+
+
+@pytest.mark.usefixtures("patient_scaling")
+async def test_a_stopping_agent_leaves_two_workers_and_the_next_keeps_those_that_it_finds(host, nursery, monkeypatch):
+    monkeypatch.setattr(supervisor_module, "STOP_PATIENCE_S", READY_S)
+    for starts in (2, 0):
+        supervisor = await host.scale(nursery)
+        await supervisor.stop(drain=False)
+        assert (supervisor.starts, len(host.pids)) == (starts, 2)
+    os.kill(min(host.pids), signal.SIGKILL)
+    await gone(min(host.pids))
+    assert await host.statuses(30) == {200}
+
+
+@pytest.mark.usefixtures("patient_scaling")
+async def test_the_next_agent_spreads_the_connections_of_a_group_that_was_shrinking(host, nursery, monkeypatch):
+    async with trio.open_nursery() as agent:
+        supervisor = await host.scale(agent, 2)
+        await supervisor.configure(host.config())
+        await host.all_ready(supervisor)
+        monkeypatch.setattr(scaling, "QUIET_S", 0.0)
+        monkeypatch.setattr(scaling, "UNUSED_S", 1000.0)
+        await supervisor.configure(host.scaling_config())
+        with trio.fail_after(READY_S):
+            while await _all_accept(host, supervisor):
+                pass
+        agent.cancel_scope.cancel()
+    supervisor = await host.supervise(nursery)
+    await host.all_ready(supervisor)
+    assert await _all_accept(host, supervisor)
+
+
+@pytest.mark.usefixtures("patient_scaling")
+@pytest.mark.parametrize("has_number", [True, False])
+async def test_all_workers_run_with_a_configured_number_or_without_the_setting(host, nursery, has_number):
+    supervisor = await host.supervise(nursery, 3, scales=not has_number)
+    await supervisor.configure(host.scaling_config() if has_number else host.config())
+    pids = await host.all_ready(supervisor, 3)
+    assert len({Path(f"/proc/{pid}/cmdline").read_bytes() for pid in pids}) == 1  # forked from one process
+
+
+@namespaces.needs_namespaces
+@pytest.mark.usefixtures("patient_scaling")
+async def test_a_namespace_keeps_its_listeners_through_scaling_also_while_the_broker_is_down(
+    host, nursery, monkeypatch, caplog, tmp_path
+):
+    with namespaces.hosts(1) as (pod,), ExitStack() as stack:
+        broker = BrokerProcess(tmp_path / "broker.sock", tmp_path / "brokers")
+        broker.start()
+        stack.callback(broker.kill)
+        broker.add("pod", pod.namespace)
+        supervisor = await host.supervise(nursery, scales=True, broker=BrokerClient(str(broker.path)))
+        web, api = host.scaling_config().sidecars
+        config = WorkerConfig(0, (replace(web, network_namespace="pod", mtls_on_host=True), api))
+        assert not await supervisor.configure(config)
+        (first,) = await host.all_ready(supervisor, 1)
+
+        def is_served() -> bool:
+            with pod.entered():
+                return {get(host.address, OUTBOUND)[0] for _ in range(30)} == {200}
+
+        broker.kill()
+        with monkeypatch.context() as patch:
+            patch.setattr(scaling, "SILENT_S", 0.0)
+            await until(lambda: "cannot add a proxy worker" in caplog.text)
+        assert not await supervisor.configure(config)
+        assert is_served()
+        broker.start()
+        broker.add("pod", pod.namespace)
+        (second,) = set(await host.all_ready(supervisor)) - {first}
+        assert is_served()
+        _shrink_soon(monkeypatch)
+        await gone(second)
+        await supervisor.replace_workers()
+        await host.all_ready(supervisor, 1)
+        assert is_served()

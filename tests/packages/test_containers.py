@@ -160,7 +160,10 @@ def test_a_container_reaches_the_database_in_its_first_millisecond(hosts):
 
 
 def test_starts_and_stops_leave_nothing_behind(hosts):
-    app, _ = hosts
+    app, db = hosts
+    fixed = json.dumps({"proxy_workers": 2})  # an added worker would add descriptors
+    app.require(f"echo '{fixed}' | install -m 644 /dev/stdin /etc/mesh.d/workers.json && systemctl restart mesh")
+    wait_for_site(app, db)
     api = 'curl -sS -H "X-Consul-Token: $(cat /var/lib/mesh/host-token)" 127.0.0.1:8500/v1'
     descriptors = f"for p in {PROCESSES}; do ls -l /proc/$p/fd; done"
     counts = {

@@ -85,7 +85,9 @@ FLAGS: tuple[Flag, ...] = (
         "primary_datacenter",
         "Datacenter from which ACLs, config entries and intentions are replicated.",
     ),
-    Flag("proxy-workers", "proxy_workers", "Number of sidecar worker processes (default: one per core, at most 8)."),
+    Flag(
+        "proxy-workers", "proxy_workers", "Number of sidecar worker processes (default: up to one per core, at most 8)."
+    ),
     Flag("read-replica", "read_replica", "Run this server as a read replica, which does not vote."),
     Flag("recursor", "recursors", "Upstream DNS server for other domains; may be repeated."),
     Flag("rejoin", "rejoin_after_leave", "Rejoin the cluster at start, even after a graceful leave."),

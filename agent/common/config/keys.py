@@ -521,7 +521,7 @@ KEYS: dict[str, Key] = {
     ),
     "proxy_workers": Key(
         "integer",
-        "Number of worker processes that carry sidecar traffic (default: one per core, at most 8).",
+        "Number of worker processes that carry sidecar traffic (default: up to one per core, at most 8).",
         "proxy_workers",
         1,
         32,

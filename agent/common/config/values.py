@@ -261,7 +261,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     enable_drain_probe: bool = False  # serve GET /drain on the probe port
     disable_remote_exec: bool = True  # ignore `mesh exec`
     session_ttl_min_s: float = SESSION_TTL_S_MIN
-    proxy_workers: int = 0  # processes that carry the sidecars' traffic; 0: one for each core, 8 at most
+    proxy_workers: int = 0  # processes that carry the sidecars' traffic; 0: up to one per core, 8 at most
     netns_broker: str = ""
     proxy_drain_time_s: float = 600.0  # time for a replaced worker to finish its connections, as in Envoy
     proxy_drain_on_leave: bool = False

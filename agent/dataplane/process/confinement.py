@@ -26,7 +26,7 @@ _HASHED_CA: Final = re.compile(r"[0-9a-f]{8}\.[0-9]+")
 _SYSTEM: Final = (
     "/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/etc/ld.so.cache",  # for late imports
     "/usr/share/ca-certificates", "/usr/local/share/ca-certificates", "/etc/localtime",
-    "/dev/null", "/dev/urandom", "/proc/self/statm",
+    "/dev/null", "/dev/urandom", "/proc/self/statm", "/proc/self/schedstat",
 )  # fmt: skip
 
 

@@ -116,7 +116,9 @@ class Configurator:
 
     async def catch_up(self, place: WorkerSlot, worker: Worker) -> None:
         """Apply the current configuration, if there is one, to a new worker, and drain its predecessor."""
-        if self.accepted is not None:
+        if self.accepted is not None and place.is_extra:
+            await self._join(place, worker, self.accepted)
+        elif self.accepted is not None:
             await self._drainer.drain_without_handover(self._places)
             try:
                 keys = bound_keys(*self.accepted.sidecars)
@@ -126,6 +128,21 @@ class Configurator:
             except (ConfigError, Refused) as error:
                 _LOG.error("a newly started proxy worker cannot apply the current configuration: %s", error)
                 await self._drainer.drain_failed(place)
+        place.is_extra = False
+
+    async def _join(self, place: WorkerSlot, worker: Worker, config: WorkerConfig) -> None:
+        """Configure an additional worker completely, or raise Unreachable. The others keep all their listeners."""
+        try:
+            keys = bound_keys(*config.sidecars)
+            # The broker may be down, and a socket that is bound in vain resets the connections that it has received.
+            bound = await self._sockets.fetch([key for key in keys if key.namespace], [place.number])
+            if not bound.taken:
+                _, bound = await self._bind(config, keys, [place.number])
+            if bound.taken:
+                raise Unreachable(f"cannot add a proxy worker: {min(bound.taken.values())}")
+            await configure_worker(place, worker, config, self._sockets)
+        except (ConfigError, Refused) as error:
+            raise Unreachable(f"cannot add a proxy worker: {error}") from error
 
     async def _bind(
         self, config: WorkerConfig, keys: Collection[ListenerKey], places: Sequence[int]

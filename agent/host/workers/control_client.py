@@ -28,8 +28,10 @@ from agent.dataplane.control import (
 )
 from agent.dataplane.descriptors import DescriptorStream
 from agent.system.net.unix_peers import peer_of
+from agent.system.scheduler import cpu_wait_s
 from agent.system.syscalls import pidfd_open, pidfd_send_signal
 from mesh.errors import LimitExceeded, ProtocolError, Unreachable
+from mesh.proxy.scaling import Load
 
 CONNECT_TIMEOUT_S = 2.0
 CALLS_MAX = 64  # calls awaiting a reply; the agent normally has only a few
@@ -62,6 +64,7 @@ class ControlClient:
         self._calls: deque[_Call] = deque()
         self._demanded = trio.Event()
         self.on_ask: Callable[[Ask], None] | None = None
+        self.on_load: Callable[[Load], None] = lambda _: None
         self.over = trio.Event()  # set when the connection closes; further calls raise Unreachable
 
     @property
@@ -91,6 +94,9 @@ class ControlClient:
                 reply = REPLIES.decode(data)
                 if isinstance(reply, Demand):
                     self._demanded.set()
+                    continue
+                if isinstance(reply, Load):
+                    self.on_load(reply)
                     continue
                 if isinstance(reply, Ask):
                     if self.on_ask is not None:
@@ -219,15 +225,6 @@ async def connect(path: Path) -> ControlClient:
         sock.close()
         raise
     return ControlClient(trio.SocketStream(sock))
-
-
-def cpu_wait_s(pid: int) -> float:
-    """Return the total seconds that the process has waited in the run queue, or 0 if that is unavailable."""
-    try:
-        with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:
-            return int(file.read().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
-        return 0.0
 
 
 class Deadline:

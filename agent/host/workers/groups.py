@@ -39,6 +39,7 @@ class HostWorkers:
         broker: BrokerClient | None = None,
         before_drain: BeforeDrain | None = None,
         storage: StorageContext | None = None,
+        scales: bool = False,
     ) -> None:
         self._data_dir = data_dir
         self._metrics = WorkerMetrics()
@@ -54,6 +55,7 @@ class HostWorkers:
             metrics=self._metrics,
             before_drain=before_drain,
             storage=storage,
+            scales=scales,
         )
         self.sidecars = self._supervisor(broker=broker)
         self._gateways: dict[WorkerSupervisor, str] = {}  # the service ID of each

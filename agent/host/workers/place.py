@@ -32,6 +32,7 @@ from agent.host.workers.grants import Grants
 from agent.host.workers.socket_table import SocketTable
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.proxy.resources import ListenerKey, difference, listener_changes
+from mesh.proxy.scaling import Report
 from mesh.proxy.sidecar_config import WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
@@ -58,6 +59,7 @@ class Worker:
     is_released: bool = False  # left to the next agent, so a call that this agent's stop interrupts is no failure
     grants: Grants | None = None
     pong: Pong | None = None  # its latest status
+    report: Report | None = None
 
     @property
     def pid(self) -> int:
@@ -159,6 +161,7 @@ class WorkerSlot:
     predecessor: Worker | None = None  # an outdated, draining or failed worker that serves until `worker` is ready
     path: Path | None = None  # control socket of the slot's last worker
     last_statistics: str = ""  # that worker's last metrics
+    is_extra: bool = False  # added to a group that already listens, and has not served yet
 
     @property
     def serves(self) -> bool:

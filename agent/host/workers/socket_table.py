@@ -7,16 +7,20 @@ configured, and gives the same sockets to a replacement worker.
 The sockets of other network namespaces come from the broker (`agent.system.netns`), which keeps copies too.
 """
 
+import logging
 import socket
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from agent.dataplane.io.sockets import cannot_listen, listen
+from agent.host.workers.steering import spread, steer
 from agent.system.netns.client import BrokerClient
 from agent.system.netns.protocol import Slot
 from mesh.causes import as_caused
 from mesh.errors import ConfigError, Unreachable
 from mesh.proxy.resources import ListenerKey
+
+_LOG = logging.getLogger("mesh.supervisor")
 
 _ALL_ADDRESSES = frozenset(("0.0.0.0", "::"))
 
@@ -38,6 +42,8 @@ class SocketTable:
     def __init__(self, places: int, broker: BrokerClient | None = None) -> None:
         self._broker = broker
         self._places: list[dict[ListenerKey, socket.socket]] = [{} for _ in range(places)]
+        self.places_used = places  # the broker closes its sockets of higher slots
+        self._steered: set[ListenerKey] = set()
 
     def of(self, place: int) -> Mapping[ListenerKey, socket.socket]:
         """Return the listening sockets of the worker slot with the number `place`, by listener."""
@@ -96,7 +102,7 @@ class SocketTable:
         if self._broker is None:
             raise cannot_listen(key, "the agent has no netns_broker")
         try:
-            sock = await self._broker.listen(_slot(key, number), len(self._places))
+            sock = await self._broker.listen(_slot(key, number), self.places_used)
         except Unreachable as error:
             raise cannot_listen(key, as_caused(error)) from error
         if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
@@ -115,7 +121,7 @@ class SocketTable:
         """Give the broker copies of a listener's sockets. See `BrokerClient.offer`. Raises Unreachable."""
         assert self._broker is not None
         for number, place in enumerate(self._places):
-            if key in place and not await self._broker.offer(_slot(key, number), len(self._places), place[key]):
+            if key in place and not await self._broker.offer(_slot(key, number), self.places_used, place[key]):
                 return False
         return True
 
@@ -138,6 +144,19 @@ class SocketTable:
             if former is not None:
                 former.close()
             self._places[place][key] = sock
+        self._steered.update(sockets)  # they may be
+
+    def steer(self, *, to_one: bool) -> None:
+        """Send each listener's new connections to only one of its sockets, or spread them over all again."""
+        if not (to_one or self._steered):
+            return
+        sockets = {key: sock for place in self._places for key, sock in place.items()}
+        for key in sockets.keys() - self._steered if to_one else sockets.keys() & self._steered:
+            try:
+                (steer if to_one else spread)(sockets[key])
+            except OSError as error:
+                _LOG.warning("cannot choose the workers that accept on port %d: %s", key.port, error.strerror)
+        self._steered = set(sockets) if to_one else set()
 
     def close(self, bound: Iterable[tuple[int, ListenerKey]]) -> None:
         """Close the agent's copy of each socket in `bound`, a list of (worker slot, listener) pairs, if it is open."""

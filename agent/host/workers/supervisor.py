@@ -6,11 +6,13 @@ agent of another build has started and configured replacements. In dev mode they
 Each worker occupies a slot (`WorkerSlot`), and the agent keeps copies of each slot's listening sockets
 (`socket_table`). A replacement worker gets the same sockets, so connections in the backlog are not affected.
 
-This module keeps a worker in each slot. `adoption`, `configurator`, `drainer`, `restorer` and `metrics` do the rest.
+This module keeps a worker in each slot, and `scaler` decides which slots exist. `adoption`, `configurator`, `drainer`,
+`restorer` and `metrics` do the rest.
 """
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -28,6 +30,7 @@ from agent.host.workers.process import WorkerDirectory, WorkerStarter
 from agent.host.workers.relay import Handler, relay_requests
 from agent.host.workers.restorer import restore
 from agent.host.workers.rollout import configure_worker
+from agent.host.workers.scaler import Scaler
 from agent.host.workers.socket_table import SocketTable
 from agent.host.workers.stored_config import StorageContext, StoredConfig
 from agent.host.workers.usage import ServiceUsage
@@ -39,6 +42,7 @@ from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
+from mesh.proxy.scaling import Load
 from mesh.proxy.sidecar_config import WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
@@ -56,6 +60,7 @@ DRAIN_IDLE_S = 1.0
 OUTBOUND_S = 30.0
 REPLACED_TIMEOUT_S = 600.0  # default drain time of a replaced worker, as in Envoy
 QUEUE_S = 10.0  # how long connections may wait in the backlog for a new agent's first configuration
+UNSUPERVISED_MIN = 2  # the workers that a stopping agent leaves, if it may run as many
 STOP_PATIENCE_S = 2.0  # wait for restarting workers on stop, because only the agent holds their sockets
 
 
@@ -79,6 +84,7 @@ class WorkerSupervisor:
         broker: BrokerClient | None = None,
         before_drain: BeforeDrain | None = None,
         storage: StorageContext | None = None,
+        scales: bool = False,
     ) -> None:
         """Create the supervisor. Raises ConfigError if the directory for the control sockets cannot be created.
 
@@ -87,6 +93,7 @@ class WorkerSupervisor:
         the servers' clock is ahead of this host's; the workers receive this offset with each ping. `group` is as in
         `WorkerDirectory`. The supervisors of a host share their `metrics`. `broker` provides the sockets of other
         network namespaces, and the supervisor runs it. With `storage`, the configuration is also kept on disk.
+        With `scales`, `workers` is the maximum, and the number follows the load if the proxies have `scale_workers`.
         """
         self._clock_ahead_s = clock_ahead_s
         self._tickets = TicketSecret()
@@ -94,7 +101,7 @@ class WorkerSupervisor:
         self._exit_with_agent = exit_with_agent or data_dir is None
         self._starter = WorkerStarter(self._directory, exit_with_agent=self._exit_with_agent)
         self._rng = runtime.random_source("supervisor")
-        self._places = tuple(WorkerSlot(number) for number in range(workers))
+        self._places = [WorkerSlot(number) for number in range(workers)]
         self._sockets = SocketTable(workers, broker)
         self._broker = broker
         self.usage = ServiceUsage()
@@ -107,11 +114,15 @@ class WorkerSupervisor:
         self._adoption = Adoption(
             self._directory, self._places, self._sockets, self._configurator, self._drainer, self.usage
         )
+        self._scaler = Scaler(
+            self._places, self._sockets, self._configurator, self._drainer, scales=scales, group=group
+        )
         self._ready = trio.Event()  # set and replaced whenever a worker becomes configurable
         self._wanted = trio.Event()
         self._replacing = trio.Lock()
         self._looked = trio.Event()  # set once the search for running workers has finished
         self._stopping = False
+        self._is_draining = False
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery | None = None
         self._starts = 0
@@ -178,6 +189,7 @@ class WorkerSupervisor:
         Raises Refused if any worker rejects the configuration, after rolling the other workers back. Raises Unreachable
         if no worker responds in time.
         """
+        self._scaler.follow(config)
         if not self._wanted.is_set():
             self._wanted.set()
             self._wake_waiters()
@@ -209,6 +221,7 @@ class WorkerSupervisor:
     async def dismiss(self) -> None:
         """Drain the workers for good, including those of a previous agent, and stop. Their counters are kept."""
         await self._looked.wait()
+        self._scaler.stop()
         self._stopping = True
         async with self._configurator.lock, trio.open_nursery() as nursery:
             self._configurator.has_rendered = True  # nothing is restored any more
@@ -228,8 +241,14 @@ class WorkerSupervisor:
         returns as soon as they have stopped accepting inbound connections. With `as_replaced`, they drain like
         replaced workers instead.
         """
+        ends_workers = drain or self._exit_with_agent
+        accepted = self._configurator.accepted
+        if not ends_workers and self._nursery is not None and accepted is not None and accepted.sidecars:
+            self._scaler.grow("the agent is stopping, and cannot replace a worker that crashes", UNSUPERVISED_MIN)
+        self._scaler.stop()
         self._stopping = True
-        if drain or self._exit_with_agent:
+        if ends_workers:
+            self._is_draining = True
             self._sockets.close_all()  # otherwise new connections would hang in the backlog of these copies
             # No later agent can find dev mode workers, so they would only block its ports.
             outbound_s = 0.0 if self._exit_with_agent else OUTBOUND_S
@@ -239,7 +258,7 @@ class WorkerSupervisor:
                     for worker in (place.worker, place.predecessor):
                         if worker is not None:
                             nursery.start_soon(worker.drain, request)
-        elif self._configurator.accepted is not None and self._nursery is not None:
+        elif accepted is not None and self._nursery is not None:
             with trio.move_on_after(STOP_PATIENCE_S):
                 while any(place.worker is None for place in self._places):
                     await self._ready.wait()
@@ -276,6 +295,7 @@ class WorkerSupervisor:
                 task_status.started()
                 try:
                     await self._adoption.take_over(nursery)
+                    self._scaler.begin()
                     if self._broker is not None:
                         notify = self._subscribers.tell
                         await nursery.start(
@@ -291,9 +311,8 @@ class WorkerSupervisor:
                         places.start_soon(self._keep_files)
                         if (stored := self._stored) is not None:
                             places.start_soon(stored.run)
-                            places.start_soon(restore, stored, self._configurator, self._places, self._wake_waiters)
-                        for place in self._places:
-                            places.start_soon(self._keep, place, nursery)
+                            places.start_soon(restore, stored, self._configurator, self._places, self._start_restored)
+                        await self._scaler.run(lambda one: places.start_soon(self._keep, one, nursery), self._replacing)
                 finally:
                     self._nursery = None
                     for place in self._places:
@@ -301,7 +320,12 @@ class WorkerSupervisor:
                             if worker is not None:
                                 worker.client.close()
                         place.worker = place.predecessor = None
+                    self._scaler.reset()
                     self._sockets.close_all()  # the next agent gets copies from the workers
+
+    def _start_restored(self) -> None:
+        self._scaler.follow(self._configurator.accepted)
+        self._wake_waiters()
 
     async def _keep_files(self) -> None:
         """Periodically rotate the workers' log, and replace the workers if they lack a socket file or their helper.
@@ -332,7 +356,7 @@ class WorkerSupervisor:
     async def _keep(self, place: WorkerSlot, nursery: trio.Nursery) -> None:
         """Keep a proxy worker process running in the slot `place`, restarting it with backoff when it exits."""
         backoff = Backoff(RESTART_S_MIN, RESTART_S_MAX, self._rng, steady_s=STEADY_S)
-        while not self._stopping:
+        while not self._stopping or (place.is_extra and not backoff.failures):
             worker = place.worker or await self._adoption.reconnect(place, nursery)
             if worker is None:
                 await self._metrics.retire(place.last_statistics)
@@ -345,6 +369,8 @@ class WorkerSupervisor:
                 await self._run_worker(place, worker or await self._start(nursery))
             except Unreachable as error:
                 _LOG.error("%s", error)
+            if place not in self._places:
+                return
             pause_s = backoff.fail(started)
             if backoff.failures >= FAILURES_MAX:
                 self._sockets.close_place(place.number)
@@ -354,9 +380,11 @@ class WorkerSupervisor:
                 _LOG.warning(
                     "proxy worker %d of %d is down; reconnecting or restarting in %.1f s",
                     place.number + 1,
-                    len(self._places),
+                    self._sockets.places_used,
                     pause_s,
                 )
+                if backoff.failures >= FAILURES_MAX - 1:  # before the slot's sockets are closed
+                    self._scaler.grow("a worker fails repeatedly")
             await trio.sleep(pause_s)
 
     async def _wait_wanted(self, place: WorkerSlot) -> None:
@@ -395,6 +423,9 @@ class WorkerSupervisor:
                 if place.worker is watched:
                     return
         finally:
+            if place.is_extra:  # it has not joined the others, and must not keep sockets on which nobody accepts
+                worker.client.kill()
+                self._sockets.close_place(place.number)
             last, place.worker = place.worker or worker, None
             if place.predecessor is None or not place.predecessor.failure:  # otherwise the drainer takes its metrics
                 place.last_statistics = last.last_statistics
@@ -405,6 +436,9 @@ class WorkerSupervisor:
         """Apply the current configuration to a new proxy worker, then let it take over its share of the traffic."""
         async with self._configurator.lock:
             await self._configurator.catch_up(place, worker)
+            if self._is_draining:  # `stop` has drained the others already
+                await self._drainer.drain(worker)
+                return
             place.worker, place.path = worker, worker.path
             self._wake_waiters()
         self._subscribers.tell()
@@ -425,10 +459,14 @@ class WorkerSupervisor:
     async def _watch(self, worker: Worker) -> None:
         """Ping the worker until it fails or its connection closes. Raises Unreachable if it does not respond."""
         self._relay(worker.client)  # for an adopted worker
+        worker.client.on_load = partial(self._scaler.receive, worker)
+        self._scaler.receive(worker, Load())  # its silence counts from here
         while not worker.failure:
             if worker.grants is not None:
                 worker.grants.flush()
-            ping = Ping(self._clock_ahead_s(), self._tickets.current(trio.current_time()))
+            ping = Ping(
+                self._clock_ahead_s(), self._tickets.current(trio.current_time()), reports_load=self._scaler.is_enabled
+            )
             pong = await worker.client.call(ping, timeout_s=PING_TIMEOUT_S)
             if isinstance(pong, Pong):
                 if pong.sandbox_gaps and worker.pong is None:
