@@ -109,4 +109,5 @@ class Scaling:
     def _unused_slot(self, reports: Mapping[int, Report], now: float) -> int | None:
         if now - self._shrinking_since < UNUSED_S:
             return None
-        return max([slot for slot, report in reports.items() if report.load.unused_s >= UNUSED_S], default=None)
+        # The first slot has the oldest sockets, so it may get a connection at any moment.
+        return max([slot for slot in sorted(reports)[1:] if reports[slot].load.unused_s >= UNUSED_S], default=None)

@@ -49,10 +49,10 @@ def test_the_summed_load_or_a_missing_worker_restarts_the_quiet_period(loads):
     assert decide(core, 2 * QUIET_S, UNUSED, UNUSED) == RECONNECT
 
 
-def test_only_unused_workers_are_removed_and_never_the_last():
+def test_only_unused_workers_are_removed_and_never_the_first():
     core = shrinking()
     assert decide(core, UNUSED_S - 1, UNUSED, UNUSED, UNUSED) == NOTHING
-    assert decide(core, UNUSED_S, USED, USED, USED) == NOTHING
+    assert decide(core, UNUSED_S, UNUSED, USED, USED) == NOTHING
     assert decide(core, UNUSED_S, None, UNUSED, UNUSED) == NOTHING
     assert decide(core, UNUSED_S, UNUSED, UNUSED, USED) == Decision(unused_slot=1)
     assert decide(core, UNUSED_S, UNUSED) == NOTHING
