@@ -48,8 +48,8 @@ chaos:  ## Run a secured cluster under traffic through 50 rounds of faults (need
 	@.ci/install dev system gcc
 	$(BIN)/python -m tests.chaos $(ARGS)
 
-bench:  ## Compare with Envoy, HAProxy, Traefik, etcd and Consul (needs micromamba; ARGS=targets prints the main table)
-	@.ci/install dev compiled tree envoy haproxy traefik
+bench:  ## Compare with Envoy, HAProxy, Traefik, etcd and Consul (needs micromamba; ARGS=realistic prints the main table)
+	@.ci/install dev compiled tree envoy haproxy traefik servers load_tools
 	.ci/with-compiled $(BIN)/python -m benchmarks $(ARGS)
 
 wheel:  ## Build a wheel in dist with the data plane compiled, for hosts like this one

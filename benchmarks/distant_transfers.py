@@ -107,7 +107,7 @@ def main(arguments=()):
     parser.add_argument("--megabits", type=int, default=400, help="the link's rate per second")
     options = parser.parse_args(list(arguments))
     ratios = []
-    print("| Transfer | MB/s | Under `tcp` |\n|---|---|---|")
+    print("| Transfer and round trip | MB/s as HTTP | MB/s as plain TCP |\n|---|---|---|")
     for title, measure in (("gRPC", grpc_seconds), ("HTTP/1.1", http_seconds)):
         for round_trip_s in ROUND_TRIPS_S:
             relayed, own = (options.megabytes / measure(one, round_trip_s, options) for one in ("tcp", "http"))

@@ -19,12 +19,13 @@ from pathlib import Path
 from benchmarks.cluster import Machine, joined
 from benchmarks.peers import APPLICATION_PORT, cpu_s, end, nginx_command, require
 from benchmarks.service import start_service
+from benchmarks.sidecar_pairs import verdict
 from tests.support.agents.meshed_cluster import meshed
 from tests.support.agents.processes import AgentProcess, wait_until
 
 SETTLE_S = 20.0
 HOST = "The whole host"
-HOST_MIB_MAX, HOST_PERCENT_MAX = 150.0, 0.7
+HOST_MIB_MAX, HOST_PERCENT_MAX = 140.0, 0.7
 _PRESENT, _FRAME = 1 << 63, (1 << 55) - 1  # in an entry of /proc/PID/pagemap
 
 _CERTIFICATE = (
@@ -121,14 +122,17 @@ def main(arguments=()):
     """Prints the table; 0 when every bar is met."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=60.0)
-    seconds = parser.parse_args(list(arguments)).seconds
+    parser.add_argument("--idle-only", action="store_true", help="do not measure how fast agents start and stop")
+    options = parser.parse_args(list(arguments))
     with idle_cluster() as (server, host):
-        rows = idle(server, host, seconds)
+        rows = idle(server, host, options.seconds)
     print("| Idle | CPU | Memory | Target |\n|---|---|---|---|")
     for label, (percent, mib) in rows.items():
         target = f"{HOST_PERCENT_MAX} %, {HOST_MIB_MAX:.0f} MiB" if label == HOST else ""
         print(f"| {label} | {percent:.2f} % of a core | {mib:.0f} MiB | {target} |")
     met = rows[HOST][0] <= HOST_PERCENT_MAX and rows[HOST][1] <= HOST_MIB_MAX
+    if options.idle_only:
+        return verdict("the idle host", met=met)
     version, dev = statistics.median(version_ms() for _ in range(9)), statistics.median(dev_s() for _ in range(3))
     print(f"mesh version: {version:.0f} ms (bar 150); -dev until a write succeeds: {dev:.2f} s (bar 1)")
     met = met and version < 150 and dev < 1.0

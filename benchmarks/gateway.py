@@ -2,8 +2,8 @@
 
     client (wrk) -> HTTPS -> gateway -> mTLS -> sidecar -> application (nginx)
 
-Mesh runs on a host of a `mesh init` cluster, with its defaults, `mesh gateway` and Gateway API resources. All four
-gateways have the same certificates and as many threads or workers, and call the same Mesh sidecar, whose CPU time
+Mesh runs on a host of a `mesh init` cluster, with a worker per core, `mesh gateway` and Gateway API resources. All
+four have the same certificates and as many threads or workers, and call the same Mesh sidecar, whose CPU time
 counts for none of them. The CPU time of Mesh includes its agent's. Each sets X-Forwarded-For, writes a JSON access log
 and keeps counters. Only the ratios to Envoy have targets. Run as root:
 `python -m benchmarks.gateway [--rounds 3] [--seconds 2] [CASE ...]`.
@@ -22,7 +22,17 @@ from pathlib import Path
 from benchmarks import envoy, haproxy, traefik
 from benchmarks.cluster import Machine, joined
 from benchmarks.load import Result, alternate, requests
-from benchmarks.peers import APPLICATION_PORT, BODY, READY_S, Peer, end, is_compiled, nginx_command, write_key_pair
+from benchmarks.peers import (
+    APPLICATION_PORT,
+    BODY,
+    READY_S,
+    WORKERS,
+    Peer,
+    end,
+    is_compiled,
+    nginx_command,
+    write_key_pair,
+)
 from benchmarks.service import start_service
 from benchmarks.traffic import VARIED, Case, compare, heading
 from mesh.proxy.access_log.formats import CONSUL_FORMAT
@@ -52,7 +62,7 @@ CASES = {
 
 def _start_mesh(server: Machine, host: Machine, folder: Path) -> Peer:
     """Add the application's sidecar and the gateway, and apply its resources."""
-    server.log_requests(folder / "mesh-access.log")
+    server.configure_proxies(folder / "mesh-access.log")
     host.require(f"mesh service add api -port {APPLICATION_PORT}")
     server.allow("edge", "api")
     sidecar_workers = set(host.mesh().carriers)
@@ -105,17 +115,15 @@ def _envoy_configuration(folder: Path, address: str, backend: str, backend_id: s
 
 
 @contextmanager
-def serving(names: Sequence[str] = PEERS, *, workers: int = 0) -> Iterator[tuple[Peer, ...]]:
-    """Run the application and its sidecar, and yield Mesh's gateway and the named ones. `workers` is optional."""
+def serving(names: Sequence[str] = PEERS, *, workers: int = WORKERS) -> Iterator[tuple[Peer, ...]]:
+    """Run the application and its sidecar, and yield Mesh's gateway and the named ones."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folder.chmod(0o755)  # nginx' worker reads there
         public = ExternalCa().issue("shop.example")
         write_key_pair(folder, "public", public.chain_pem, public.key_pem)
         leader, host = stack.enter_context(joined(folder))
-        if workers:
-            host.configure_agent(proxy_workers=workers)
-            host.restart_agent({})
+        host.pin_workers(workers)
         stack.callback(end, start_service(nginx_command(folder, "127.0.0.1")))
         ours, backend = _start_mesh(leader, host, folder), host.address
         backend_id, server, threads = (

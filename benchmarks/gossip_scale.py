@@ -50,10 +50,10 @@ def simulate(members: int) -> tuple[dict[str, str], bool]:
     started = time.process_time()
     churn, restart = _run(nodes=members, seconds=600, churn=1), _run(nodes=members, seconds=50, restarts=RESTARTS)
     print(f"simulated {members} members in {time.process_time() - started:.0f} s of CPU time", file=sys.stderr)
-    rows = {
-        title: f"{run['false_failures']}; {run['crash_known']:.1f} s"
-        for title, run in (("False failures; 99 % know of the crash", churn), (f"With {RESTARTS} restarts", restart))
-    }
+    rows = {}
+    for title, run in (("with churn", churn), (f"with {RESTARTS} restarts", restart)):
+        rows[f"Simulated {title}: healthy members declared failed"] = str(run["false_failures"])
+        rows[f"Simulated {title}: time until 99 % know of a crash"] = f"{run['crash_known']:.1f} s"
     return rows, all(not run["false_failures"] and run["crash_known"] <= KNOWN_S_MAX for run in (churn, restart))
 
 
@@ -109,11 +109,16 @@ def measure_agents(members: int) -> dict[str, str]:
     interval_s = LAN.push_pull_interval_s * (1 + math.ceil(math.log2(members / 32)))
     at_rest = [one / rest_s + 2 * each / REPEATS / interval_s for one, each in zip(rest, exchanges, strict=True)]
     return {
-        "Client/leader/Serf: CPU at rest": "/".join(f"{100 * one:.1f}" for one in at_rest) + " %",
-        "CPU while all restart": "/".join(f"{100 * one / restart_s:.1f}" for one in restart) + " %",
-        "Added memory": "/".join(f"{one:.0f}" for one in mib) + " MiB",
-        "A join; CPU of client/seed": f"{joined_s:.1f} s; {join_s:.2f}/{seed_s:.2f} s",
-        "CPU to list; to register all": f"{list_s / REPEATS:.2f}; {register_s:.1f} s",
+        "CPU at rest (client/leader/Serf)": "/".join(f"{100 * one:.1f}" for one in at_rest) + " %",
+        "CPU while all members restart (client/leader/Serf)": "/".join(
+            f"{100 * one / restart_s:.1f}" for one in restart
+        )
+        + " %",
+        "Added memory (client/leader/Serf)": "/".join(f"{one:.0f}" for one in mib) + " MiB",
+        "Time to join": f"{joined_s:.1f} s",
+        "CPU time of a join (client/seed)": f"{join_s:.2f}/{seed_s:.2f} s",
+        "CPU time to list the members": f"{list_s / REPEATS:.2f} s",
+        "CPU time to register all members in the catalog": f"{register_s:.1f} s",
     }
 
 

@@ -59,10 +59,9 @@ def alternate(peers, run, rounds):
 
 
 def ratio(pairs, of):
-    """The median over the pairs of Mesh's figure by the peer's, and both medians."""
-    ours, theirs = ([of(pair[side]) for pair in pairs] for side in (0, 1))
-    each = [mine / other for mine, other in zip(ours, theirs, strict=True) if other]
-    return statistics.median(each) if each else 0.0, statistics.median(ours), statistics.median(theirs)
+    """Return the median of Mesh's figures divided by the median of the peer's, and both medians."""
+    ours, theirs = (statistics.median(of(pair[side]) for pair in pairs) for side in (0, 1))
+    return ours / theirs if theirs else 0.0, ours, theirs
 
 
 _NEIGHBOUR = """

@@ -118,6 +118,7 @@ def serving() -> Iterator[Bench]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folder.chmod(0o755)  # nginx' worker reads there
         server, host = stack.enter_context(joined(folder, secondary=True))
+        host.pin_workers()
         backend, theirs = host.address, "127.0.0.2"
         stack.callback(end, _start_nginx(folder, backend))
         _register(server, "host", "api", backend)

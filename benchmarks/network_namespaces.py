@@ -17,9 +17,11 @@ from benchmarks.load import Result, alternate, ratio, requests
 from benchmarks.peers import (
     APPLICATION_PORT,
     BODY,
+    MTLS_HOP,
     READY_S,
     TCP_MTLS,
     TWO_HOPS,
+    WORKERS,
     InstalledAgent,
     Peer,
     end,
@@ -47,6 +49,7 @@ CASES = {
 def _register(agent: AgentProcess, side: str) -> None:
     """Register a caller, an HTTP service and a TCP service, with the same ports on both sides."""
     config = {"network_namespace": POD} if side == POD else {}
+    config |= MTLS_HOP
     agent.put("/v1/config", {"Kind": "service-defaults", "Name": f"http-{side}", "Protocol": "http"})
     upstreams = [
         {"destination_name": f"http-{side}", "local_bind_port": TWO_HOPS},
@@ -75,7 +78,9 @@ def _serving(sides: dict[str, Host]) -> Iterator[tuple[Peer, Peer]]:
         stack.callback(broker.kill)
         broker.start()
         broker.add(POD, sides[POD].namespace)
-        agent = InstalledAgent("bench", folder, settings={"netns_broker": str(broker.path)})
+        agent = InstalledAgent(
+            "bench", folder, f"-proxy-workers={WORKERS}", settings={"netns_broker": str(broker.path)}
+        )
         agent.address = sides[HOST].address
         stack.callback(agent.kill_workers)
         stack.callback(agent.kill)

@@ -1,4 +1,4 @@
-"""20,000 open WebSockets through a gateway and two sidecars, with the defaults of a new cluster.
+"""20,000 open WebSockets through a gateway and two sidecars, with the default limits.
 
     client -> gateway -> mTLS -> sidecar of `front` -> mTLS -> sidecar of `chat` -> application
 
@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from benchmarks.peers import InstalledAgent, Peer
+from benchmarks.peers import MTLS_HOP, InstalledAgent, Peer
 from benchmarks.sidecar_pairs import verdict
 from tests.support.gateways.gateway_agent import GatewayMesh
 from tests.support.gateways.gateway_api import gateway, listener, route, to
@@ -128,7 +128,7 @@ def _measure(stack, mesh, count):
     for pipe in pipes:
         pipe.send(None)
     alive = sum(pipe.recv() for pipe in pipes)
-    print(f"| Open after {QUIET_S:g} s | Each | Pages served |\n|---|---|---|")
+    print(f"| Open after {QUIET_S:g} s | Memory for each | Page requests served beside them |\n|---|---|---|")
     print(f"| {alive:,} of {count:,} | {each_kib:.0f} KiB | {pages} of {PAGES} |")
     return (alive, pages) == (count, PAGES)
 
@@ -145,7 +145,9 @@ def main(arguments=()):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         agent = InstalledAgent("bench", folder, f"-proxy-workers={workers}")
         stack.enter_context(agent.serving())
-        agent.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}})
+        agent.put(
+            "/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto", **MTLS_HOP}}
+        )
         agent.intend("*", "*", "allow")
         met = _measure(stack, stack.enter_context(closing(GatewayMesh(agent))), options.count)
     return verdict("all stay open, and the page is served", met=met)

@@ -1,4 +1,4 @@
-"""Replaces a benchmark's table in docs/benchmarks.md with the one that it prints."""
+"""Replaces a benchmark's table in docs/benchmarks.md with the one that it prints, without the targets."""
 
 import io
 import os
@@ -12,6 +12,7 @@ from pathlib import Path
 from benchmarks.peers import REPOSITORY, describe_mesh
 
 PAGE = REPOSITORY / "docs/benchmarks.md"
+TERMINAL_COLUMNS = ("Target", "Met")
 
 
 class _Recorder(io.StringIO):
@@ -22,6 +23,23 @@ class _Recorder(io.StringIO):
         return super().write(text)
 
 
+def print_row(*cells: object) -> None:
+    """Print a row of a table."""
+    print(f"| {' | '.join(map(str, cells))} |", flush=True)
+
+
+def print_heading(*titles: str) -> None:
+    """Print the start of a table."""
+    print_row(*titles)
+    print("|---" * len(titles) + "|")
+
+
+def ratio_cells(ours: float, theirs: float) -> tuple[str, str, str]:
+    """Return two figures as whole numbers, and the ratio of those numbers."""
+    ours, theirs = round(ours), round(theirs)
+    return f"{ours:,}", f"{theirs:,}", f"{ours / theirs:.2f}" if theirs else "-"
+
+
 def tables(page: str) -> dict[str, str]:
     """Return the text between each `<!-- table: NAME -->` and `<!-- end -->`, by the benchmark's name."""
     return dict(re.findall(r"<!-- table: (\w+) -->\n(.*?)<!-- end -->", page, re.DOTALL))
@@ -29,11 +47,19 @@ def tables(page: str) -> dict[str, str]:
 
 def with_table(page: str, name: str, output: str, caption: str) -> str:
     """Return the page with the table in a benchmark's output, and its caption, instead of the former ones."""
-    rows = [line for line in output.splitlines() if line.startswith("|")]
-    if not rows:
+    cells = [line.split("|") for line in output.splitlines() if line.startswith("|")]
+    if not cells:
         raise ValueError(f"{name} printed no table")
+    shown = [at for at, title in enumerate(cells[0]) if title.strip() not in TERMINAL_COLUMNS]
+    rows = ["|".join(row[at] for at in shown) for row in cells]
     marker = f"<!-- table: {name} -->\n"
     return page.replace(marker + tables(page)[name], marker + "\n".join(["", *rows, "", caption, "", ""]))
+
+
+def command(name: str, options: list[str]) -> str:
+    """Return the command that measures a table. `--earlier` names a local file, and adds no row."""
+    words = re.sub(r" --earlier[ =]\S+", "", " ".join([name, *options]))
+    return f'make bench ARGS="{words}"'
 
 
 @contextmanager
@@ -43,7 +69,7 @@ def writing(name: str, options: list[str]) -> Iterator[None]:
         yield
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     caption = (
-        f'From `make bench ARGS="{" ".join([name, *options])}"`: {describe_mesh()},\n'
+        f"From `{command(name, options)}`: {describe_mesh()},\n"
         f"on {os.cpu_count()} cores ({model[1] if model else platform.machine()}) "
         f"with a load average of {os.getloadavg()[1]:.0f}."
     )

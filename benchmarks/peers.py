@@ -1,5 +1,6 @@
 """The programs that the benchmarks start: the packaged Mesh, which `make bench` builds, and its applications."""
 
+import argparse
 import json
 import os
 import re
@@ -22,6 +23,10 @@ TWO_HOPS, TCP_MTLS = 9001, 9002  # where clients connect, at a peer's address
 BODY = b"hello from the application behind the mesh\n"
 LARGE_BYTES = 1024 * 1024
 READY_S = 60.0
+WORKERS = min(len(os.sched_getaffinity(0)), 8)  # as many as Mesh runs at most by default
+EARLIER = "the earlier Mesh"
+# Makes two sidecars of one agent use sockets and mTLS, as they do across hosts.
+MTLS_HOP = {"in_process_calls": False}
 
 
 @dataclass
@@ -99,6 +104,18 @@ def find_mesh() -> str:
         print(f"{found} was not found: `make bench` installs Mesh there; or set MESH_BIN", file=sys.stderr)
         raise SystemExit(2)
     return found
+
+
+def add_earlier_option(parser: argparse.ArgumentParser) -> None:
+    """Add the option that names another build of Mesh."""
+
+    def program(path: str) -> str:
+        if Path(path).name != "mesh" or not shutil.which(os.path.abspath(path)):
+            raise argparse.ArgumentTypeError(f"{path} is not a program named mesh")
+        return os.path.abspath(path)
+
+    text = "another build, which takes turns with this one; the targets assume 0.5.0"
+    parser.add_argument("--earlier", type=program, metavar="PATH/bin/mesh", help=text)
 
 
 def installed_python() -> tuple[str, ...]:

@@ -4,7 +4,7 @@ what an agent's registrations cannot bring about, or would hide. What users star
     client (wrk) -> outbound sidecar -> mTLS -> inbound sidecar -> application (nginx)
 
 Each proxy holds both sidecars in one process pinned to core 0; client and application share core 1. Rounds alternate
-between the two proxies, and a ratio is the median over the pairs, so that a busy machine hurts both alike.
+between the two proxies, so that a busy machine hurts both alike.
 
 On in both, at each hop: 50 routing rules (the last one matches), a retry policy with a per-try timeout, outlier
 detection, the caller's identity checked, access log to a file, statistics, and a request ID.
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks import envoy
-from benchmarks.peers import installed_python, require
+from benchmarks.peers import MTLS_HOP, installed_python, require
 from benchmarks.wrk import wrk
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.sidecar_config import (
@@ -118,8 +118,8 @@ def two_hops(authority, directory, *, outbound, inbound, application):
     )
     log = AccessLogConfig(str(directory / "mesh-access.log"))
     sidecars = (
-        authority.sidecar("web", outbound=[near], access_log=log),
-        authority.sidecar("api", inbound=far, access_log=log),
+        authority.sidecar("web", outbound=[near], access_log=log, **MTLS_HOP),
+        authority.sidecar("api", inbound=far, access_log=log, **MTLS_HOP),
     )
     return WorkerConfig(1, sidecars)
 

@@ -2,7 +2,8 @@
 
     client -> outbound sidecar -> mTLS -> inbound sidecar -> application
 
-Mesh is the packaged program on a host of a `mesh init` cluster, with its defaults and services from `mesh service add`.
+Mesh is the packaged program on a host of a `mesh init` cluster, with services from `mesh service add`. Unlike by
+default, it starts with a worker for each core, and uses mTLS within the host.
 One Envoy holds the same sidecars, with as many workers. Both authorize the caller, write the same access log, keep
 counters and add request IDs. Each has a loopback address of its own, so that both use the same ports.
 `haproxy_beside` adds HAProxy as a third peer.
@@ -59,6 +60,7 @@ def serving(cold: tuple[int, ...] = ()) -> Iterator[tuple[Peer, Peer]]:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folder.chmod(0o755)  # nginx' worker reads there
         server, host = stack.enter_context(joined(folder))
+        host.pin_workers()
         ours = (("tcp_sink", SINK_PORT), ("slow_service", SLOW_PORT))
         commands = [[sys.executable, "-m", f"benchmarks.{name}", BACKEND, str(port)] for name, port in ours]
         for command in (nginx_command(folder, BACKEND), echo_command(folder, ECHO_PORT), *commands):
@@ -71,6 +73,7 @@ def serving(cold: tuple[int, ...] = ()) -> Iterator[tuple[Peer, Peer]]:
         for address in (mesh.address, ENVOY_ADDRESS):
             _wait_serving(address)
             wait_until(partial(echoes, address, HTTP2), timeout_s=READY_S, why=lambda: f"nothing on {HTTP2}")
+        host.check_mtls_hop()
         yield mesh, Peer("Envoy", ENVOY_ADDRESS, mesh.workers, (process.pid,))
         assert host.mesh() == mesh, "a process of Mesh was replaced, so its CPU time is missing"
 
@@ -102,7 +105,7 @@ def _alias(port: int) -> str:
 
 
 def _start_mesh(server: Machine, host: Machine, folder: Path, cold: tuple[int, ...]) -> None:
-    server.log_requests(folder / "mesh-access.log")
+    server.configure_proxies(folder / "mesh-access.log")
     for name, port in (("api", APPLICATION_PORT), ("sink", SINK_PORT), ("echo", ECHO_PORT)):
         host.require(f"mesh service add {name} -port {port}")
         server.allow("web", name)
@@ -146,7 +149,7 @@ def haproxy_beside(mesh: Peer, *, bare: bool) -> Iterator[Peer]:
         process = haproxy.start(config, folder)
         try:
             _wait_serving(address)
-            yield Peer("HAProxy", address, mesh.workers, (process.pid,))
+            yield Peer("Bare HAProxy" if bare else "HAProxy", address, mesh.workers, (process.pid,))
         finally:
             end(process)
 

@@ -1,10 +1,9 @@
-"""The data plane's performance targets, measured in one run, as the table at the top of docs/benchmarks.md.
+"""The data plane's targets for single kinds of traffic, in one run. `realistic` and `databases` have the others.
 
-A ratio is Mesh's throughput per CPU second divided by the peer's, so that Mesh is ahead above 1. Run as root:
-`make bench ARGS="targets [--rounds 5] [--only GROUP ...]"`.
+A ratio is Mesh's median divided by the peer's. Run as root:
+`make bench ARGS="targets [--rounds 5] [--seconds 2] [--only GROUP ...]"`.
 
-Mesh is always the packaged program, on a host of a `mesh init` cluster with its defaults. The first six rows are those
-of `realistic`. The methods of the others:
+Mesh is always the packaged program, on a host of a `mesh init` cluster, with as many workers as the peer. The methods:
 
 - Tiny requests (`traffic`): `wrk` repeats one request on 32 connections, through two sidecars with mTLS. This is a
   proxy's best case. With equal features, HAProxy also authorizes, logs, normalizes paths and adds request IDs.
@@ -16,29 +15,25 @@ of `realistic`. The methods of the others:
 """
 
 import argparse
-import statistics
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import NamedTuple
 
-from benchmarks import bursts, gateway, http2, mesh_gateway, realistic, sidecars, traffic
+from msgspec import Struct
+
+from benchmarks import bursts, gateway, http2, mesh_gateway, page, sidecars, traffic
 from benchmarks.load import Result, alternate, ratio
 from benchmarks.peers import Peer, describe_mesh
 
-SECONDS = 2  # of one peer's turn
 
-
-class Row(NamedTuple):
-    """One target. `figures` has Mesh's and the peer's."""
+class Row(Struct, frozen=True, kw_only=True):
+    """One target, with Mesh's figure and the peer's."""
 
     title: str
-    result: str
+    peer: str = "Envoy"
+    ours: float
+    theirs: float
     target: str
     met: bool
-    figures: str
-
-    def __str__(self) -> str:
-        return f"| {self.title} | {self.result} | {self.target} | {'yes' if self.met else '**no**'} | {self.figures} |"
 
 
 def _rate(title: str, target: float, peers: tuple[Peer, ...], run: Callable[[Peer], Result], rounds: int) -> Row:
@@ -46,57 +41,42 @@ def _rate(title: str, target: float, peers: tuple[Peer, ...], run: Callable[[Pee
     pairs = alternate(peers, run, rounds)
     rate, ours, theirs = ratio(pairs, lambda result: result.per_processor_s)
     errors = sum(result.errors for pair in pairs for result in pair)
-    figures = f"{ours:,.0f} and {theirs:,.0f} per CPU second" + (f", {errors} failed" if errors else "")
-    return Row(title, f"{rate:.2f}", str(target), rate >= target and not errors, figures)
+    title += ", per CPU second" + (f" ({errors} failed)" if errors else "")
+    met = rate >= target and not errors
+    return Row(title=title, peer=peers[1].name, ours=ours, theirs=theirs, target=str(target), met=met)
 
 
-def _realistic(rounds: int) -> Iterator[Row]:
-    for workload in realistic.WORKLOADS.values():
-        for found in realistic.compare(workload, rounds):
-            ours_ms, theirs_ms = found.p99_ms
-            title = f"Realistic {found.title}"
-            if found.peer == "Envoy" and found.saturated:
-                target, met = "2.0, p99 no higher", found.ratio >= 2.0 and ours_ms <= theirs_ms
-            elif found.peer == "Envoy":
-                target, met = "1.5", found.ratio >= 1.5
-            elif found.saturated:
-                title, target, met = f"{title}, against {found.peer}", "0.8", found.ratio >= 0.8
-            else:
-                continue
-            yield Row(title, f"{found.ratio:.2f}", target, met, str(found))
-
-
-def _sidecars(rounds: int) -> Iterator[Row]:
+def _sidecars(rounds: int, seconds: int) -> Iterator[Row]:
     def case(name: str) -> Callable[[Peer], Result]:
-        return lambda peer: traffic.CASES[name].run(peer, SECONDS)
+        return lambda peer: traffic.CASES[name].run(peer, seconds)
 
     unused = sidecars.COLD[: 2 * rounds]
     with sidecars.serving(unused) as peers:
-        for bare, title, target in ((False, "HAProxy with equal features", 1.0), (True, "bare HAProxy", 0.62)):
+        for bare, target in ((False, 1.0), (True, 0.62)):
             with sidecars.haproxy_beside(peers[0], bare=bare) as haproxy:
-                yield _rate(f"Tiny requests, against {title}", target, (peers[0], haproxy), case("two-hops"), rounds)
-        yield _rate("TCP over mTLS, in MiB", 1.0, peers, case("tcp"), rounds)
-        yield _rate("HTTP/2 bodies of 1 MiB", 1.0, peers, partial(http2.CASES["bodies"].run, seconds=SECONDS), rounds)
+                yield _rate("Tiny requests", target, (peers[0], haproxy), case("two-hops"), rounds)
+        yield _rate("MiB of TCP traffic", 1.0, peers, case("tcp"), rounds)
+        yield _rate("HTTP/2 bodies of 1 MiB", 1.0, peers, partial(http2.CASES["bodies"].run, seconds=seconds), rounds)
         cold, _ = bursts.measure(peers, unused, slow=True)
-    ours, theirs = (statistics.median(burst.slowest_ms for burst in side) for side in zip(*cold, strict=True))
-    title, figures = "Time of a first burst to a slow application", f"{ours:.0f} and {theirs:.0f} ms"
-    yield Row(title, f"{ours / theirs:.2f}", "at most 1.0", ours <= theirs, figures)
+    _, ours, theirs = ratio(cold, lambda burst: burst.slowest_ms)
+    title = "Milliseconds for a first burst (lower is better)"
+    yield Row(title=title, ours=ours, theirs=theirs, target="at most 1.0", met=ours <= theirs)
 
 
-def _gateways(rounds: int) -> Iterator[Row]:
+def _gateways(rounds: int, seconds: int) -> Iterator[Row]:
     close = gateway.CASES["close"]
     with gateway.serving(("Envoy",)) as peers:
-        yield _rate("New connections at a gateway", 0.85, peers, lambda peer: close.run(peer, SECONDS), rounds)
+        yield _rate("New connections at a gateway", 0.85, peers, lambda peer: close.run(peer, seconds), rounds)
     with gateway.serving(("Envoy",), workers=4) as peers:
-        ours, theirs = map(gateway.resumed_share, peers)
-    title = f"TLS sessions resumed at a gateway with {peers[0].workers} workers"
-    yield Row(title, f"{ours * 100:.0f} %", "95 %", ours >= 0.95, f"{ours * 100:.0f} and {theirs * 100:.0f} %")
+        ours, theirs = (100 * gateway.resumed_share(peer) for peer in peers)
+    title = f"Percentage of TLS sessions resumed at a gateway with {peers[0].workers} workers"
+    yield Row(title=title, ours=ours, theirs=theirs, target="95 %", met=ours >= 95)
     with mesh_gateway.serving() as bench:
-        run = bench.runner(mesh_gateway.CASES["close"], SECONDS)
+        run = bench.runner(mesh_gateway.CASES["close"], seconds)
         yield _rate("New connections at a mesh gateway", 1.0, bench.peers, run, rounds)
 
 
-GROUPS = {"realistic": _realistic, "sidecars": _sidecars, "gateways": _gateways}
+GROUPS = {"sidecars": _sidecars, "gateways": _gateways}
 
 
 def main(arguments=()) -> int:
@@ -104,11 +84,13 @@ def main(arguments=()) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--only", nargs="+", choices=GROUPS, default=GROUPS, metavar="GROUP", help=", ".join(GROUPS))
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=int, default=2, help="the duration of one proxy's turn")
     options = parser.parse_args(list(arguments))
-    print(f"{describe_mesh()}\n\n| Against Envoy, unless stated | Result | Target | Met | Mesh and the peer |")
-    print("|---|---|---|---|---|", flush=True)
+    print(describe_mesh())
+    page.print_heading("Measure", "Compared with", "Mesh", "Peer", "Ratio", *page.TERMINAL_COLUMNS)
     all_met = True
-    for row in (row for name in options.only for row in GROUPS[name](options.rounds)):
-        print(row, flush=True)
+    for row in (row for name in options.only for row in GROUPS[name](options.rounds, options.seconds)):
+        figures = page.ratio_cells(row.ours, row.theirs)
+        page.print_row(row.title, row.peer, *figures, row.target, "yes" if row.met else "**no**")
         all_met = all_met and row.met
     return 0 if all_met else 1

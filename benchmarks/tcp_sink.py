@@ -7,6 +7,7 @@ import threading
 import time
 
 BLOCK = memoryview(b"\xa5" * 65536)
+PING = b"?"  # the sink sends this byte back
 
 
 def run(address, port):
@@ -19,6 +20,8 @@ def run(address, port):
         with connection:
             while count := connection.recv_into(buffer):
                 total += count
+                if buffer.startswith(PING):
+                    connection.sendall(PING)
             connection.sendall(b"%d\n" % total)
 
     while True:

@@ -2,18 +2,22 @@
 
     client in a container -> outbound sidecar -> mTLS -> one of 50 inbound sidecars -> application
 
-Mesh runs on a host of a `mesh init` cluster, with its defaults and services from `mesh service add`. The client calls
-by name (see containers.py). The peers have as many workers. All match 20 routes, verify an RS256 JWT, evaluate an
-authorization policy and write access logs. Mesh and Envoy also export traces over OTLP. Each must first reject invalid
-JWTs and deny one with the wrong role. No two requests are alike:
+Mesh runs on a host of a `mesh init` cluster, with services from `mesh service add`. The client calls by name (see
+containers.py). All match 20 routes, verify an RS256 JWT, evaluate an authorization policy and write access logs. Mesh
+and Envoy also export traces over OTLP. Each must first reject invalid JWTs and deny one with the wrong role. No two
+requests are alike:
 
 - HTTP/1.1 has a browser's 15 headers (1.6 KB) and responses of 4 KiB, and saturates with 32 connections.
 - gRPC has requests of 256 bytes with a deadline and other metadata, and responses of 1 KiB with trailers. It saturates
   with 4 connections of 8 calls each.
 
+The peers have a worker for each core. Mesh is set to the number that it would settle on by itself: as many at full
+load, and one at 100 requests a second. Its in-process calls are off, except in the row "on one host", which has a
+cluster of its own and is the one that `--earlier` compares.
+
 At 100 requests a second the proxies run concurrently, each with one client. `--sampling 1` traces every request, and
 `--users 5000` makes most JWTs new. Run as root:
-`make bench ARGS="realistic [--protocol grpc] [--rounds 5] [--sampling 0.01] [--users 64]"`.
+`make bench ARGS="realistic [--protocol grpc] [--rounds 5] [--sampling 0.01] [--users 64] [--earlier PATH/bin/mesh]"`.
 """
 
 import argparse
@@ -21,43 +25,55 @@ import statistics
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 from msgspec import Struct
 
-from benchmarks.peers import cpu_s, describe_mesh, require
+from benchmarks import page
+from benchmarks.peers import EARLIER, add_earlier_option, cpu_s, describe_mesh, require
 from benchmarks.realistic.clients import Client, GrpcClient, Http1Client, Load, Outcome
-from benchmarks.realistic.deployment import Sidecars, serving
+from benchmarks.realistic.deployment import Sidecars, mesh_sidecars, serving
 from benchmarks.realistic.workloads import AUDIENCE, GRPC, HTTP, ISSUER, Workload
+from benchmarks.sidecar_pairs import verdict
 from tests.support.agents.processes import wait_until
 from tests.support.credentials.issuers import token
 
 IN_FLIGHT, SATURATED_REQUESTS = 32, 4000  # in one round
 QUIET_RATE, QUIET_REQUESTS = 100, 400
 # Sent twice for each worker, so that most users reach most services at each worker, which all have their own JWT cache.
-WARM_UP_REQUESTS = 6000
+WARM_UP_REQUESTS_PER_USER, WARM_UP_REQUESTS_MAX = 100, 6000
 PORT = 80
 WORKLOADS = {"http": HTTP, "grpc": GRPC}
+FULL, QUIET, ONE_HOST = "at full load", f"at {QUIET_RATE} requests a second", "at full load, on one host"
+RATIOS_MIN = {(FULL, "Envoy"): 2.0, (FULL, "HAProxy"): 0.8, (QUIET, "Envoy"): 1.5, (ONE_HOST, EARLIER): 1.4}
+HEADING = ("Requests per CPU second", "Compared with", "Mesh", "Peer", "Ratio", "p99 in ms", "Memory in MiB")
 
 
 class Comparison(Struct, frozen=True, kw_only=True):
-    """Mesh's figures and a peer's. `ratio` is the median over the rounds of the peer's CPU time divided by Mesh's."""
+    """Mesh's figures and a peer's."""
 
-    title: str
+    traffic: str
     peer: str
-    saturated: bool
-    ratio: float
     cpu_us: tuple[float, ...]
     agent_us: float  # the part of Mesh's CPU time that is not the workers'
     p99_ms: tuple[float, ...]
     memory_mib: tuple[float, ...]  # of the workers
 
-    def __str__(self) -> str:
-        rates = "{:,.0f} and {:,.0f} per CPU second".format(*(1e6 / one for one in self.cpu_us))
-        text = rates + "; p99 {:.1f} and {:.1f} ms".format(*self.p99_ms)
-        if self.saturated:
-            return text + "; {:.0f} and {:.0f} MiB".format(*self.memory_mib)
-        return f"{text}; {100 * self.agent_us / self.cpu_us[0]:.0f} % of Mesh's outside its workers"
+    def report(self, protocol: str) -> bool:
+        """Print the figures, and return False if they miss a target."""
+        title, rates = f"{protocol} {self.traffic}", page.ratio_cells(*(1e6 / one for one in self.cpu_us))
+        least = RATIOS_MIN.get((self.traffic, self.peer), 0)
+        target, met = str(least or ""), self.cpu_us[1] >= least * self.cpu_us[0]
+        if (self.traffic, self.peer) == (FULL, "Envoy"):
+            target, met = f"{target}, p99 no higher", met and self.p99_ms[0] <= self.p99_ms[1]
+        if self.peer == EARLIER:
+            verdict("{}: {} per CPU second, earlier {}, ratio {}, at least {}".format(title, *rates, target), met=met)
+        else:
+            pairs = "{:.1f} and {:.1f}".format(*self.p99_ms), "{:.0f} and {:.0f}".format(*self.memory_mib)
+            page.print_row(title, self.peer, *rates, *pairs, target, target and ("yes" if met else "**no**"))
+        if (self.traffic, self.peer) == (QUIET, "HAProxy"):
+            print(f"{self.agent_us / self.cpu_us[0]:.0%} of Mesh's CPU time was outside its workers")
+        return met
 
 
 def _token(user: int, **changed: object) -> str:
@@ -78,7 +94,8 @@ def _send(peer: Sidecars, load: Load, status: str, interval_s: float = 0.0) -> O
 def _prepare(peers: tuple[Sidecars, ...], workload: Workload, client: Client, tokens: list[str]) -> None:
     """Wait until the proxies serve all routes, check that they enforce the policy, and fill their pools and caches."""
     probe = Load(client, workload.requests(tokens, 400, -1), 1)
-    warm_up = Load(client, workload.requests(tokens, WARM_UP_REQUESTS, -2), IN_FLIGHT // client.STREAMS)
+    count = min(WARM_UP_REQUESTS_PER_USER * len(tokens), WARM_UP_REQUESTS_MAX)
+    warm_up = Load(client, workload.requests(tokens, count, -2), IN_FLIGHT // client.STREAMS)
     invalid = {
         _token(0, role="guest"): client.DENIED,
         tokens[0][:-8] + "AAAAAAAA": client.UNAUTHENTICATED,
@@ -101,7 +118,7 @@ def _prepare(peers: tuple[Sidecars, ...], workload: Workload, client: Client, to
 
 
 def _measure(
-    title: str, peers: tuple[Sidecars, ...], loads: list[Load], status: str, rate: int = 0
+    traffic: str, peers: tuple[Sidecars, ...], loads: list[Load], status: str, rate: int = 0
 ) -> Iterator[Comparison]:
     """Send each load through all proxies: in turn at saturation, and concurrently at a fixed `rate`.
 
@@ -116,7 +133,7 @@ def _measure(
     with ThreadPoolExecutor(len(peers) if rate else 1) as pool:
         for number, load in enumerate(loads):
             before, agent_s = [peer.processor_s() for peer in peers], cpu_s(peers[0].others)
-            order = (peers[1], peers[0], peers[2])[:: -1 if number % 2 else 1]  # Mesh is next to both peers in time
+            order = (peers[1], peers[0], *peers[2:])[:: -1 if number % 2 else 1]  # Mesh is next to both peers in time
             runs = [pool.submit(run, peer, load, at / (3 * rate) if rate else 0.0) for at, peer in enumerate(order)]
             for peer, running in zip(order, runs, strict=True):
                 latencies_s[peer.name] += running.result().latencies_s
@@ -126,10 +143,8 @@ def _measure(
     for at, peer in enumerate(peers[1:], 1):
         pair, pairs_us = (peers[0], peer), [(one[0], one[at]) for one in cpu_us]
         yield Comparison(
-            title=title,
+            traffic=traffic,
             peer=peer.name,
-            saturated=not rate,
-            ratio=statistics.median(theirs / ours for ours, theirs in pairs_us),
             cpu_us=tuple(map(statistics.median, zip(*pairs_us, strict=True))),
             agent_us=statistics.median(agent_us),
             p99_ms=tuple(statistics.quantiles(latencies_s[one.name], n=100)[-1] * 1000 for one in pair),
@@ -137,33 +152,44 @@ def _measure(
         )
 
 
-def compare(workload: Workload, rounds: int, *, sampling: float = 0.01, users: int = 64) -> Iterator[Comparison]:
-    """Yield the comparisons at saturation, and then those at 100 requests a second."""
+def _compare(workload: Workload, options: argparse.Namespace) -> Iterator[Comparison]:
     require("nginx", "nft")
     client = GrpcClient if workload.protocol == "grpc" else Http1Client
-    tokens = [_token(user) for user in range(users)]
+    tokens, rounds = [_token(user) for user in range(options.users)], options.rounds
 
     def loads(count: int, connections: int) -> list[Load]:
         return [Load(client, workload.requests(tokens, count, count + at), connections) for at in range(rounds)]
 
-    with serving(workload, sampling) as peers:
+    with serving(workload, options.sampling) as peers, ExitStack() as stack:
+        mesh, envoy, _ = peers
         _prepare(peers, workload, client, tokens)
+        mesh.host.check_mtls_hop()
         saturating = loads(SATURATED_REQUESTS, IN_FLIGHT // client.STREAMS)
-        yield from _measure(f"{workload.title} at saturation", peers, saturating, client.OK)
-        title = f"{workload.title} at {QUIET_RATE} requests a second"
-        yield from _measure(title, peers, loads(QUIET_REQUESTS, 1), client.OK, QUIET_RATE)
+        yield from _measure(FULL, peers, saturating, client.OK)
+        mesh.keep_one_worker()
+        _prepare((mesh,), workload, client, tokens)
+        yield from _measure(QUIET, peers, loads(QUIET_REQUESTS, 1), client.OK, QUIET_RATE)
+        if workload is HTTP:
+            programs = {"Mesh": ""} | ({EARLIER: options.earlier} if options.earlier else {})
+            local, *earlier = (
+                stack.enter_context(mesh_sidecars(name, workload, options.sampling, program=program))
+                for name, program in programs.items()
+            )
+            _prepare((local, *earlier), workload, client, tokens)
+            yield from _measure(ONE_HOST, (local, envoy, *earlier), saturating, client.OK)
 
 
 def main(arguments=()) -> int:
-    """Print the comparisons."""
+    """Print the table, and return 0 if all targets are met."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--protocol", choices=WORKLOADS, help="both by default")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--sampling", type=float, default=0.01, help="the share of requests that are traced")
     parser.add_argument("--users", type=int, default=64, help="the number of distinct JWTs")
+    add_earlier_option(parser)
     options = parser.parse_args(list(arguments))
-    print(f"{describe_mesh()}; the second figures are the peer's")
-    for workload in [WORKLOADS[options.protocol]] if options.protocol else WORKLOADS.values():
-        for found in compare(workload, options.rounds, sampling=options.sampling, users=options.users):
-            print(f"{found.title}, against {found.peer}: ratio {found.ratio:.2f}; {found}", flush=True)
-    return 0
+    print(describe_mesh())
+    page.print_heading(*HEADING, *page.TERMINAL_COLUMNS)
+    workloads = [WORKLOADS[options.protocol]] if options.protocol else WORKLOADS.values()
+    met = [found.report(workload.title) for workload in workloads for found in _compare(workload, options)]
+    return 0 if all(met) else 1

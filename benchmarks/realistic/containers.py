@@ -34,7 +34,7 @@ def networks(count: int) -> Iterator[list[Host]]:
 
 def enable(host: Machine) -> None:
     """Do what `mesh workloads enable` does with systemd, except for the agent's restart."""
-    host.configure_agent(netns_broker=str(BROKER_SOCKET))
+    host.agent_settings["netns_broker"] = str(BROKER_SOCKET)
     host.require(
         f"mkdir {RUN_DIR} bin && ln -s /bin/true bin/systemctl\n"  # the host has no units
         "PATH=$PWD/bin:$PATH setsid --fork mesh workloads run >workloads.log 2>&1\n"

@@ -16,6 +16,7 @@ from benchmarks.realistic.workloads import AUDIENCE, AUTHORITY, ISSUER, METHODS,
 from benchmarks.service import start_service
 from mesh.proxy.access_log.formats import CONSUL_FORMAT
 from mesh.redirection import OUTBOUND_PORT
+from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority
 from tests.support.credentials.issuers import jwks
 from tests.support.host.namespaces import Host
@@ -64,19 +65,37 @@ class Sidecars(Peer):
     container: Host = field(kw_only=True)
 
 
-@contextmanager
-def serving(workload: Workload, sampling: float) -> Iterator[tuple[Sidecars, Sidecars, Sidecars]]:
-    """Start Mesh, and Envoy and HAProxy with as many workers, on a joined host. Their listeners may not be ready yet.
+@dataclass
+class MeshSidecars(Sidecars):
+    """Mesh's sidecars, and their host."""
 
-    Afterwards, check that all have written access logs, and that Mesh and Envoy have exported spans.
-    """
-    envoy.find_envoy()
-    haproxy.find_haproxy()
+    host: Machine = field(kw_only=True)
+    setting: Setting = field(kw_only=True)
+
+    def keep_one_worker(self) -> None:
+        """Leave one worker, as the agent does by itself after some minutes of little traffic."""
+        self.check_processes()
+        self.host.pin_workers(1)
+        wait_until(lambda: self.host.mesh().workers == 1, interval_s=0.5, why=lambda: str(self.host.mesh()))
+        mesh = self.host.mesh()
+        self.workers, self.carriers, self.others = mesh.workers, mesh.carriers, mesh.others
+
+    def check_processes(self) -> None:
+        """Assert that the CPU time of all processes was counted."""
+        mesh = self.host.mesh()
+        assert (mesh.carriers, mesh.others) == (self.carriers, self.others), "a process of Mesh was replaced"
+
+
+@contextmanager
+def mesh_sidecars(
+    name: str, workload: Workload, sampling: float, *, mtls_hop: bool = False, program: str = ""
+) -> Iterator[MeshSidecars]:
+    """Start a cluster with the applications and their sidecars. Meanwhile, this thread is on their host."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         setting = Setting(workload, sampling, folder)
-        ours, envoys, haproxys = stack.enter_context(containers.networks(3))
-        server, host = stack.enter_context(joined(folder))
+        (container,) = stack.enter_context(containers.networks(1))
+        server, host = stack.enter_context(joined(folder, program=program))
         ports = {"collector": COLLECTOR_PORT, "application": APPLICATION_PORT}
         (folder / "nginx.conf").write_text(_NGINX.format(address=BACKEND, kib="x" * 1024, **ports))
         for command in (
@@ -84,13 +103,41 @@ def serving(workload: Workload, sampling: float) -> Iterator[tuple[Sidecars, Sid
             [sys.executable, "-m", "benchmarks.grpc_peer", BACKEND, str(GRPC_PORT)],
         ):
             stack.callback(end, start_service(command, cwd=REPOSITORY))
-        address = _start_mesh(setting, server, host, ours)
-        mesh, authority = host.mesh(), certify(folder)
+        server.configure_proxies(folder / "mesh-access.log", mtls_hop=mtls_hop)
+        address, mesh = _start_mesh(setting, server, host, container), host.mesh()
+        sidecars = MeshSidecars(
+            name, address, mesh.workers, mesh.carriers, mesh.others, container=container, host=host, setting=setting
+        )
+        yield sidecars
+        sidecars.check_processes()
+        _check_telemetry(setting, "mesh")
+
+
+def _check_telemetry(setting: Setting, name: str) -> None:
+    assert (setting.folder / f"{name}-access.log").stat().st_size, f"{name} wrote no access log"
+    if setting.sampling and name != "haproxy":
+        exports = setting.folder / "exports.log"
+        wait_until(lambda: f"/{name}/" in exports.read_text(), why=lambda: f"{name} exported no spans")
+
+
+@contextmanager
+def serving(workload: Workload, sampling: float) -> Iterator[tuple[MeshSidecars, Sidecars, Sidecars]]:
+    """Start Mesh, and Envoy and HAProxy with as many workers, on a joined host. Their listeners may not be ready yet.
+
+    Afterwards, check that all have written access logs, and that Mesh and Envoy have exported spans.
+    """
+    envoy.find_envoy()
+    haproxy.find_haproxy()
+    with ExitStack() as stack:
+        envoys, haproxys = stack.enter_context(containers.networks(2))
+        mesh = stack.enter_context(mesh_sidecars("Mesh", workload, sampling, mtls_hop=True))
+        setting, folder = mesh.setting, mesh.setting.folder
+        authority = certify(folder)
 
         def peer(name: str, process: subprocess.Popen[bytes], container: Host) -> Sidecars:
             stack.callback(end, process)
             containers.redirect(container)
-            return Sidecars(name, address, mesh.workers, (process.pid,), container=container)
+            return Sidecars(name, mesh.address, mesh.workers, (process.pid,), container=container)
 
         for_envoy = _envoy_configuration(setting, authority, envoys)
         application, web = f"{BACKEND}:{setting.application_port}", authority.spiffe_id("web")
@@ -98,31 +145,26 @@ def serving(workload: Workload, sampling: float) -> Iterator[tuple[Sidecars, Sid
             workload, folder, haproxys, application=application, caller_id=web, threads=mesh.workers
         )
         yield (
-            Sidecars(mesh.name, address, mesh.workers, mesh.carriers, mesh.others, container=ours),
+            mesh,
             peer("Envoy", envoy.start(for_envoy, folder, workers=mesh.workers), envoys),
             peer("HAProxy", haproxy.start(for_haproxy, folder), haproxys),
         )
-        assert host.mesh() == mesh, "a process of Mesh was replaced, so its CPU time is missing"
-        for name in ("mesh", "envoy", "haproxy"):
-            assert (folder / f"{name}-access.log").stat().st_size, f"{name} wrote no access log"
-        for name in ("mesh", "envoy") if sampling else ():
-            assert f"/{name}/" in (folder / "exports.log").read_text(), f"{name} exported no spans"
+        for name in ("envoy", "haproxy"):
+            _check_telemetry(setting, name)
 
 
 def _start_mesh(setting: Setting, server: Machine, host: Machine, container: Host) -> str:
-    """Turn on tracing and access logs, add the services, and apply the resources. All else keeps its default.
+    """Turn on tracing, start all workers, add the services, and apply the resources.
 
     Return the address that the client finds in its container's hosts file.
     """
     containers.enable(host)
-    host.restart_agent(
-        {
-            "OTEL_EXPORTER_OTLP_ENDPOINT": f"{COLLECTOR}/mesh",
-            "OTEL_TRACES_SAMPLER_ARG": str(setting.sampling),
-            "OTEL_METRICS_EXPORTER": "none",
-        }
-    )
-    server.log_requests(setting.folder / "mesh-access.log")
+    host.agent_environment = {
+        "OTEL_EXPORTER_OTLP_ENDPOINT": f"{COLLECTOR}/mesh",
+        "OTEL_TRACES_SAMPLER_ARG": str(setting.sampling),
+        "OTEL_METRICS_EXPORTER": "none",
+    }
+    host.pin_workers()
     add = f"mesh service add -port {setting.application_port} -meta tier=back"
     for at in range(0, len(SERVICES), 10):
         host.require(f"echo {' '.join(SERVICES[at : at + 10])} | xargs -n 1 -P 0 {add}")

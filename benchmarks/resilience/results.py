@@ -106,11 +106,11 @@ def table(results: Mapping[Scenario, Mapping[str, Result]]) -> list[str]:
             for proxy in proxies
         }
         texts = ("/".join("never" if math.isinf(one) else f"{one:g}" for one in cell) for cell in cells.values())
-        stall = ", stalled" if any(results[one][proxies[0]].has_stalled for one in measured) else ""
+        stall = " (the machine stalled)" if any(results[one][proxies[0]].has_stalled for one in measured) else ""
         peers = zip(*(cells[one] for one in ("haproxy", "nginx") if one in cells), strict=True)
         limits = [max(theirs) + MARGIN for theirs in peers] if limit is None else [limit]
         target = "/".join(f"{one:g}" for one in limits) or "-"
-        lines.append(f"| {title} | {' | '.join(texts)} | {target} | {_verdict(cells, limits)}{stall} |")
+        lines.append(f"| {title}{stall} | {' | '.join(texts)} | {target} | {_verdict(cells, limits)} |")
 
     ordered = sorted(results, key=lambda one: one.number)
     for event, scenarios in itertools.groupby(ordered, lambda one: one.event):

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 PROXIES = ("mesh", "envoy", "haproxy", "nginx")
-TCP_COST = 4  # in HTTP scenarios, because each call needs a TLS handshake
+TCP_COST = 4  # in HTTP scenarios, because each call opens new connections
 THREADS, KEYS, SESSIONS, PAUSE_S = 12, 300, 20, 4
 CONTROL_PORT = 7999  # of an application that is called directly, and is never sick
 
@@ -35,7 +35,7 @@ _PLAIN = (
     Event("firewall", "Port blocked, TCP", 2, "tcp"),
     Event("power", "Power loss", 2),
     Event("power", "Power loss, TCP", 2, "tcp"),
-    Event("slow", "200 ms slower: its share", 10),
+    Event("slow", "Is 200 ms slower: its share of the calls", 10),
     Event("none", "None sick: uneven load", 10, usual="none"),
 )
 _HTTP = [one for one in _PLAIN if one.protocol == "http"]

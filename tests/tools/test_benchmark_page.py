@@ -5,18 +5,32 @@ import re
 import pytest
 
 from benchmarks.__main__ import BENCHMARKS
-from benchmarks.page import PAGE, tables, with_table
+from benchmarks.page import PAGE, command, ratio_cells, tables, with_table
 
 ROOT = PAGE.parents[1]
-WORDS_MAX = 2000
+WORDS_MAX = 1200  # outside the tables, whose size depends on the options of a run
 
 
 def figures(text):
     return set(re.findall(r"\d+(?:[.,]\d+)*", text))
 
 
-def test_the_page_has_at_most_2000_words():
-    assert len(PAGE.read_text().split()) <= WORDS_MAX
+def test_the_text_is_short():
+    page = PAGE.read_text()
+    assert len(page.split()) - sum(len(table.split()) for table in tables(page).values()) <= WORDS_MAX
+
+
+@pytest.mark.parametrize("name", ["realistic", "targets"])
+def test_each_ratio_is_that_of_the_figures_beside_it(name):
+    heading, _, *rows = (line.split("|") for line in tables(PAGE.read_text())[name].splitlines() if "|" in line)
+    at = heading.index(" Mesh ")
+    for row in rows:
+        ours, theirs, ratio = (float(cell.replace(",", "")) for cell in row[at : at + 3])
+        assert round(ours / theirs, 2) == ratio, row
+
+
+def test_a_ratio_is_computed_from_the_rounded_figures():
+    assert ratio_cells(85.4, 90.6) == ("85", "91", "0.93")
 
 
 def test_the_page_names_every_benchmark():
@@ -26,7 +40,7 @@ def test_the_page_names_every_benchmark():
 def test_every_table_is_from_a_compiled_program():
     found = tables(PAGE.read_text())
     assert "targets" in found
-    assert [name for name, text in found.items() if ", compiled, " not in text] == []
+    assert [name for name, text in found.items() if text and ", compiled, " not in text] == []
 
 
 @pytest.mark.parametrize(
@@ -42,6 +56,17 @@ def test_a_run_replaces_only_its_own_table():
     before = "<!-- table: a -->\n| old |\n<!-- end -->\nText\n<!-- table: b -->\n"
     written = with_table(f"{before}| old |\n<!-- end -->\n", "b", "Starting\n| new |\n|---|\nDone\n", "A caption.")
     assert written == f"{before}\n| new |\n|---|\n\nA caption.\n\n<!-- end -->\n"
+
+
+def test_targets_stay_on_the_terminal():
+    output = "| Case | Target | Mesh | Met |\n|---|---|---|---|\n| Hangs | 1 | 0.2 | behind |\nbar (all): met\n"
+    written = with_table("<!-- table: a -->\n<!-- end -->", "a", output, "")
+    assert tables(written)["a"].strip() == "| Case | Mesh |\n|---|---|\n| Hangs | 0.2 |"
+
+
+@pytest.mark.parametrize("earlier", [["--earlier", "/old/bin/mesh"], ["--earlier=/old/bin/mesh"]])
+def test_a_caption_has_no_local_path(earlier):
+    assert command("databases", [*earlier, "--rounds", "3"]) == 'make bench ARGS="databases --rounds 3"'
 
 
 def test_a_run_without_a_table_is_an_error():

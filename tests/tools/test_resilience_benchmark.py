@@ -37,7 +37,7 @@ def test_the_verdict_is_that_of_the_worse_size():
 
     assert row((0.2, 0.1), 0.2) == "| Hangs | 0.2/0.1 | 0.2/0.2 | 1 | yes |"
     assert row((0.1, 0.3), 0.2).endswith("| behind |")
-    assert row((0.1, 1.1), 50, has_stalled=True).endswith("| **no**, stalled |")
+    assert row((0.1, 1.1), 50, has_stalled=True) == "| Hangs (the machine stalled) | 0.1/1.1 | 50/50 | 1 | **no** |"
 
 
 def test_a_fault_that_no_proxy_can_see_has_the_worse_peer_as_its_target():
