@@ -44,11 +44,11 @@ from agent.dataplane.descriptors import DescriptorStream
 from agent.dataplane.host_memory import HostMemory
 from agent.dataplane.io.reactor import Reactor, system_clock
 from agent.dataplane.io.trio_watch import watch_trio
+from agent.dataplane.load import LoadMeter, request_reconnects
 from agent.dataplane.memory import FreedMemory
 from agent.dataplane.process.agent_requests import AgentRequests
 from agent.dataplane.process.confinement import confine, first_grants
 from agent.dataplane.process.control_socket import bind_control_socket, is_same_file, remove_control_socket
-from agent.dataplane.process.load import LoadMeter, request_reconnects
 from agent.dataplane.process.responder import Responder
 from agent.dataplane.process.shutdown import DEFAULT_DRAIN, Shutdown
 from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit, reap_children

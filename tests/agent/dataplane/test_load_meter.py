@@ -3,7 +3,7 @@
 import pytest
 
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.process.load import LoadMeter
+from agent.dataplane.load import LoadMeter
 from mesh.proxy.capacity import YIELD_LOAD
 
 
