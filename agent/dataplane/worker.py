@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from agent.dataplane.control import (
     REQUESTS,
@@ -57,6 +58,7 @@ from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_
 from agent.system.garbage import GrowthCollector, postpone_old_objects
 from agent.system.logs.lines import TextFormatter
 from agent.system.net.spare_descriptors import WORKER_SPARES, hold_spares
+from agent.system.net.steering import spread
 from agent.system.sandbox.client import start_helper
 from agent.system.ticks import tick_after
 from agent.system.worker_code import worker_code
@@ -297,7 +299,8 @@ class Worker:
                         reply = self._responder.respond(request)
                     case Ping(reports_load=True):
                         self._load_subscriber = frames
-                        self._load_due.set()
+                        load = self._meter.load  # sent before the reply, after which the agent may remove this worker
+                        await self._send(frames, replace(load, unused_s=0.0) if self._tables.open_connections else load)
                         reply = self._responder.respond(request)
                     case Ping(reconnects=True):
                         request_reconnects(self._reactor)
@@ -307,6 +310,9 @@ class Worker:
                 await self._send(frames, reply, sockets)
         finally:
             frames.discard()
+            if self._load_subscriber is frames and not self._shutdown.draining:
+                for _, sock in self._tables.listening():
+                    spread(sock)  # the agent may have died while the group was shrinking
 
 
 async def _run(

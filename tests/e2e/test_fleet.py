@@ -15,10 +15,12 @@ from msgspec.structs import replace
 from agent.dataplane.control import REQUESTS, Ack, Drain, FrameReader, Ping, Pong, Stats, StatsReply, frame
 from agent.dataplane.io.sockets import listen
 from agent.dataplane.process.shutdown import OUTBOUND_LAST_S
+from agent.host.workers import configurator
 from agent.host.workers import place as place_module
 from agent.host.workers import supervisor as supervisor_module
 from agent.host.workers.place import Worker
 from agent.host.workers.process import WorkerStarter
+from agent.host.workers.socket_table import SocketTable
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.netns.client import BrokerClient
 from agent.system.runtime import Runtime
@@ -562,7 +564,7 @@ async def test_a_stopping_agent_leaves_two_workers_and_the_next_keeps_those_that
 
 
 @pytest.mark.usefixtures("patient_scaling")
-async def test_the_next_agent_spreads_the_connections_of_a_group_that_was_shrinking(host, nursery, monkeypatch):
+async def test_a_shrinking_group_spreads_its_connections_when_its_agent_dies(host, nursery, monkeypatch):
     async with trio.open_nursery() as agent:
         supervisor = await host.scale(agent, 2)
         await supervisor.configure(host.config())
@@ -574,6 +576,7 @@ async def test_the_next_agent_spreads_the_connections_of_a_group_that_was_shrink
             while await _all_accept(host, supervisor):
                 pass
         agent.cancel_scope.cancel()
+    monkeypatch.setattr(SocketTable, "steer", lambda *_, **__: None)  # as in 0.5.0
     supervisor = await host.supervise(nursery)
     await host.all_ready(supervisor)
     assert await _all_accept(host, supervisor)
@@ -623,3 +626,54 @@ async def test_a_namespace_keeps_its_listeners_through_scaling_also_while_the_br
         await supervisor.replace_workers()
         await host.all_ready(supervisor, 1)
         assert is_served()
+
+
+@pytest.mark.usefixtures("patient_scaling")
+async def test_a_stopping_agent_waits_for_a_worker_that_is_joining(host, nursery, monkeypatch):
+    supervisor = await host.scale(nursery, 2)
+    accepting, configure = trio.Event(), configurator.configure_worker
+
+    async def configure_slowly(*arguments):
+        await configure(*arguments)
+        accepting.set()
+        await trio.sleep(0.2)
+
+    monkeypatch.setattr(configurator, "configure_worker", configure_slowly)
+    monkeypatch.setattr(supervisor_module, "STOP_PATIENCE_S", 0.0)
+    monkeypatch.setattr(scaling, "SILENT_S", 0.0)
+    with trio.fail_after(READY_S):
+        await accepting.wait()
+    await supervisor.stop(drain=False)
+    assert await host.statuses(30) == {200}
+    assert [is_alive(pid) for pid in host.pids] == [True, True]
+
+
+@namespaces.needs_namespaces
+@pytest.mark.usefixtures("patient_scaling")
+@pytest.mark.parametrize("count", [1, 2])
+async def test_each_socket_that_the_broker_has_kept_gets_a_worker_and_connections(host, nursery, tmp_path, count):
+    with namespaces.hosts(1) as (pod,), ExitStack() as stack:
+        broker = BrokerProcess(tmp_path / "broker.sock", tmp_path / "brokers")
+        broker.start()
+        stack.callback(broker.kill)
+        broker.add("pod", pod.namespace)
+        async with trio.open_nursery() as agent:
+            client = BrokerClient(str(broker.path))
+            await agent.start(client.run, lambda _: None)
+            table = SocketTable(count, client)
+            assert not (await table.fetch([ListenerKey(host.address, OUTBOUND, "pod")], range(count))).taken
+            with pod.entered():
+                waiting = [stack.enter_context(closing(host.stream())) for _ in range(30)]
+            table.steer(to_one=True)
+            table.close_all()
+            agent.cancel_scope.cancel()
+        supervisor = await host.supervise(nursery, 3, scales=True, broker=BrokerClient(str(broker.path)))
+        web, api = host.scaling_config().sidecars
+        await supervisor.configure(WorkerConfig(0, (replace(web, network_namespace="pod", mtls_on_host=True), api)))
+        await host.all_ready(supervisor, count)
+        assert {get(host.address, OUTBOUND, peer=peer)[0] for peer in waiting} == {200}
+        before = {worker: _accepted(await worker.statistics()) for worker in supervisor.workers}
+        with pod.entered():
+            assert {get(host.address, OUTBOUND)[0] for _ in range(40)} == {200}
+        assert all([_accepted(await worker.statistics()) > former for worker, former in before.items()])
+        assert supervisor.starts == count

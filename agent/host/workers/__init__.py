@@ -9,7 +9,7 @@ a listening socket resets the connections in its backlog, so sockets outlive the
 - Startup. Workers that start together are forked from one process and share about 19 of their 31 MiB each. A worker
   that starts alone loads its own copy of the program.
 - Scaling. Unless `proxy_workers` is set, a group whose proxies have `scale_workers` runs one worker while it is quiet
-  (`mesh.proxy.scaling`, `scaler`). A worker is removed only after `steering` has left it without connections. A
+  (`mesh.proxy.scaling`, `scaler`). A worker is removed only after steering has left it without connections. A
   stopping agent leaves at least two workers, and the next agent starts with those that it finds.
 - Sandbox. Each launch also starts a helper (`agent.system.sandbox`), to which the agent sends `grants`. If the helper
   exits, the agent replaces its workers.

@@ -60,17 +60,19 @@ class WorkerStatistics:
 
     def __init__(self) -> None:
         self._gone: dict[str, float] = {}
+        self._counters: dict[str, str] = {}  # the kinds of the plain counter families in `_gone`
 
     def retire(self, text: str) -> None:
         """Keep the counters in `text`, an exited worker's last Prometheus metrics, so that the sums never decrease."""
         kinds, samples = _parse(text)
+        self._counters |= {family: kind for family, kind in kinds.items() if kind == "counter"}
         for name, value in samples.items():
             if kinds.get(_family(name), "counter") != "gauge":
                 self._gone[name] = self._gone.get(name, 0.0) + value
 
     def merged(self, texts: Iterable[str]) -> str:
         """Merge the workers' Prometheus texts into one. Return "" if there are no samples."""
-        kinds: dict[str, str] = {}
+        kinds = dict(self._counters)
         totals: dict[str, float] = {}
         for text in texts:
             shown, samples = _parse(text)
@@ -80,6 +82,10 @@ class WorkerStatistics:
                 totals[name] = max(total, value) if name.startswith(_LATEST) else total + value
         if not totals:
             return ""
+        if missing := [name for name in self._gone if name not in totals and _family(name) in self._counters]:
+            # A worker reports some counters only after their first event. Their labels show what is still served.
+            served = {name.partition("{")[2] for name in totals}
+            totals |= {name: 0.0 for name in missing if name.partition("{")[2] in served}
         if len(self._gone) > SAMPLES_KEPT_MAX:
             self._gone = {name: value for name, value in self._gone.items() if name in totals}
         for name, value in self._gone.items():

@@ -42,6 +42,7 @@ class Scaler:
         self._core = Scaling(len(places), 0.0)
         self._keep: Callable[[WorkerSlot], None] | None = None
         self._reported = trio.Event()
+        sockets.require_places = lambda count: self.grow("the broker has the sockets of earlier workers", count)
 
     def begin(self) -> None:
         """Reduce the slots to those of the adopted workers, or to one."""
@@ -96,10 +97,11 @@ class Scaler:
             with trio.move_on_after(SILENT_S):
                 await self._reported.wait()
             self._reported = trio.Event()
-            if self.is_enabled:
-                await self._act(may_remove=not replacing.locked())
+            await self._act(replacing)
 
-    async def _act(self, *, may_remove: bool) -> None:
+    async def _act(self, replacing: trio.Lock, confirmed: Worker | None = None) -> None:
+        if not self.is_enabled:
+            return
         workers = {place.number: place.worker for place in self._places}
         reports = {number: one.report if one and one.serving else None for number, one in workers.items()}
         decision = self._core.decide(reports, trio.current_time())
@@ -110,8 +112,16 @@ class Scaler:
             for worker in filter(None, workers.values()):
                 with suppress(Unreachable):  # the supervisor replaces it
                     await worker.client.call(Ping(reconnects=True), timeout_s=CALL_TIMEOUT_S)
-        elif decision.unused_slot is not None and may_remove and not self._configurator.lock.locked():
-            await self._remove(next(place for place in self._places if place.number == decision.unused_slot))
+        elif decision.unused_slot is not None and not self._sockets.has_steering_failed:
+            unused = workers[decision.unused_slot]
+            if confirmed is None and unused is not None:
+                # The kernel's first socket may be in any slot, so decide again on a fresh report.
+                with suppress(Unreachable):
+                    await unused.client.call(Ping(reports_load=True), timeout_s=CALL_TIMEOUT_S)
+                    self._reported = trio.Event()  # otherwise this report would cause the next ping
+                    await self._act(replacing, unused)
+            elif unused is confirmed and not (replacing.locked() or self._configurator.lock.locked()):
+                await self._remove(next(place for place in self._places if place.worker is unused))
 
     async def _remove(self, place: WorkerSlot) -> None:
         self._configurator.lock.acquire_nowait()  # a wait would make the decision stale

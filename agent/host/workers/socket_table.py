@@ -9,11 +9,11 @@ The sockets of other network namespaces come from the broker (`agent.system.netn
 
 import logging
 import socket
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from agent.dataplane.io.sockets import cannot_listen, listen
-from agent.host.workers.steering import spread, steer
+from agent.system.net.steering import spread, steer
 from agent.system.netns.client import BrokerClient
 from agent.system.netns.protocol import Slot
 from mesh.causes import as_caused
@@ -43,6 +43,8 @@ class SocketTable:
         self._broker = broker
         self._places: list[dict[ListenerKey, socket.socket]] = [{} for _ in range(places)]
         self.places_used = places  # the broker closes its sockets of higher slots
+        self.require_places: Callable[[int], None] = lambda _: None  # must raise `places_used` to this number
+        self.has_steering_failed = False  # since the connections were last spread
         self._steered: set[ListenerKey] = set()
 
     def of(self, place: int) -> Mapping[ListenerKey, socket.socket]:
@@ -88,6 +90,8 @@ class SocketTable:
         for key in sorted(keys):
             fetched: list[tuple[int, ListenerKey]] = []
             try:
+                if not any(key in place for place in self._places):
+                    fetched += await self._inherit(key)
                 for number in (number for number in places if key not in self._places[number]):
                     self._places[number][key] = await self._fetch(key, number)
                     fetched.append((number, key))
@@ -98,14 +102,30 @@ class SocketTable:
                 new += fetched
         return Bound(tuple(new), taken)
 
-    async def _fetch(self, key: ListenerKey, number: int) -> socket.socket:
+    async def _inherit(self, key: ListenerKey) -> list[tuple[int, ListenerKey]]:
+        """Add slots up to the highest in which the broker has a listening socket, so that it resets no backlog."""
+        for number in reversed(range(self.places_used, len(self._places))):
+            sock = self._places[number][key] = await self._claim(key, number, len(self._places))
+            if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                self.require_places(number + 1)
+                return [(number, key)]
+            self.close([(number, key)])
+        return []
+
+    async def _claim(self, key: ListenerKey, number: int, places: int) -> socket.socket:
         if self._broker is None:
             raise cannot_listen(key, "the agent has no netns_broker")
         try:
-            sock = await self._broker.listen(_slot(key, number), self.places_used)
+            return await self._broker.listen(_slot(key, number), places)
         except Unreachable as error:
             raise cannot_listen(key, as_caused(error)) from error
+
+    async def _fetch(self, key: ListenerKey, number: int) -> socket.socket:
+        sock = await self._claim(key, number, self.places_used)
+        assert self._broker is not None
         if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            spread(sock)  # its agent may have died while the group was shrinking
+            self._steered.discard(key)
             return sock
         try:
             return listen(key, alongside=True, unbound=sock)  # during an upgrade, another agent has the port too
@@ -148,15 +168,19 @@ class SocketTable:
 
     def steer(self, *, to_one: bool) -> None:
         """Send each listener's new connections to only one of its sockets, or spread them over all again."""
+        self.has_steering_failed &= to_one
         if not (to_one or self._steered):
             return
-        sockets = {key: sock for place in self._places for key, sock in place.items()}
-        for key in sockets.keys() - self._steered if to_one else sockets.keys() & self._steered:
+        keys = {key for place in self._places for key in place}
+        changed = keys - self._steered if to_one else self._steered
+        # In every slot, because a socket that was shut down has no effect on the others.
+        for key, sock in ((key, place[key]) for place in self._places for key in place.keys() & changed):
             try:
-                (steer if to_one else spread)(sockets[key])
+                (steer if to_one else spread)(sock)
             except OSError as error:
+                self.has_steering_failed = True
                 _LOG.warning("cannot choose the workers that accept on port %d: %s", key.port, error.strerror)
-        self._steered = set(sockets) if to_one else set()
+        self._steered = keys if to_one else set()
 
     def close(self, bound: Iterable[tuple[int, ListenerKey]]) -> None:
         """Close the agent's copy of each socket in `bound`, a list of (worker slot, listener) pairs, if it is open."""

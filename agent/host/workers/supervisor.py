@@ -264,6 +264,9 @@ class WorkerSupervisor:
                     await self._ready.wait()
         if self._stored is not None and self._nursery is not None:
             await self._stored.flush()
+        with trio.move_on_after(CONFIGURE_TIMEOUT_S):  # a worker that is joining may have connections already
+            while any(place.is_extra and self._sockets.of(place.number) for place in self._places):
+                await self._ready.wait()
         for worker in self.workers:
             worker.is_released = True
         self._scope.cancel()
@@ -426,6 +429,7 @@ class WorkerSupervisor:
             if place.is_extra:  # it has not joined the others, and must not keep sockets on which nobody accepts
                 worker.client.kill()
                 self._sockets.close_place(place.number)
+                self._wake_waiters()
             last, place.worker = place.worker or worker, None
             if place.predecessor is None or not place.predecessor.failure:  # otherwise the drainer takes its metrics
                 place.last_statistics = last.last_statistics
@@ -459,6 +463,7 @@ class WorkerSupervisor:
     async def _watch(self, worker: Worker) -> None:
         """Ping the worker until it fails or its connection closes. Raises Unreachable if it does not respond."""
         self._relay(worker.client)  # for an adopted worker
+        self._sockets.steer(to_one=False)  # as a worker does when it is disconnected; the scaler then steers again
         worker.client.on_load = partial(self._scaler.receive, worker)
         self._scaler.receive(worker, Load())  # its silence counts from here
         while not worker.failure:

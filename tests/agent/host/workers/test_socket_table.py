@@ -1,5 +1,6 @@
 """Listening sockets: of several workers on one address, and what they pass on to their connections."""
 
+import select
 import socket
 
 import pytest
@@ -44,3 +45,15 @@ def test_only_loopback_sockets_override_the_hosts_congestion_control():
             assert {congestion_control(sock) for sock in (listener, dialed, accepted)} == {b"reno"}
     with socket.socket() as usual, dial_socket("192.0.2.1") as far, listen(ListenerKey("0.0.0.0", 0)) as everywhere:
         assert congestion_control(far) == congestion_control(everywhere) == congestion_control(usual)
+
+
+def test_connections_are_spread_again_although_a_socket_was_shut_down():
+    key, table = ListenerKey(loopback_address(), 7001), SocketTable(3)
+    table.bind([key], range(3))
+    table.steer(to_one=True)
+    table.of(2)[key].shutdown(socket.SHUT_RD)
+    table.steer(to_one=False)
+    for _ in range(40):
+        socket.create_connection((key.address, key.port), DEADLINE_S).close()
+    assert all(select.select([table.of(place)[key]], [], [], DEADLINE_S)[0] for place in range(2))
+    table.close_all()

@@ -23,3 +23,9 @@ def test_merged_statistics_never_fall_when_a_worker_goes():
 def test_merged_histograms_keep_their_type():
     text = '# TYPE h histogram\nh_bucket{le="1"} 1\nh_sum 3\nh_count 2\n'
     assert WorkerStatistics().merged([text, text]) == '# TYPE h histogram\nh_bucket{le="1"} 2\nh_sum 6\nh_count 4\n'
+
+
+def test_a_counter_of_only_a_removed_worker_stays_while_its_target_is_served():
+    statistics, live = WorkerStatistics(), '# TYPE b counter\nb{x="1"} 0\n'
+    statistics.retire('# TYPE a counter\na{x="1"} 3\na{x="2"} 4\n')
+    assert statistics.merged([live]) == '# TYPE a counter\na{x="1"} 3\n' + live
