@@ -1,5 +1,7 @@
 """The HTTP connections to one endpoint. `mesh.proxy.endpoint_pool` decides about them, and this is its driver."""
 
+from typing import Final
+
 from agent.dataplane.upstream.abandoned_responses import AbandonedResponses
 from agent.dataplane.upstream.accept_probe import AcceptProbe
 from agent.dataplane.upstream.bound_channel import BoundChannel
@@ -16,11 +18,13 @@ from mesh.proxy.replies import OVERFLOW
 from mesh.proxy.retry import FailureKind
 from mesh.proxy.sidecar_config import EndpointConfig
 
+MEMORY_CONNECTIONS_MAX: Final = 64  # beyond these, requests share connections, which count toward the capacity
+
 
 class PooledEndpoint(ChannelOwner, PoolDriver):
     """An endpoint with a pool of connections for requests."""
 
-    __slots__ = ("_declines_multiplexing", "_multiplexed", "_probe", "_streams", "pool")
+    __slots__ = ("_declines_multiplexing", "_is_in_memory", "_multiplexed", "_probe", "_streams", "pool")
 
     def __init__(self, target: TargetBase, config: EndpointConfig) -> None:
         super().__init__(target, config)
@@ -31,6 +35,7 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
         self._multiplexed: MultiplexedPool | None = None  # created with its first connection
         self._probe: AcceptProbe | None = None  # the last one
         self._declines_multiplexing = False  # in the last handshake
+        self._is_in_memory = False  # the last connection
 
     @property
     def has_to_wait(self) -> bool:
@@ -115,7 +120,11 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
         return self.target.reactor.serves_costly
 
     def shakes_hands(self) -> bool:
-        return self.target.transport.context is not None
+        return self.target.transport.context is not None and not self._connects_cheaply()
+
+    def _connects_cheaply(self) -> bool:
+        """Return whether another connection needs no handshake, and costs less than a multiplexed stream."""
+        return self._is_in_memory and self.pool.opened <= MEMORY_CONNECTIONS_MAX
 
     def is_local(self) -> bool:
         return self.target.is_local
@@ -139,6 +148,7 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
         target.metrics.connections += 1
         binds = attempt is not None and attempt.binds
         channel = BoundChannel(target.reactor, sock, self) if binds else HttpChannel(target.reactor, sock, self)
+        self._is_in_memory = channel.memory is not None
         channel.begin()
         return channel
 
@@ -157,7 +167,7 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
         self._probe.begin()
 
     def may_multiplex(self) -> bool:
-        return self.target.multiplexes and not self._declines_multiplexing
+        return self.target.multiplexes and not self._declines_multiplexing and not self._connects_cheaply()
 
     def is_multiplexing(self) -> bool:
         multiplexed = self._multiplexed

@@ -10,14 +10,16 @@ import pytest
 import trio
 
 from agent.dataplane.downstream.multiplexed_session import MultiplexedSession
+from agent.dataplane.upstream.pooled_endpoint import MEMORY_CONNECTIONS_MAX
 from tests.agent.dataplane.detecting_scene import scene
 from tests.agent.dataplane.own_sidecars import is_a
 from tests.agent.dataplane.random_exchanges import HOLD, Application, Script, Wire, call, random_script
 from tests.support.resources.field_table import manifest
+from tests.support.sidecars.transport import IN_PROCESS
 
 SEEDS = range(*map(int, os.environ.get("TRANSPARENCY_SEEDS", "0:1").split(":")))
 EXCHANGES = 25
-HELD = 6  # enough requests in flight that further ones share a connection
+HELD = 6 + MEMORY_CONNECTIONS_MAX * IN_PROCESS  # enough requests in flight that further ones share a connection
 NO_MULTIPLEXING = manifest(
     "DestinationRule",
     {"host": "api", "trafficPolicy": {"connectionPool": {"http": {"h2UpgradePolicy": "DO_NOT_UPGRADE"}}}},
