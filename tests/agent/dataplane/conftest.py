@@ -6,7 +6,14 @@ import pytest
 
 from tests.agent.dataplane.own_sidecars import AUTHORITY, World
 from tests.support.gateways.gateway_listeners import Edge
+from tests.support.sidecars import transport
 from tests.support.sidecars.mesh_pair import Pair
+
+
+@pytest.fixture
+def sockets(monkeypatch):
+    """Keep mTLS over TCP between the sidecars, for a test of handshakes, multiplexing or the network."""
+    monkeypatch.setattr(transport, "IN_PROCESS", False)
 
 
 @pytest.fixture(scope="module")

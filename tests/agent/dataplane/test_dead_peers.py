@@ -3,7 +3,6 @@
 import ctypes
 import socket
 import struct
-from functools import partial
 
 import pytest
 import trio
@@ -16,6 +15,8 @@ from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import is_a, monitored, until_end
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.usefixtures("sockets")
+
 SO_ATTACH_FILTER = 26
 DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0
 
@@ -25,11 +26,6 @@ def lose_packets(connections):
         connection.sock.setsockopt(
             socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
         )
-
-
-@pytest.fixture
-def world_of(world_of):
-    return partial(world_of, in_process=False)
 
 
 async def connected(world, first=b"x"):

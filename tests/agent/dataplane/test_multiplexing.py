@@ -29,6 +29,8 @@ from tests.agent.dataplane.own_sidecars import AUTHORITY
 from tests.support.agents.workers import WorkerProcess
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
+pytestmark = pytest.mark.usefixtures("sockets")
+
 HEAD_END = b"\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"

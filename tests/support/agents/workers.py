@@ -26,7 +26,7 @@ from mesh.proxy.sidecar_config import (
     WorkerConfig,
 )
 from tests.support.host.deadlines import DEADLINE_S
-from tests.support.sidecars.transport import IN_PROCESS, with_transport
+from tests.support.sidecars import transport
 
 _RNG = random.Random()
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -83,12 +83,12 @@ class Authority:
             trust_roots_pem=(self.root.root_cert_pem,),
             inbound=inbound,
             outbound=tuple(outbound),
-            **{"in_process_calls": IN_PROCESS, **fields},
+            **{"in_process_calls": transport.IN_PROCESS, **fields},
         )
 
     def two_hops(
         self, *, outbound_port, inbound_port, app_port, address="127.0.0.1", protocol="http", version=1, target=None,
-        inbound_protocol=None, in_process=IN_PROCESS, **inbound,
+        inbound_protocol=None, in_process=None, **inbound,
     ):  # fmt: skip
         """web's outbound listener, api's inbound one, the application behind it: both sidecars in one worker."""
         inbound.setdefault("default_allow", True)
@@ -100,7 +100,8 @@ class Authority:
         outbound = OutboundListener(address, outbound_port, TargetConfig("api", **target), protocol)
         public = InboundListener(address, inbound_port, address, app_port, inbound_protocol or protocol, **inbound)
         sidecars = self.sidecar("web", outbound=[outbound]), self.sidecar("api", inbound=public)
-        return with_transport(WorkerConfig(version, sidecars), in_process)
+        config = WorkerConfig(version, sidecars)
+        return config if in_process is None else transport.with_transport(config, in_process)
 
 
 class WorkerProcess:

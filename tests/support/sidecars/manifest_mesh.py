@@ -26,8 +26,8 @@ from mesh.errors import ConfigError
 from mesh.model.catalog import Node, Proxy, Service, ServicePort, Upstream
 from mesh.model.command import Deregister, EntriesApply, Register
 from tests.support.host.loopback import loopback_address
+from tests.support.sidecars import transport
 from tests.support.sidecars.managed_sidecars import Services, Worker, settle
-from tests.support.sidecars.transport import IN_PROCESS, with_transport
 from tests.support.state.state_backend import StateBackend, WallClock
 
 CLOSE = 0  # as a status: the connection was closed without a response
@@ -131,7 +131,7 @@ class _InProcessWorker(Worker):
 
     async def configure(self, config):
         failures = await super().configure(config)
-        self._tables.apply(config if IN_PROCESS else with_transport(config))
+        self._tables.apply(config if transport.IN_PROCESS else transport.with_transport(config, False))
         return failures
 
 
