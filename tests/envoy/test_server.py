@@ -188,6 +188,8 @@ def test_an_idle_stream_ends_when_its_token_is_deleted_or_loses_access(agent, me
     with client_of(agent, token=token["SecretID"]) as client:
         client.subscribe("idle-sidecar-proxy", CLUSTER)
         client.receive()
+        client.subscribe("idle-sidecar-proxy", LISTENER)
+        client.receive()
         wait_for(agent, "idle", "synced")
         assert agent.request(method, f"/v1/acl/token/{token['AccessorID']}", b"{}")[0] == 200
         assert client.status().startswith(expected)

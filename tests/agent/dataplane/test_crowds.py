@@ -9,6 +9,8 @@ from mesh.traffic.policy import PoolPolicy
 
 pytestmark = pytest.mark.slow
 
+pytestmark = pytest.mark.usefixtures("sockets")
+
 CLIENTS = 16
 NO_MULTIPLEXING = {"pool": PoolPolicy(no_multiplexing=True)}
 REQUEST = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"
