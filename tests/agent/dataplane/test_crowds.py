@@ -7,9 +7,7 @@ from agent.dataplane.io.reactor import Reactor
 from mesh.proxy.handshake_pacer import HANDSHAKE_EVENTS, TURNS_AWAITED_MAX
 from mesh.traffic.policy import PoolPolicy
 
-pytestmark = pytest.mark.slow
-
-pytestmark = pytest.mark.usefixtures("sockets")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sockets")]
 
 CLIENTS = 16
 NO_MULTIPLEXING = {"pool": PoolPolicy(no_multiplexing=True)}
