@@ -110,8 +110,6 @@ class RelayFraming:
 
     def receive(self, data: memoryview) -> bytes | memoryview:
         """Return the relay's part of `data`, which precedes any `got_end` or `got_reset`. Raises FramingError."""
-        if not self._reads_frames:
-            return data
         pieces: list[memoryview] = []
         at, size = 0, len(data)
         while at < size:
