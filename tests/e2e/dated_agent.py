@@ -15,7 +15,7 @@ def dated_program(ahead_s: float) -> str:
         f"import time; real = time.time; time.time = lambda: real() + {ahead_s}\n"
         # Workers keep the real clock, by which the certificates have expired. An agent's pings correct it.
         "from agent.host.workers import supervisor\n"
-        f"ping = supervisor.Ping; supervisor.Ping = lambda _, secret: ping({ahead_s}, secret)\n"
+        f"ping = supervisor.Ping; supervisor.Ping = lambda _, secret, **more: ping({ahead_s}, secret, **more)\n"
         "from agent.__main__ import main; main()"
     )
 
