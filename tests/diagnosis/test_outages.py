@@ -117,6 +117,7 @@ def test_a_majority_of_the_servers_is_down(three):
     first, *others = three.servers
     for server in others:
         server.kill()
+    assert mesh(first, "check").output.startswith("failure: cluster: leader")  # also if it is lost during the check
     assert "start the agent on s2, s3" in first_finding(first, "quorum is lost, because 2 of 3 servers are down")
     for server in others:
         start(server)
@@ -431,6 +432,7 @@ def test_the_timeout_is_too_short(lab, host, api):
 def test_a_firewall_blocks_the_sidecar_port(lab, host):
     lab.application(host.address)
     sidecar = {"port": API_SIDECAR_PORT, "proxy": {"local_service_address": host.address}}
+    sidecar["proxy"]["config"] = {"in_process_calls": False}  # as if the caller were on another host
     sidecar["checks"] = [{"name": "local", "ttl": "1h", "status": "passing"}]  # a host can always reach itself
     host.put("/v1/agent/service/register", {"name": "api", "port": APP_PORT, "connect": {"sidecar_service": sidecar}})
     with blocked(host.address, API_SIDECAR_PORT):

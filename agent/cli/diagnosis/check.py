@@ -155,11 +155,21 @@ def _check_cluster(api: Api) -> Iterator[Finding]:
         yield from check_pod_network(members, own.debug_config.get("NodeName", ""))
     wan_members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...], wan="1")
     yield from connection.check_datacenter_name(members, wan_members or ())
+    for finding in _check_with_leader(queries, own, members) if leader else ():
+        yield finding
+        if queries.has_missed_leader and not (leader := queries.leader()):
+            members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...]) or members
+            yield from (one for one in connection.check_connection(own, members, leader) if one.name == "leader")
+            break
     if not leader:
         # Every further query would block until a leader is elected.
         text = "access control, certificates and services cannot be checked without a leader"
         yield Finding("cluster", "state", "unknown", text)
-        return
+
+
+def _check_with_leader(
+    queries: Queries, own: cluster.AgentSelf | None, members: tuple[cluster.Member, ...]
+) -> Iterator[Finding]:
     if own and connection.has_subscriptions(own, members):
         yield from _check_subscriptions(queries)
     yield from _check_servers(queries)

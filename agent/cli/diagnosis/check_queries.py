@@ -49,6 +49,7 @@ class Queries:
 
     def __init__(self, api: Api) -> None:
         self.is_here = api.is_here
+        self.has_missed_leader = False  # a query has failed for lack of one
         self._api = api
         self._results: dict[str, object] = {}
         self._unchecked: dict[str, str] = {}  # the reason, by path
@@ -143,6 +144,7 @@ class Queries:
             response = self._api.attempt(method, path, params, accept=(429,) if path == _HEALTH else ())
             result = self._results[path] = msgspec.convert(response.json(), shape)
         except ErrorResponse as error:
+            self.has_missed_leader |= error.code == Code.NO_LEADER
             if error.code in _UNKNOWN_TOKEN and _SELF in self._results:
                 self._is_token_local = True  # `coverage` reports all such queries together
                 return
