@@ -88,7 +88,7 @@ def test_one_command_ends_the_calls_to_and_from_a_compromised_host(server, tmp_p
         leaf = json.loads(client.get(f"/v1/agent/connect/ca/leaf/stolen?token={ROOT_TOKEN}"))["CertPEM"]
         assert "no longer trusted" in mesh(server, "tls", "revoke", "-compromised", "c3")
         assert "stolen" not in mesh(server, "catalog", "services") + mesh(server, "acl", "token", "list")
-        assert "c3" not in mesh(server, "catalog", "nodes")
+        assert "c3" not in mesh(server, "catalog", "nodes").split()
         roots = pem_to_der(server.get("/v1/connect/ca/roots?pem=true").decode())
         with pytest.raises(InvalidIdentity, match="no trusted root"):
             verify_chain(pem_to_der(leaf), roots, now_s=time.time())
