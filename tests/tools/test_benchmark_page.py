@@ -40,7 +40,7 @@ def test_the_page_names_every_benchmark():
 def test_every_table_is_from_a_compiled_program():
     found = tables(PAGE.read_text())
     assert "targets" in found
-    assert [name for name, text in found.items() if text and ", compiled, " not in text] == []
+    assert [name for name, text in found.items() if ", compiled, " not in text] == []
 
 
 @pytest.mark.parametrize(
