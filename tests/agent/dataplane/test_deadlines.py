@@ -302,6 +302,7 @@ async def test_a_handler_that_raises_closes_its_own_connection_only(autojump_clo
         far.close()
 
 
+@pytest.mark.usefixtures("sockets")
 async def test_a_burst_uses_the_established_connection_before_new_handshakes(mock_clock, world_of):
     world = world_of(target={"pool": PoolPolicy(no_multiplexing=True)})
     clients = [await world.connect() for _ in range(4)]

@@ -577,6 +577,7 @@ def test_a_request_whose_body_is_still_coming_leaves_the_last_idle_connection_to
     assert upload.read(2) == b"ab"
 
 
+@pytest.mark.usefixtures("sockets")
 def test_a_spare_connection_stays_available_after_concurrent_requests(pair):
     def connections():
         counters = pair.worker.counters()

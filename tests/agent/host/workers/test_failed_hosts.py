@@ -32,7 +32,7 @@ async def test_a_reported_host_is_probed_and_keeps_its_connections_if_it_respond
     failed = FailedHosts(lambda: supervisor.workers)
     await nursery.start(supervisor.run)
     nursery.start_soon(failed.run)
-    config = Authority().two_hops(
+    config = Authority().two_hops(in_process=False,
         outbound_port=9191, inbound_port=21000, app_port=8080, address=address, protocol="tcp",
         target={"pool": PoolPolicy(keepalive_s=7200), "endpoints": (EndpointConfig("node/api", address, 21000),)},
     )  # fmt: skip
