@@ -84,7 +84,7 @@ class Connection(Handler):
         self._interest = READABLE
         self._suspended = False
         self._read_bytes = READ_BYTES_FIRST  # the current read size
-        self._full_bytes = 0  # the size of the last read if it filled the buffer, otherwise 0
+        self._full_bytes = 0  # the size of the last read if it was full or large, otherwise 0
         self._paid_at = 0.0  # the time at which the long events so far fit within its share
         self.number = reactor.next_number()
         self.events_in_read = 1  # more if the last read did the work of several connections
@@ -465,6 +465,8 @@ class Connection(Handler):
             self._handle_data(data)
             self._read_was_full(began)
         else:
+            if len(data) > READ_BYTES_FIRST:  # the kernel's buffer may be too small to fill a read
+                self._full_bytes = len(data)
             self._handle_data(data)
 
     def _handle_data(self, data: bytes | memoryview) -> None:

@@ -341,6 +341,12 @@ async def test_costly_input_is_read_in_small_pieces(autojump_clock, pairs, nurse
     assert max(await heard(20 * READ_BYTES)) > READ_BYTES_MIN
     reader.byte_s = slowness * 100e-9
     assert max((await heard(20 * READ_BYTES))[-10:]) == READ_BYTES_MIN
+    reader.byte_s = slowness * 1e-9
+    await heard(20 * READ_BYTES)
+    reader.byte_s = slowness * 100e-9
+    for _ in range(20):
+        sizes = await heard(READ_BYTES // 4)  # too little to fill a read
+    assert max(sizes) == READ_BYTES_MIN
     reader.abort()
     reactor.turn()
     reactor.dispose()
