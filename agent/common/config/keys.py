@@ -345,7 +345,7 @@ KEYS: dict[str, Key] = {
     "domain": Key("text", "Domain that the DNS interface serves.", "dns.domain"),
     "enable_drain_probe": Key(
         "boolean",
-        "Let anyone who can reach the probe port drain this host's services with `GET /drain`.",
+        "Let anyone who can reach the probe port drain this host's services with `GET /drain`, until a restart.",
         "enable_drain_probe",
     ),
     "enable_local_script_checks": Key(
@@ -377,7 +377,8 @@ KEYS: dict[str, Key] = {
         "metadata) and `127.0.0.0/8`. Checks in configuration files are exempt.",
     ),
     "http_config.allow_write_http_from": Key(
-        "texts", "Networks that may send write requests (default: all). Writes over a unix socket are always allowed."
+        "texts",
+        "Networks (CIDR) that may send write requests (default: all). Writes over a unix socket are always allowed.",
     ),
     "http_config.allowed_hosts": Key(
         "texts", "Public DNS names of the API and the UI. Their callers never get `acl.tokens.default`."
@@ -453,7 +454,7 @@ KEYS: dict[str, Key] = {
     "log_level": Key("text", "Log level: `trace`, `debug`, `info`, `warn` or `error`."),
     "log_rotate_bytes": Key(
         "integer",
-        "Size at which `log_file` is rotated; 0 or -1 is unlimited.",
+        "Size in bytes at which `log_file` is rotated; 0 or -1 is unlimited.",
         "log_file.rotate_bytes",
         0,
         negative_as=0,
@@ -494,7 +495,7 @@ KEYS: dict[str, Key] = {
     "ports.https": _port("https", help="HTTPS API port; -1 disables it."),
     "ports.metrics": _port(
         "metrics",
-        help="Port for [Prometheus](../how-to/metrics.md#prometheus), or -1. Overrides `mesh metrics`.",
+        help="Port for [Prometheus](../how-to/metrics.md#prometheus) over plain HTTP, or -1. Overrides `mesh metrics`.",
     ),
     "ports.probe": _port("probe", help="Port for [health probes](../how-to/containers.md) (HTTP); -1 disables it."),
     "ports.serf_lan": _port("serf_lan", low=1, help="LAN gossip port (UDP and TCP)."),

@@ -6,6 +6,7 @@ date.
 
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
+from typing import NamedTuple
 
 from agent.common.config.changes import is_reloaded
 from agent.common.config.documents import FORMATS
@@ -87,6 +88,11 @@ fails, the agent logs the error and calls it again at the next change.
 At most 16 handlers run at a time. A command times out after 5 minutes, and a request after 10 s unless `timeout` is
 set. The agent stops a handler at shutdown, or when a reload removes its watch. A reload does not restart unchanged
 watches.
+
+## Flags of `mesh agent`
+
+If a flag sets a key, the key's description below names that flag. Repeat the flag for each item of a list or a map, and
+write a map's item as `key:value`. To turn a boolean off, add `=false`, as in `-ui=false`.
 """
 
 _KINDS = {
@@ -94,32 +100,63 @@ _KINDS = {
     "definitions": "list of objects", "duration": "duration", "duration_map": "map of durations", "integer": "integer",
     "number": "number", "port": "integer", "text": "string", "text_map": "map of strings", "texts": "list of strings",
 }  # fmt: skip
+_FLAG_OF_KEY = {flag.key: flag.name for flag in FLAGS}
+# Sections whose keys are described in another section's table.
+_DESCRIBED_IN = {
+    "gossip_wan": "gossip_lan",
+    "tls.grpc": "tls.defaults",
+    "tls.https": "tls.defaults",
+    "tls.internal_rpc": "tls.defaults",
+}
 
 
 def reference() -> str:
     """Return the reference page as Markdown."""
     *others, last = (f"`.{each}`" for each in FORMATS)
     return "\n".join(
-        [HEAD.replace("FORMATS", f"{', '.join(others)} or {last}"), *_keys(), *_flags(), *_unsupported_sections(), ""]
+        [HEAD.replace("FORMATS", f"{', '.join(others)} or {last}"), *_keys(), *_unsupported_sections(), ""]
     )
 
 
 def _keys() -> Iterator[str]:
     yield "## Keys\n"
     yield "Keys marked ↻ take effect on reload (SIGHUP or `/v1/agent/reload`). The others need a restart."
-    sections: dict[str, list[str]] = {}
-    for name in KEYS:
-        sections.setdefault(name.rpartition(".")[0], []).append(name)
-    for section, names in sorted(sections.items()):
+    sections: dict[str, list[_Row]] = {}
+    for name in sorted(KEYS):
+        sections.setdefault(name.rpartition(".")[0], []).append(_row(name))
+    for section, rows in sorted(sections.items()):
         if section:
             yield f"\n### `{section}`"
-        yield from _table(("Key", "Type", "Default", "Description"), (_row(name) for name in sorted(names)))
+        if base := _DESCRIBED_IN.get(section):
+            yield from _differences(rows, base, sections[base])
+        else:
+            yield from _table(("Key", "Type", "Default", "Description"), rows)
 
 
-def _row(name: str) -> tuple[str, ...]:
+class _Row(NamedTuple):
+    key: str
+    kind: str
+    default: str
+    description: str
+
+
+def _row(name: str) -> _Row:
     key = KEYS[name]
     mark = " ↻" if is_reloaded(name) else ""
-    return f"`{name.rpartition('.')[2]}`{mark}", _KINDS[key.kind], _default(key), key.help
+    flag = f" Flag: `-{_FLAG_OF_KEY[name]}`." if name in _FLAG_OF_KEY else ""
+    return _Row(f"`{name.rpartition('.')[2]}`{mark}", _KINDS[key.kind], _default(key), key.help + flag)
+
+
+def _differences(rows: list[_Row], base: str, base_rows: list[_Row]) -> Iterator[str]:
+    """Describe a section by the keys of `base` that it lacks, and by its other defaults."""
+    if other := {row._replace(default="") for row in rows} - {row._replace(default="") for row in base_rows}:
+        raise LookupError(f"{base} does not describe {min(other).key}; remove that key's section from _DESCRIBED_IN")
+    missing = sorted({row.key for row in base_rows} - {row.key for row in rows})
+    exceptions = f", except {' and '.join(key.removesuffix(' ↻') for key in missing)}" if missing else ""
+    yield f"\nThis section has the same keys as [`{base}`](#{base.replace('.', '')}){exceptions}."
+    if defaults := [(row.key, row.default) for row in rows if row not in base_rows]:
+        yield "These defaults differ:"
+        yield from _table(("Key", "Default"), defaults)
 
 
 def _default(key: Key) -> str:
@@ -134,11 +171,6 @@ def _default(key: Key) -> str:
         return ""
     text = format_duration(value) if key.kind == "duration" else f"{value}"
     return f"`{text.lower() if key.kind == 'boolean' else text}`"
-
-
-def _flags() -> Iterator[str]:
-    yield "\n## Flags of `mesh agent`"
-    yield from _table(("Flag", "Key", "Description"), ((f"`-{one.name}`", f"`{one.key}`", one.help) for one in FLAGS))
 
 
 def _unsupported_sections() -> Iterator[str]:
