@@ -171,7 +171,6 @@ nav:
       - Integrations:
           - reference/http-api.md
           - reference/envoy.md
-          - reference/xds.md
           - reference/migrate-consul.md
           - reference/library.md
   - Commands and API: # the generated references

@@ -486,10 +486,11 @@ KEYS: dict[str, Key] = {
     "ports.dns": _port("dns", help="DNS port (UDP and TCP); -1 disables it."),
     "ports.expose_max_port": _port("expose_max_port", low=1, help="Highest port for checks exposed by sidecars."),
     "ports.expose_min_port": _port("expose_min_port", low=1, help="Lowest port for checks exposed by sidecars."),
-    "ports.grpc": _port("grpc", help="Port for plaintext [xDS](xds.md#ports); -1 disables it."),
+    "ports.grpc": _port("grpc", help="Port for plaintext [xDS](envoy.md#xds-ports); -1 disables it."),
     "ports.grpc_tls": _port(
         "grpc_tls",
-        help="Port for [xDS over TLS](xds.md#ports) and [cluster peers](../how-to/peering.md#port); -1 disables it.",
+        help="Port for [xDS over TLS](envoy.md#xds-ports) and [cluster peers](../how-to/peering.md#port); "
+        "-1 disables it.",
     ),
     "ports.http": _port("http", help="HTTP API port; -1 disables it."),
     "ports.https": _port("https", help="HTTPS API port; -1 disables it."),
