@@ -140,7 +140,6 @@ nav:
       - kubernetes/node-mode.md
       - kubernetes/sidecar-mode.md
       - kubernetes/gateways.md
-      - kubernetes/ingress.md
       - kubernetes/monitoring.md
       - kubernetes/annotations.md
       - kubernetes/migrating.md
