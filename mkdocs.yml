@@ -135,7 +135,6 @@ nav:
       - kubernetes/resources.md
       - kubernetes/services.md
       - kubernetes/differences.md
-      - kubernetes/outside-callers.md
       - kubernetes/identity.md
       - kubernetes/node-mode.md
       - kubernetes/sidecar-mode.md

@@ -18,9 +18,9 @@ def test_the_first_page_leads_to_a_canary():
 
 
 def test_a_previewed_node_port_is_opened():
-    run_blocks(blocks_of("outside-callers.md"))
+    run_blocks(blocks_of("differences.md"))
     eventually(lambda: mesh("catalog", "services"), lambda names: "hello_hello-sidecar-proxy" in names)
-    run_blocks([blocks_of("outside-callers.md")[-1].splitlines()[-1]])  # now that the pod has joined
+    run_blocks([blocks_of("differences.md")[-1].splitlines()[-1]])  # now that the pod has joined
     kubectl("delete", "namespace", "hello", "--wait=false")
 
 
