@@ -55,7 +55,6 @@ nav:
           - how-to/dns.md
           - how-to/protocol-detection.md
           - how-to/grpc.md
-          - how-to/databases.md
           - how-to/multiple-ports.md
           - how-to/transparent-proxy.md
           - how-to/zero-downtime-deployments.md
