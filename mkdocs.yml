@@ -105,7 +105,6 @@ nav:
           - how-to/fleets.md
           - how-to/wireguard.md
           - how-to/replace-server.md
-          - how-to/high-availability.md
           - how-to/sizing.md
           - how-to/backup-and-restore.md
           - how-to/upgrade.md
