@@ -192,10 +192,11 @@ def gateway(
             cast(dict[str, Any], api.aside("/v1/agent/self") or {}).get("Member", {}).get("Addr", "HOST")
         )
         public = join_address(split_address(wan_address or own, default_port=port) or (own, port))
-        click.echo("To admit a person or a job, run on a server: mesh user add NAME -calls SERVICE")
         click.echo(
-            f"With single sign-on:\n  mesh context set -gateway {public} -ca-fingerprint {active_fingerprint(api)}"
+            "For each person or job that you have not added yet, run on a server: mesh user add NAME -calls SERVICE"
         )
+        click.echo("If you use single sign-on instead of invitations, run on each laptop:")
+        click.echo(f"  mesh context set -gateway {public} -ca-fingerprint {active_fingerprint(api)}")
 
 
 def _is_users_only(api: Api, former: dict[str, Any] | None) -> bool:

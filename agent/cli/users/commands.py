@@ -166,7 +166,7 @@ def _job(name: str, flags: dict[str, Any]) -> Job | None:
 def _invite(changes: Changes, api: Api, name: str, valid_s: float, ttl_s: float) -> str:
     """Create an invitation, and return its code."""
     body: Json = {"Name": name, "Description": name, "TTL": f"{valid_s:f}s", "ExpirationTTL": f"{ttl_s:f}s"}
-    text = f"Invite {name} to log in within {format_duration(valid_s)}, for {format_duration(ttl_s)}"
+    text = f"Invite {name} to log in within {format_duration(valid_s)}; the login lasts {format_duration(ttl_s)}"
     created = changes.make(text, lambda: api.attempt("PUT", "/v1/acl/invitation", body=body).json())
     if created is None:
         return ""
