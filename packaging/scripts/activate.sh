@@ -51,7 +51,7 @@ if is_running; then
         exit 1
     fi
 elif [ -z "$(ls -A /etc/mesh.d)" ]; then
-    echo "Run 'mesh init' to start a cluster, or 'mesh join TOKEN' to join one."
+    echo "Run 'mesh init' to start a cluster, or 'mesh join TOKEN' to join one. A laptop needs only 'mesh login'."
 elif [ -d /run/systemd/system ]; then
     echo "The agent is not running. To start it: systemctl enable --now mesh"
 else
