@@ -122,7 +122,8 @@ def differences(*, by_address=True):
         for pod, process in processes.items():
             for url, outcomes in json.loads(process.communicate("", timeout=PATIENCE_S)[0]).items():
                 count += sum(map(len, outcomes.values()))
-                found |= {(pod, url, one): times for one, times in outcomes.items() if one != expected[pod][url]}
+                allowed = expected[pod][url].split(" or ")
+                found |= {(pod, url, one): times for one, times in outcomes.items() if one not in allowed}
     print(f"\n  {count} calls; unexpected: {found}")
 
 
@@ -185,11 +186,10 @@ def released(request):
     rolled_out(NAMESPACE, "deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     settle(NAMESPACE)
     with pytest.MonkeyPatch.context() as patch:
-        if request.param != "0.3":  # with `allPorts`, the proxy accepts a call to a closed port
-            eventually(present_differences, lambda found: all(url.endswith(":9090") for _pod, url, _outcome in found))
-            for _pod, _url, outcome in present_differences():
-                assert not outcome.startswith("200")
-                patch.setitem(EXPECTED["web"], "API:9090", outcome)
+        if request.param != "0.3":
+            # With `allPorts`, the proxy accepts a call to a closed port. Until it has detected HTTP there, it closes a
+            # connection whose request is late.
+            patch.setitem(EXPECTED["web"], "API:9090", "503 or closed")
         eventually(present_differences, lambda found: not found)
         yield request.param
     kubectl("delete", "namespace", NAMESPACE)
