@@ -37,7 +37,6 @@ This config entry exposes the sidecar's own routing model, to which the routes a
 Fields that have a default are optional. Times are in seconds.
 """
 _COLUMNS = ("| Field | Type | Description |", "|---|---|---|")
-_DESCRIBED_IN = {"ClusterIssuer": "Issuer", "TLSRoute": "TCPRoute"}  # kinds that have every field of an earlier kind
 
 _Descriptions = Mapping[str, Any]
 
@@ -47,21 +46,9 @@ def reference() -> str:
     of_kinds, of_structs = _load("reference_kinds.toml"), _load("reference_traffic.toml")
     tables = _Tables(of_kinds["shared"])
     lines = [_HEAD]
-    described: dict[str, list[str]] = {}
     for kind in (*KINDS, *TEMPLATE_KINDS, *INGRESS_KINDS, *CERTIFICATE_KINDS, MESH_SETTINGS):
         rows = tables.rows(kind.name, kind.spec, _root(kind), of_kinds["kinds"].get(kind.name, {}))
-        rejected = _rejected_rows(kind)
-        described[kind.name] = rows + rejected
-        lines += _introduction(kind)
-        if base := _DESCRIBED_IN.get(kind.name):
-            if not set(described[base]) <= set(described[kind.name]):
-                raise LookupError(f"{kind.name} differs from {base}; remove it from _DESCRIBED_IN")
-            rows, rejected = ([row for row in table if row not in described[base]] for table in (rows, rejected))
-            lines += (f"It has the fields of [{base}](#{base.lower()}){', and the following:' if rows else '.'}", "")
-        if rows:
-            lines += (*_COLUMNS, *rows, "")
-        if rejected:
-            lines += ("| Rejected field | Accepted values | Reason |", "|---|---|---|", *rejected, "")
+        lines += _kind(kind, rows)
     lines.append(_SHARED)
     for name in sorted(of_kinds["shared"]):
         lines += (f"### {name}", "", *_COLUMNS, *tables.shared_rows[name], "")
@@ -138,22 +125,21 @@ def _supported_fields(
                 yield from _supported_fields(inner, below, descriptions, required=name in schema.required, note=note)
 
 
-def _introduction(kind: Kind) -> Iterator[str]:
+def _kind(kind: Kind, rows: list[str]) -> Iterator[str]:
     yield from (f"## {kind.name}", "", kind.about, "")
     if kind.versions:
         yield from (f"`apiVersion`: {', '.join(f'`{version}`' for version in kind.api_versions)}.", "")
-
-
-def _rejected_rows(kind: Kind) -> list[str]:
+    yield from (*_COLUMNS, *rows, "")
     rejected: dict[tuple[str, str], list[str]] = {}
     for path, schema in walk_fields(kind.spec, _root(kind)):
         if isinstance(schema, Unsupported):
             accepted = ", ".join(f"`{msgspec.json.encode(value).decode()}`" for value in schema.harmless)
             rejected.setdefault((accepted or "none", schema.advice), []).append(path)
-    return [
-        f"| {', '.join(f'`{path}`' for path in paths)} | {accepted} | {_sentence(advice)} |"
-        for (accepted, advice), paths in rejected.items()
-    ]
+    if rejected:
+        yield from ("| Rejected field | Accepted values | Reason |", "|---|---|---|")
+        for (accepted, advice), paths in rejected.items():
+            yield f"| {', '.join(f'`{path}`' for path in paths)} | {accepted} | {_sentence(advice)} |"
+        yield ""
 
 
 def _sentence(message: str) -> str:
