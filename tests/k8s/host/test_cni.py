@@ -180,6 +180,19 @@ def test_no_probe_fails_when_a_pod_is_labelled_or_the_process_is_replaced_on_a_n
     assert node.reaches(new.v4, 8081, [new.listen(8081)]) == 8081
 
 
+def test_lost_packets_do_not_make_a_running_pod_join_with_blocked_probes(node):
+    pod = node.pod()
+    node.start_process(pod)
+    block_probe_source(node, pod)
+    rule = "meta nfproto ipv4 tcp dport 8081 numgen inc mod 1000 < 3 drop"
+    pod.run("nft", table_script("loss", chain("a", "type filter hook input priority 0", rule)))
+    listener, daemon = pod.listen(8081), node.daemon().start_agent()
+    daemon.assign(pod.workload(probe_ports=(8081,)))
+    wait_until(lambda: pod.has_rules)
+    assert accepts_tags(pod)
+    assert node.reaches(pod.v4, 8081, [listener]) == 8081
+
+
 @pytest.mark.parametrize("action", ["tcp urgptr set 0", "tcp urgptr != 0 drop"])
 def test_a_running_pod_joins_only_once_its_probes_can_pass_and_a_later_loss_is_reported(node, action):
     def filter_tags(rule):

@@ -22,7 +22,12 @@ from msgspec.structs import replace
 
 from agent.integrations.kubernetes.cni.agent_link import AgentLink
 from agent.integrations.kubernetes.cni.host import Host
-from agent.integrations.kubernetes.cni.probe_path import accepts_fixed_source, loses_tags, needed_source
+from agent.integrations.kubernetes.cni.probe_path import (
+    accepts_fixed_source,
+    loses_tags,
+    needed_source,
+    wait_until_reachable,
+)
 from agent.system.net.nft import list_table
 from agent.system.netns.broker import Broker
 from agent.system.netns.namespace import call_inside
@@ -282,7 +287,7 @@ class Pods:
             await self._enroll(pod)
         if needs_rules:
             await self._set_rules(pod)
-        if await self._test_probes(pod) and needs_rules:
+        if await self._test_probes(pod, can_wait=not needs_rules) and needs_rules:
             await self._set_rules(pod)
         await self._require_tags(pod)
         if not needs_rules:
@@ -312,19 +317,22 @@ class Pods:
         if tagged:
             pod.tag_test_at = trio.current_time() + _CHECKS_PER_TAG_TEST * self._check_s
 
-    async def _test_probes(self, pod: _Pod) -> bool:
-        """Return True if the pod needs tagged probes from now on. A new NetworkPolicy can cause that at any time."""
+    async def _test_probes(self, pod: _Pod, *, can_wait: bool = False) -> bool:
+        """Return True if the pod needs tagged probes from now on. A new NetworkPolicy can cause that at any time.
+
+        `can_wait` is for a running pod that is about to join, whose probes work until then.
+        """
         if pod.workload is None or not pod.workload.probe_ports or not self._is_in_charge():
             return False
         if self._node_rules is None:
             await self._set_probe_rules()
-        found = {}
+        node, ports, found = self._host.namespace, pod.workload.probe_ports, {}
         for address in {":" in one: one for one in reversed(pod.ref.addresses)}.values():  # the first of each family
-            if address not in self._tagged and (
-                source := await needed_source(
-                    self._host.namespace, address, pod.workload.probe_ports, has_rules=bool(pod.has_rules)
-                )
-            ):
+            if address in self._tagged:
+                continue
+            if can_wait:
+                await wait_until_reachable(node, address, ports)
+            if source := await needed_source(node, address, ports, has_rules=bool(pod.has_rules)):
                 _LOG.info("kubelet's probes of pod %s keep the address %s", pod.ref, source)
                 found[address] = source
         if found and not self._tagged:

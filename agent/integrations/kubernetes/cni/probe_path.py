@@ -5,6 +5,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterable
+from itertools import cycle
 from typing import Final
 
 import trio
@@ -37,6 +38,19 @@ async def needed_source(node: int, address: str, ports: Iterable[int], *, has_ru
                     sock.connect(target)
                     return str(sock.getsockname()[0])
     return ""
+
+
+async def wait_until_reachable(node: int, address: str, ports: Iterable[int]) -> None:
+    """Wait a few seconds for any port to respond, because `needed_source` learns nothing from a silent pod.
+
+    A lost packet or a late neighbour discovery is enough for that. Raises OSError.
+    """
+    with trio.move_on_after(_TEST_S_MAX):
+        for target in cycle(_targets(address, ports)):
+            retry_at = trio.current_time() + _RESPONSE_S
+            if await _response(node, target, UNTRANSLATED_TEST) != _SILENT:
+                return
+            await trio.sleep_until(retry_at)
 
 
 async def loses_tags(node: int, pod: int, source: str, address: str, ports: Iterable[int]) -> bool:
