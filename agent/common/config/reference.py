@@ -133,7 +133,9 @@ def _keys() -> Iterator[str]:
             yield from _table(("Key", "Type", "Default", "Description"), rows)
 
 
-class _Row(NamedTuple):
+class _Row(NamedTuple):  # positional: `_table` prints the fields as columns
+    """A row of a table of keys."""
+
     key: str
     kind: str
     default: str
