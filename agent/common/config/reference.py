@@ -6,7 +6,9 @@ date.
 
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
-from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import astuple, replace
 
 from agent.common.config.changes import is_reloaded
 from agent.common.config.documents import FORMATS
@@ -130,10 +132,10 @@ def _keys() -> Iterator[str]:
         if base := _DESCRIBED_IN.get(section):
             yield from _differences(rows, base, sections[base])
         else:
-            yield from _table(("Key", "Type", "Default", "Description"), rows)
+            yield from _table(("Key", "Type", "Default", "Description"), map(astuple, rows))
 
 
-class _Row(NamedTuple):  # positional: `_table` prints the fields as columns
+class _Row(msgspec.Struct, frozen=True, kw_only=True):
     """A row of a table of keys."""
 
     key: str
@@ -146,13 +148,19 @@ def _row(name: str) -> _Row:
     key = KEYS[name]
     mark = " ↻" if is_reloaded(name) else ""
     flag = f" Flag: `-{_FLAG_OF_KEY[name]}`." if name in _FLAG_OF_KEY else ""
-    return _Row(f"`{name.rpartition('.')[2]}`{mark}", _KINDS[key.kind], _default(key), key.help + flag)
+    return _Row(
+        key=f"`{name.rpartition('.')[2]}`{mark}",
+        kind=_KINDS[key.kind],
+        default=_default(key),
+        description=key.help + flag,
+    )
 
 
 def _differences(rows: list[_Row], base: str, base_rows: list[_Row]) -> Iterator[str]:
     """Describe a section by the keys of `base` that it lacks, and by its other defaults."""
-    if other := {row._replace(default="") for row in rows} - {row._replace(default="") for row in base_rows}:
-        raise LookupError(f"{base} does not describe {min(other).key}; remove that key's section from _DESCRIBED_IN")
+    if other := {replace(row, default="") for row in rows} - {replace(row, default="") for row in base_rows}:
+        key = min(row.key for row in other)
+        raise LookupError(f"{base} does not describe {key}; remove that key's section from _DESCRIBED_IN")
     missing = sorted({row.key for row in base_rows} - {row.key for row in rows})
     exceptions = f", except {' and '.join(key.removesuffix(' ↻') for key in missing)}" if missing else ""
     yield f"\nThis section has the same keys as [`{base}`](#{base.replace('.', '')}){exceptions}."
