@@ -20,7 +20,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from benchmarks.gossip_crowd import Crowd
-from benchmarks.peers import InstalledAgent, find_mesh, require
+from benchmarks.peers import InstalledAgent, require
 from benchmarks.sidecar_pairs import verdict
 from mesh.gossip.config import LAN
 from tests.sim.scenarios import Measures, large_pool
@@ -37,12 +37,8 @@ REPEATS = 3
 WAIT_S_MAX = 600.0
 
 
-class _Member(InstalledAgent):
-    """An installed agent that is a client unless its flags make it a server."""
-
-    def command(self) -> list[str]:
-        addresses = f"-bind={self.address}", f"-client={self.address}"
-        return [find_mesh(), "agent", f"-node={self.name}", *addresses, f"-data-dir={self.data_dir}"]
+class _Client(InstalledAgent):
+    role = ()
 
 
 def _run(**scenario) -> Measures:
@@ -87,7 +83,7 @@ def measure_agents(members: int) -> dict[str, str]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         crowd = stack.enter_context(Crowd(members).running())
-        client, server = _Member("client", folder), _Member("server", folder, "-server", "-bootstrap")
+        client, server = _Client("client", folder), InstalledAgent("server", folder)
         for agent in (client, server):
             agent.start()
             stack.callback(agent.kill_workers)

@@ -65,9 +65,11 @@ def _memory_kib(pid: int) -> tuple[int, int]:
 class InstalledAgent(AgentProcess):
     """An agent of the installed program, started by its command from a folder without sources."""
 
+    role: tuple[str, ...] = ("-server", "-bootstrap-expect=1")
+
     def command(self) -> list[str]:
         """Defaults, but for addresses: other agents may run here."""
-        return [find_mesh(), "agent", "-server", "-bootstrap-expect=1", f"-node={self.name}",
+        return [find_mesh(), "agent", *self.role, f"-node={self.name}",
                 f"-bind={self.address}", f"-client={self.address}", f"-data-dir={self.data_dir}"]  # fmt: skip
 
     def start(self, *more: str) -> None:

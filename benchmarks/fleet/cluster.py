@@ -36,11 +36,11 @@ _SERVER_SETTINGS = {
 class Member(InstalledAgent):
     """A real agent whose role and settings are all in its configuration file."""
 
+    role = ()
     token = ""
 
     def command(self) -> list[str]:
-        return [find_mesh(), "agent", f"-node={self.name}", f"-bind={self.address}", f"-client={self.address}",
-                f"-data-dir={self.data_dir}", f"-config-file={self.data_dir}.json"]  # fmt: skip
+        return [*super().command(), f"-config-file={self.data_dir}.json"]
 
     def configure(self, settings: Mapping[str, object]) -> None:
         Path(f"{self.data_dir}.json").write_text(json.dumps(settings))
