@@ -82,19 +82,27 @@ def replace_intentions(
     return [rule for rule in current if fold(rule.destination) not in named] + list(proposed)
 
 
-def stored_listeners(rows: Iterable[PairRow], recent: Iterable[ObservedListener]) -> list[ObservedListener]:
-    """Return the stored pairs that had no successful call in the `recent` traffic, as edges without a path."""
-    known = {
+def stored_listeners(
+    rows: Iterable[PairRow], recent: Iterable[ObservedListener], ends_audit: Callable[[str], bool] = lambda _: False
+) -> list[ObservedListener]:
+    """Return the stored pairs that had no successful call in the `recent` traffic, as edges without a path.
+
+    If a service's audit mode ends, also return its audited HTTP pairs: their recent calls may have had other paths.
+    """
+    active = {
         (fold(one.service), one.http, fold(edge.source), edge.namespace)
         for one in recent
         for edge in one.edges
         if edge.allowed
     }
     edges: dict[tuple[str, bool], list[Edge]] = {}
+    added = set()
     for pair, seen in sorted(rows, key=lambda row: -row[1].last_day):
         http = pair.protocol == "http"
-        if pair.outcome in SUCCEEDED and (key := (pair.destination, http, pair.source, pair.namespace)) not in known:
-            known.add(key)
+        key = pair.destination, http, pair.source, pair.namespace
+        is_audited = http and pair.outcome == "learned" and ends_audit(pair.destination)
+        if pair.outcome in SUCCEEDED and key not in added and (is_audited or key not in active):
+            added.add(key)
             method, path = ("*", OVERFLOW_PATH) if http else ("", "")
             edge = Edge(pair.source, method, path, 0, 0, namespace=pair.namespace, last_day=seen.last_day)
             edges.setdefault((pair.destination, http), []).append(edge)

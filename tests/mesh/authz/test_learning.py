@@ -3,6 +3,7 @@
 import pytest
 
 from mesh.authz.dry_run import evaluate, stored_listeners
+from mesh.authz.edges import Edge, ObservedListener
 from mesh.authz.peers import with_peers
 from mesh.authz.policy import LEARNING, Policy
 from mesh.authz.rules import SourceRule, source_rules
@@ -87,6 +88,26 @@ def test_a_dry_run_counts_a_stored_caller_once(proposed, change):
     listeners = stored_listeners([row("learned", 9, protocol="http"), row("allowed", protocol="http")], ())
     found = evaluate(listeners, [Intention("web", "db")], proposed, default_allow=False)
     assert [(one.change, one.last_day) for one in found] == [(change, 10)]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "intention", "ends_audit", "changes"),
+    [
+        ("learned", Intention("web", "db", None, ONLY_GET), True, [("may-cut", 9)]),
+        ("learned", Intention("web", "db", None, ONLY_GET), False, []),
+        ("allowed", Intention("web", "db", None, ONLY_GET), True, []),
+        ("learned", Intention("web", "db"), True, []),
+    ],
+)
+def test_recent_allowed_calls_do_not_hide_an_earlier_audited_call(outcome, intention, ends_audit, changes):
+    recent = [ObservedListener("db", http=True, observed_s=900, edges=(Edge("web", "GET", "/orders", 5, 0),))]
+    rows = [row(outcome, 9, protocol="http"), row("allowed", protocol="http")]
+    listeners = recent + stored_listeners(rows, recent, lambda _: ends_audit)
+    rules = [intention]
+    found = evaluate(
+        listeners, rules, rules, default_allow=False, audited=lambda _: True, enforced=lambda _: ends_audit
+    )
+    assert [(one.change, one.last_day) for one in found if one.change != "none"] == changes
 
 
 def test_an_external_host_keeps_the_outcomes_of_its_last_day():

@@ -224,7 +224,7 @@ class TrafficApi(StateFamily):
         rows, limits = await self._pairs(request.rights, wanted) if self._pairs else ([], [])
         evaluated = await dry_run(
             self._agents_own,
-            (*gathered.listeners, *stored_listeners(rows, gathered.listeners)),
+            (*gathered.listeners, *stored_listeners(rows, gathered.listeners, proposal.ends_audit)),
             current,
             proposal,
             default_allow=await is_allowed_by_default(self._default_allow),
