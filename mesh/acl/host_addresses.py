@@ -54,7 +54,16 @@ def _moves_dialed_host(store: Store, node: Node) -> bool:
     old = store.catalog.nodes.get(fold(node.node))
     if not store.agent_tls.host_tokens or is_pod(node.node) or (old is not None and old.address == node.address):
         return False
-    return _is_direct_by_default(store, owned(owner_row(store.acl, node.node)))
+    return _is_direct_by_default(store, owned(owner_row(store.acl, node.node))) or _has_dialed_sidecar(store, node.node)
+
+
+def _has_dialed_sidecar(store: Store, node: str) -> bool:
+    """Return whether callers dial a service at the node's address, whichever token registered its sidecar."""
+    instances = (store.catalog.services[fold(node), key] for key in store.catalog.service_keys_on(fold(node)))
+    proxies = [one.proxy for one in instances if one.proxy is not None and not one.address]
+    if any(one.transparent_proxy.dialed_directly or workload_ports(one).names for one in proxies):
+        return True
+    return _is_direct_by_default(store, (one.destination_service_name for one in proxies))
 
 
 def require_host_entry(store: Store, rights: AclAuthorizer, entry: ConfigEntry | None) -> None:

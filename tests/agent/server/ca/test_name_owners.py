@@ -334,6 +334,31 @@ async def test_a_host_that_callers_dial_directly_gets_a_used_address_only_if_it_
         await until(lambda: "new" in nodes)
 
 
+@pytest.mark.parametrize(
+    ("name", "settings", "address", "may_move"),
+    [
+        ("direct", {}, "", False),
+        ("api", {"transparent_proxy": TransparentProxy(dialed_directly=True)}, "", False),
+        ("api", {"config": {WORKLOAD_PORTS: {"all": True}}}, "", False),
+        ("direct", {}, "192.0.2.1", True),
+        ("api", {}, "", True),
+    ],
+)
+async def test_a_host_cannot_move_a_directly_dialed_service_that_it_does_not_own(name, settings, address, may_move):
+    async with two_hosts() as (_, server, _, evil):
+        node = evil.store.catalog.nodes["evil"]
+        direct = ConfigEntry("service-defaults", "direct", {"TransparentProxy": {"DialedDirectly": True}})
+        proxy = Proxy(destination_service_name=name, **settings)
+        sidecar = Service("sidecar", "sidecar", kind=SIDECAR_KIND, address=address, port=21000, proxy=proxy)
+        await server.write(ConfigEntrySet(direct), Register(node, sidecar))
+        move = Register(replace(node, address="127.0.0.9"))
+        if may_move:
+            assert isinstance(await evil.token.apply(move), Applied)
+        else:
+            with pytest.raises(PermissionDenied, match="only the leader sets its address"):
+                await evil.token.apply(move)
+
+
 async def test_tokens_from_the_shared_credential_work_only_for_the_names_of_their_hosts():
     async with two_hosts() as (_, server, good, evil):
         rules = [Rule(kind, "", is_prefix=True, level="write") for kind in ("service", "mesh")]
