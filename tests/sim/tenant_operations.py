@@ -182,7 +182,7 @@ async def register(world, pick):
         {"meta": {"namespace": "shop"}},
     )
     _register(world, holder, node, _sidecar(name, **pick(choices)))
-    for claimed in (address, NODES[node]):
+    for claimed in (address, world.store.catalog.nodes[node].address):
         _claim_address(world, holder, claimed)
 
 
