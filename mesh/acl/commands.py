@@ -10,7 +10,7 @@ from mesh.acl import entries
 from mesh.acl.addresses import moves_pod, require_own_addresses
 from mesh.acl.agents import AgentAuthorizer, is_agent_of, may_be_server
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.acl.host_addresses import added_claim, require_host_entry, require_host_instance, require_host_node
+from mesh.acl.host_addresses import changes_claims, require_host_entry, require_host_instance, require_host_node
 from mesh.acl.transaction_reads import unseen_rows
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import Node, Service
@@ -166,7 +166,7 @@ def _require_service(store: Store, authorizer: AclAuthorizer, node: str, service
     """
     old = store.catalog.services.get((fold(node), fold(service.service_id)))
     known = () if old is None or not is_agent_of(authorizer, node) or moves_pod(service, old) else _names_of(old)
-    if known and store.agent_tls.host_tokens and added_claim(store, node, service, old):
+    if old is not None and known and store.agent_tls.host_tokens and changes_claims(store, node, service, old):
         known = ()
     for name in {*_names_of(service), *(() if old is None else (old.service,))}:
         if name not in known:

@@ -77,6 +77,17 @@ def require_host_entry(store: Store, rights: AclAuthorizer, entry: ConfigEntry |
         _require_operator(rights, host, "DialedDirectly")
 
 
+def changes_claims(store: Store, node: str, new: Service, old: Service) -> bool:
+    """Return whether a registration adds a claim, or changes the address at which callers dial its service."""
+    if added_claim(store, node, new, old):
+        return True
+    if new.proxy is None:
+        return False
+    name = new.proxy.destination_service_name
+    is_same = old.proxy is not None and (old.address, old.proxy.destination_service_name) == (new.address, name)
+    return not is_same and _dials_directly(store.config.get("service-defaults", name))
+
+
 def added_claim(store: Store, node: str, new: Service, old: Service | None) -> str:
     """Describe a claim that a registration adds, or return "" if it adds none."""
     return min(_claims(store, node, new) - (set() if old is None else _claims(store, node, old)), default="")

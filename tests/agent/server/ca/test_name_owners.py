@@ -359,6 +359,22 @@ async def test_a_host_cannot_move_a_directly_dialed_service_that_it_does_not_own
                 await evil.token.apply(move)
 
 
+async def test_an_agent_cannot_make_another_owners_sidecar_follow_its_node():
+    async with two_hosts() as (_, server, _, evil):
+
+        def sidecar(address):
+            proxy = Proxy(destination_service_name="direct")
+            return evil.registration("direct", kind=SIDECAR_KIND, address=address, proxy=proxy)
+
+        direct = ConfigEntry("service-defaults", "direct", {"TransparentProxy": {"DialedDirectly": True}})
+        await server.write(ConfigEntrySet(direct), sidecar("192.0.2.1"))
+        for earlier in (sidecar("192.0.2.1"), evil.registration("direct")):
+            assert isinstance(await evil.agent.apply(earlier), Applied)
+            for address in ("", evil.store.catalog.nodes["evil"].address):
+                with pytest.raises(PermissionDenied):
+                    await evil.agent.apply(sidecar(address))
+
+
 async def test_tokens_from_the_shared_credential_work_only_for_the_names_of_their_hosts():
     async with two_hosts() as (_, server, good, evil):
         rules = [Rule(kind, "", is_prefix=True, level="write") for kind in ("service", "mesh")]
