@@ -14,7 +14,7 @@ from agent.interfaces.analysis.arrivals import deciding_settings
 from agent.interfaces.analysis.implied_intentions import with_implied
 from agent.interfaces.analysis.located import Located
 from mesh.acl.owners import name_of
-from mesh.authz.dry_run import Enforcement, EvaluatedEdge, Transition, evaluate, replace_intentions
+from mesh.authz.dry_run import Enforcement, EvaluatedEdge, Transition, evaluate, replace_intentions, stored_listeners
 from mesh.authz.expectations import Expectation, violations
 from mesh.authz.observed import Edge, ObservedListener
 from mesh.effective.compiler import ConfigCompiler
@@ -24,6 +24,7 @@ from mesh.model.catalog import Service
 from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention, is_audit, split_source
 from mesh.model.neighbours import IMPLIED_KEY
+from mesh.model.pairs import PairRow
 from mesh.model.query import ListIntentions, ListNodeHealth, ReadOptions
 from mesh.model.workload_identity import declared_identity
 from mesh.model.workload_ports import workload_ports
@@ -98,10 +99,11 @@ async def dry_run(
     current: Sequence[Intention],
     proposal: Proposal,
     *,
+    pairs: Iterable[PairRow] = (),
     default_allow: bool,
     names_policies: bool,
 ) -> tuple[EvaluatedEdge, ...]:
-    """Evaluate a proposal against observed calls. `current` are the stored intentions.
+    """Evaluate a proposal against recent calls and stored `pairs`. `current` are the stored intentions.
 
     `backend` must hide nothing, because a hidden policy could hide a denial. Without `names_policies`, the result has
     no names of authorization policies.
@@ -109,6 +111,15 @@ async def dry_run(
     stored = await stored_entries(backend)
     proposal, wanted, proposed = await _after(backend, proposal, stored, current)
     current = await with_implied(backend, current)
+    unaudited = {destination for _, destination in _audited_pairs(current) - _audited_pairs(proposed)}
+
+    def is_enforced(service: str) -> bool:
+        return proposal.ends_audit(service) or (_is_audited(stored, service) and not _is_audited(wanted, service))
+
+    def ends_audit(service: str) -> bool:
+        return is_enforced(service) or not unaudited.isdisjoint((service, WILDCARD))
+
+    listeners = (*listeners, *stored_listeners(pairs, listeners, ends_audit))
     located = Located(backend)
     callers = {edge.source for one in listeners for edge in one.edges if not split_source(edge.source)[0]}
     await located.read({*(one.service for one in listeners if one.edges), *callers} - {"", WILDCARD})
@@ -136,14 +147,16 @@ async def dry_run(
             proposed,
             default_allow=default_allow,
             audited=partial(_is_audited, stored),
-            enforced=lambda service: (
-                proposal.ends_audit(service) or (_is_audited(stored, service) and not _is_audited(wanted, service))
-            ),
+            enforced=is_enforced,
             sidecars=sidecars,
             identities=identities,
         )
 
     return await offload(wanted, compute, rows=sum(map(len, located.instances.values())))
+
+
+def _audited_pairs(intentions: Iterable[Intention]) -> set[tuple[str, str]]:
+    return {(fold(one.source), fold(one.destination)) for one in intentions if one.audit}
 
 
 async def _after(

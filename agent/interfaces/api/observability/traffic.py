@@ -23,7 +23,7 @@ from agent.interfaces.api.common.family import StateFamily
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.interfaces.api.service_mesh.resource_writes import parse_proposed
 from mesh.authz.coverage import describe_gaps
-from mesh.authz.dry_run import Change, EvaluatedEdge, Outcome, stored_listeners
+from mesh.authz.dry_run import Change, EvaluatedEdge, Outcome
 from mesh.authz.observed import MINUTES, ObservedListener
 from mesh.errors import InvalidRequest
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
@@ -106,7 +106,7 @@ class DryRunEdge(ObservedEdge):
     Now: Annotated[Outcome, "The decision of the current intentions; `depends` if it varies by request"]
     Proposed: Annotated[Outcome, "The decision of the proposed intentions"]
     Rules: Annotated[tuple[str, ...], "The proposed rules that would decide; empty for the default policy"]
-    LastDay: NotRequired[Annotated[str, "The UTC date of the last call, if it was before the time window"]]
+    LastDay: NotRequired[Annotated[str, "The UTC date of the last call, if the edge is a stored pair"]]
 
 
 class DryRun(GatheredFrom):
@@ -224,9 +224,10 @@ class TrafficApi(StateFamily):
         rows, limits = await self._pairs(request.rights, wanted) if self._pairs else ([], [])
         evaluated = await dry_run(
             self._agents_own,
-            (*gathered.listeners, *stored_listeners(rows, gathered.listeners, proposal.ends_audit)),
+            gathered.listeners,
             current,
             proposal,
+            pairs=rows,
             default_allow=await is_allowed_by_default(self._default_allow),
             names_policies=request.rights.actual.allows("mesh", "read"),
         )

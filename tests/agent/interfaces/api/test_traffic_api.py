@@ -19,6 +19,7 @@ from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import ConfigEntrySet, EntriesApply, IntentionUpsert, Register
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
+from mesh.model.pairs import Pair, Seen
 from tests.support.resources.field_table import manifest
 from tests.support.state.state_backend import MemoryBackend
 
@@ -37,11 +38,11 @@ SHAPE = {
 class Mesh:
     """The API over real state, and agents that saw `API`."""
 
-    def __init__(self, *, default_allow: bool = False) -> None:
+    def __init__(self, *, default_allow: bool = False, pairs=None) -> None:
         self.backend = MemoryBackend()
         self.asked: list[float] = []
         family = TrafficApi(
-            self.backend, "dc1", gather=self.gather, observed_here=self.here, default_allow=default_allow
+            self.backend, "dc1", gather=self.gather, observed_here=self.here, default_allow=default_allow, pairs=pairs
         )
         self.handlers = {route.pattern: route.handler for route in family.routes()}
 
@@ -137,6 +138,26 @@ async def test_a_dry_run_shows_what_ending_audit_mode_would_deny():
     await mesh.backend.apply(ConfigEntrySet(replace(whole, meta={})))
     await mesh.backend.apply(IntentionUpsert(Intention("web", "api", "deny", meta={"mesh-intentions": "audit"})))
     assert await mesh.change([], "enforce") == "cut"
+
+
+@pytest.mark.parametrize("scope", ["service", "intention"])
+async def test_every_way_to_end_audit_mode_reports_an_earlier_audited_call(scope):
+    async def pairs(*_):
+        pair = Pair(source="web", destination="api", protocol="http", outcome="learned")
+        return [(pair, Seen(first_day=9, last_day=9, node="c1"))], []
+
+    async def changes(*arguments):
+        return [one["Change"] for one in (await mesh.call(*arguments))["Edges"]]
+
+    mesh, audit = Mesh(default_allow=True, pairs=pairs), {scope: {"mesh-intentions": "audit"}}
+    permission = {"Action": "deny", "HTTP": {"PathPrefix": "/reports"}}
+    defaults = ConfigEntry("service-defaults", "api", {"Protocol": "http"}, audit.get("service", {}))
+    await mesh.backend.apply(ConfigEntrySet(defaults))
+    intention = Intention("web", "api", None, (permission,), meta=audit.get("intention", {}))
+    await mesh.backend.apply(IntentionUpsert(intention))
+    without_audit = HTTP if scope == "service" else entry({"Name": "web", "Permissions": [permission]})
+    assert await changes(DRY_RUN, "", entry(name="other")) == ["none"]
+    assert await changes(DRY_RUN, "enforce", []) == await changes(MANIFESTS, "", without_audit) == ["may-cut", "none"]
 
 
 async def with_sidecar(*stored: dict) -> Mesh:
