@@ -111,7 +111,7 @@ async def dry_run(
     stored = await stored_entries(backend)
     proposal, wanted, proposed = await _after(backend, proposal, stored, current)
     current = await with_implied(backend, current)
-    unaudited = {destination for _, destination in _audited_pairs(current) - _audited_pairs(proposed)}
+    unaudited = {destination for _, destination in _audited_intentions(current) - _audited_intentions(proposed)}
 
     def is_enforced(service: str) -> bool:
         return proposal.ends_audit(service) or (_is_audited(stored, service) and not _is_audited(wanted, service))
@@ -155,7 +155,7 @@ async def dry_run(
     return await offload(wanted, compute, rows=sum(map(len, located.instances.values())))
 
 
-def _audited_pairs(intentions: Iterable[Intention]) -> set[tuple[str, str]]:
+def _audited_intentions(intentions: Iterable[Intention]) -> set[tuple[str, str]]:
     return {(fold(one.source), fold(one.destination)) for one in intentions if one.audit}
 
 
