@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from agent.common.definitions.entry_schemas import KIND_CLASSES
-from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, RELEASES
+from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6, RELEASES
 from mesh.proxy_settings import SETTINGS
 from mesh.proxyconfig.restrictions import field_level, restricting_inputs, worker_fields
 from mesh.traffic.entries.schema import fields_of
@@ -35,7 +35,8 @@ print(json.dumps([PROTOCOL, found]))
     [
         pytest.param("17cc1e85", LEVEL_0_3, marks=pytest.mark.slow),
         pytest.param("2151a103", LEVEL_0_4, marks=pytest.mark.slow),
-        ("e7d0d2d4", LEVEL_0_5),
+        pytest.param("e7d0d2d4", LEVEL_0_5, marks=pytest.mark.slow),
+        ("fd6d0e17", LEVEL_0_6),
     ],
 )
 def test_each_field_that_a_release_lacks_declares_a_later_level(release, level):
