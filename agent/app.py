@@ -45,6 +45,7 @@ from agent.interfaces.dns.resolver import Resolver
 from agent.interfaces.dns.server import DnsServer
 from agent.interfaces.dns.setup import dns_resolver, dns_servers
 from agent.interfaces.ui.pages import Pages
+from agent.system.compile_advice import GAIN, compile_advice
 from agent.system.file_changes import follow_files
 from agent.system.logs.lines import AgentLog, agent_log, change_level
 from agent.system.net.addresses import join_address
@@ -403,6 +404,8 @@ class Agent:
                 await joining.start(nursery)
             is_over = self._stop_requested.is_set
             _log_notices(config)
+            if advice := compile_advice():
+                _LOG.info("the data plane is not compiled (%s): %s", GAIN, advice)
             if not config.disable_remote_exec:
                 _LOG.warning(
                     "disable_remote_exec is false: anyone who can reach the HTTP API can run commands on this host"

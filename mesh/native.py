@@ -1,6 +1,6 @@
 """The choice between a Python function and its C version in `_native.c`.
 
-The C module is built together with the compiled data plane. Without it, the Python functions run. They are also the
+pip builds the C module if the host has a C compiler. Without it, the Python functions run. They are also the
 reference: tests/mesh/test_native.py compares both versions on generated input, under ASan and UBSan. Change both
 together, and add a C function only where a profile of `make bench ARGS=realistic` shows a gain of 2 %.
 """

@@ -1,8 +1,13 @@
-"""Compiles the data plane with mypyc, and the C module `mesh._native`, into the wheel, where that can be done.
+"""Builds the wheel's extension modules. An editable installation has none, and runs the sources.
 
-The sources stay the only truth: an editable installation runs them, and so does a host without a compiler.
-MESH_COMPILE=1 in the environment makes a build fail that cannot compile, MESH_COMPILE=0 leaves compiling out.
-MESH_COMPILE_CACHE names a folder that keeps the last result, for later builds that generate the same C code.
+| MESH_COMPILE | Builds | If that fails |
+|---|---|---|
+| unset | The C module `mesh._native`, in seconds | The wheel is pure Python |
+| 1 | Also the data plane, with mypyc, in minutes | The build fails |
+| 0 | Nothing | |
+
+MESH_COMPILE_CACHE names a folder for object files, which builds can share. Set PYTHONHASHSEED too, so that the same
+sources give the same C code.
 
 Compiling halves the instructions per request. `.ci/run compiled` tests the result. In a compiled module:
 
@@ -27,7 +32,7 @@ import sysconfig
 import tempfile
 import textwrap
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -36,10 +41,12 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 ROOT = Path(__file__).parents[1]
 SWITCH = "MESH_COMPILE"
+CACHE = "MESH_COMPILE_CACHE"
 NATIVE = "mesh/_native.c"
 BUILT = "agent/system/built.py"
 # Compiled modules call each other and Python's C API directly, without a jump through the procedure linkage table.
 DIRECT_CALLS = ["-fvisibility=hidden", "-fno-plt"]
+CACHE_BYTES_MAX = 256 * 1024 * 1024
 
 
 class CannotCompile(Exception):
@@ -51,7 +58,8 @@ class CompileHook(BuildHookInterface):
 
     def dependencies(self) -> list[str]:
         """What compiling needs, where it can be done."""
-        return [] if _obstacle() else ["mypy>=1.13", "msgspec>=0.21", "setuptools>=77"]
+        for_data_plane = ["mypy>=1.13", "msgspec>=0.21"] if _compiles_data_plane() else []
+        return [] if _obstacle() else ["setuptools>=77", *for_data_plane]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Adds the extension modules to a wheel, and what the program is to say of its build."""
@@ -63,9 +71,9 @@ class CompileHook(BuildHookInterface):
         try:
             if obstacle:
                 raise CannotCompile(obstacle)
-            built = compile_modules(self._modules(), directory)
+            built = compile_modules(self._modules() if _compiles_data_plane() else [], directory)
         except CannotCompile as error:
-            if os.environ.get(SWITCH) == "1":
+            if _compiles_data_plane():
                 raise
             self.app.display_warning(f"The data plane is not compiled, and slower for it: {error}")
             obstacle = str(error).partition("\n")[0]
@@ -73,6 +81,7 @@ class CompileHook(BuildHookInterface):
             build_data["force_include"] |= {str(path): name for name, path in built.items()}
             build_data["pure_python"] = False
             build_data["infer_tag"] = True
+            obstacle = "" if _compiles_data_plane() else f"it was installed without {SWITCH}=1"
         said = directory / "built.py"
         said.write_text(
             f'"""What its build says of this program."""\n\nVERSION = {self.metadata.version!r}\n'
@@ -87,10 +96,17 @@ class CompileHook(BuildHookInterface):
         return [str(path.relative_to(ROOT)) for path in sorted(found) if "(msgspec.Struct" not in path.read_text()]
 
 
+def _compiles_data_plane() -> bool:
+    value = os.environ.get(SWITCH, "")
+    if value not in ("", "0", "1"):
+        raise ValueError(f"{SWITCH}={value} is invalid; set it to 1 or 0, or leave it unset")
+    return value == "1"
+
+
 def _obstacle() -> str:
     """Why the data plane cannot be compiled here, or is not to be; empty when nothing stands in the way."""
     if os.environ.get(SWITCH) == "0":
-        return f"{SWITCH}=0 said so"
+        return f"it was installed with {SWITCH}=0"
     if not sys.platform.startswith("linux"):
         return "it runs only on Linux, and the client commands do not need it"
     if not (compiler := _compiler()):
@@ -121,11 +137,11 @@ def _compiler() -> str | None:
 
 
 def compile_modules(modules: list[str], directory: Path) -> dict[str, Path]:
-    """Compiles modules, named by their paths from the root, under `directory`: the files by their place in the wheel.
+    """Compile the C module and `modules` in `directory`, and return the files by their paths in the wheel.
 
-    Raises CannotCompile with what was said.
+    Raises CannotCompile.
     """
-    print(f"Compiling {len(modules)} modules of the data plane; {SWITCH}=0 leaves that out", flush=True)
+    print(f"Compiling {NATIVE} and {len(modules)} modules of the data plane", flush=True)
     started = time.monotonic()
     try:
         with _quietly() as said:
@@ -137,7 +153,7 @@ def compile_modules(modules: list[str], directory: Path) -> dict[str, Path]:
         raise CannotCompile(f"it failed with {reason} (pip -v shows more)\n{said.getvalue()[-4000:]}") from error
     library = directory / "lib"
     built = {str(path.relative_to(library)): path for path in library.rglob("*.so")}
-    print(f"Compiled the data plane in {time.monotonic() - started:.0f} s", flush=True)
+    print(f"Compiled in {time.monotonic() - started:.0f} s", flush=True)
     return built
 
 
@@ -150,7 +166,6 @@ def _quietly() -> Iterator[io.StringIO]:
 
 
 def _compile(modules: list[str], directory: Path) -> None:
-    from mypyc.build import mypycify
     from setuptools import Distribution, Extension
     from setuptools.command.build_ext import build_ext
 
@@ -159,21 +174,39 @@ def _compile(modules: list[str], directory: Path) -> None:
 
         def build_extension(self, ext: Extension) -> None:
             flags = [*ext.extra_compile_args, *DIRECT_CALLS]
+            given = {"output_dir": self.build_temp, "include_dirs": ext.include_dirs, "depends": ext.depends}
+            inputs = _digest([*toolchain, *self.compiler.compiler_so, *flags], _includes(ext.include_dirs, directory))
 
-            def compiled(source: str) -> list[str]:
-                given = {"output_dir": self.build_temp, "include_dirs": ext.include_dirs, "depends": ext.depends}
-                objects: list[str] = self.compiler.compile([source], extra_postargs=flags, **given)
-                return objects
+            def object_file(source: str) -> str:
+                target = directory / f"{_digest([inputs, Path(source).name], [Path(source)])}.o"
+                _cached(target, lambda: self.compiler.compile([source], extra_postargs=flags, **given)[0])
+                return str(target)
 
             with ThreadPoolExecutor(processors) as pool:
-                ext.extra_objects = [made for objects in pool.map(compiled, ext.sources) for made in objects]
+                ext.extra_objects = list(pool.map(object_file, ext.sources))
             ext.sources = []
             super().build_extension(ext)
 
     processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     os.environ["CC"] = _compiler() or ""
+    toolchain = sys.version, subprocess.check_output([*shlex.split(os.environ["CC"]), "--version"], text=True)
     os.chdir(ROOT)  # where mypy looks for the packages
-    extensions = mypycify(
+    extensions = _generate_c(modules, directory) if modules else []
+    extensions.append(Extension("mesh._native", [NATIVE], extra_compile_args=["-O3", "-g0"]))
+    command = ByFile(Distribution({"name": "mesh", "ext_modules": extensions}))
+    command.build_lib = str(directory / "lib")
+    command.build_temp = str(directory / "temp")
+    command.parallel = processors  # every module has a small extension of its own too, which leads to the large one
+    command.ensure_finalized()
+    command.run()
+    _trim_cache(CACHE_BYTES_MAX)
+
+
+def _generate_c(modules: list[str], directory: Path) -> list[Any]:
+    """Translate modules to C, and return their extensions."""
+    from mypyc.build import mypycify
+
+    return mypycify(
         # Types are checked elsewhere. Those of other libraries make no code quicker, and take long to read.
         ["--config-file=", "--ignore-missing-imports", f"--cache-dir={directory / 'cache'}", *modules],
         opt_level="1",
@@ -182,30 +215,41 @@ def _compile(modules: list[str], directory: Path) -> None:
         target_dir=str(directory / "c"),
         group_name="mesh",
     )
-    native = shutil.copy(NATIVE, directory / "c")  # there it is part of the cache's key
-    extensions.append(Extension("mesh._native", [native], extra_compile_args=["-O3", "-g0"]))
-    command = ByFile(Distribution({"name": "mesh", "ext_modules": extensions}))
-    command.build_lib = str(directory / "lib")
-    command.build_temp = str(directory / "temp")
-    command.parallel = processors  # every module has a small extension of its own too, which leads to the large one
-    command.ensure_finalized()
-    _run_cached(command.run, directory)
 
 
-def _run_cached(build: Callable[[], None], directory: Path) -> None:
-    """Run `build`, which compiles `directory/c` to `directory/lib`, unless the cache has the result."""
-    if not (cache := os.environ.get("MESH_COMPILE_CACHE")):
-        build()
+def _includes(folders: list[str], directory: Path) -> Iterator[Path]:
+    """Yield the files that a source may include: the headers generated in `directory`, and mypyc's runtime."""
+    for folder in map(Path, folders):
+        yield from folder.rglob("*.h" if folder.is_relative_to(directory) else "*.[ch]")
+
+
+def _digest(words: list[str], files: Iterable[Path]) -> str:
+    """Hash words and the contents of files. The files' paths differ in each build, so they do not count."""
+    contents = sorted(hashlib.sha256(path.read_bytes()).hexdigest() for path in files)
+    return hashlib.sha256(repr((words, contents)).encode()).hexdigest()
+
+
+def _cached(target: Path, build: Callable[[], str]) -> None:
+    """Copy the cached file with the name of `target`, or else the file that `build` returns, to `target`."""
+    if not (cache := os.environ.get(CACHE)):
+        shutil.copy(build(), target)
         return
-    compiler = subprocess.check_output([*shlex.split(os.environ["CC"]), "--version"])
-    digest = hashlib.sha256(compiler + sys.version.encode() + Path(__file__).read_bytes())
-    for source in sorted((directory / "c").rglob("*.[ch]")):
-        digest.update(source.read_bytes())
-    result = Path(cache, f"compiled-{digest.hexdigest()[:16]}")
-    if result.exists():
-        shutil.copytree(result, directory / "lib")
-        return
-    build()
-    for earlier in Path(cache).glob("compiled-*"):
-        shutil.rmtree(earlier)
-    shutil.copytree(directory / "lib", result.with_suffix(".new")).rename(result)
+    stored = Path(cache, f"object-{target.name}")
+    try:
+        os.utime(stored)
+        shutil.copy(stored, target)
+    except FileNotFoundError:
+        shutil.copy(build(), target)
+        stored.parent.mkdir(parents=True, exist_ok=True)
+        os.replace(shutil.copy(target, f"{stored}.{os.urandom(8).hex()}"), stored)  # no build sees part of a file
+
+
+def _trim_cache(bytes_max: int) -> None:
+    """Delete the least recently used files beyond `bytes_max`."""
+    if cache := os.environ.get(CACHE):
+        with contextlib.suppress(FileNotFoundError):  # another build is writing or trimming, and finishes the job
+            total_bytes = 0
+            for path in sorted(Path(cache).glob("object-*"), key=os.path.getmtime, reverse=True):
+                total_bytes += path.stat().st_size
+                if total_bytes > bytes_max:
+                    path.unlink()

@@ -1,7 +1,9 @@
-"""A compiler that cannot make a module is found out before anything is compiled, and named with what it says."""
+"""The build follows MESH_COMPILE, names a compiler that does not work, and caches object files."""
 
+import os
 import runpy
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,11 +11,22 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
-def obstacle(monkeypatch, tmp_path):
+def script(monkeypatch):
+    for name in ("MESH_COMPILE", "MESH_COMPILE_CACHE"):
+        monkeypatch.delenv(name, raising=False)
+    return runpy.run_path(str(ROOT / "packaging/hatch_build.py"))
+
+
+@pytest.fixture
+def hook(script, obstacle, tmp_path):
+    return script["CompileHook"](str(ROOT), {}, None, SimpleNamespace(version="1.0"), str(tmp_path), "wheel")
+
+
+@pytest.fixture
+def obstacle(script, monkeypatch, tmp_path):
     (tmp_path / "Python.h").touch()  # the host may lack Python's headers
     monkeypatch.setattr("sysconfig.get_path", lambda _: tmp_path)
-    monkeypatch.delenv("MESH_COMPILE", raising=False)
-    return runpy.run_path(str(ROOT / "packaging/hatch_build.py"))["_obstacle"]
+    return script["_obstacle"]
 
 
 @pytest.fixture
@@ -43,3 +56,45 @@ def test_a_compiler_without_a_c_library_is_named_with_its_error(obstacle, compil
 def test_a_compiler_that_fails_silently_is_named_with_its_status(obstacle, compiler):
     name = compiler("exit 3")
     assert obstacle() == f"{name} fails: status 3"
+
+
+@pytest.mark.parametrize(("value", "tools"), [("", "setuptools"), ("0", ""), ("1", "setuptools mypy msgspec")])
+def test_mypyc_is_needed_only_on_request(hook, compiler, monkeypatch, value, tools):
+    compiler("exit 0")
+    monkeypatch.setenv("MESH_COMPILE", value)
+    assert [requirement.partition(">")[0] for requirement in hook.dependencies()] == tools.split()
+
+
+def test_an_unknown_value_is_rejected(hook, monkeypatch):
+    monkeypatch.setenv("MESH_COMPILE", "yes")
+    with pytest.raises(ValueError, match="MESH_COMPILE=yes"):
+        hook.dependencies()
+
+
+def test_a_broken_compiler_fails_the_build_only_if_compiling_was_requested(script, hook, compiler, monkeypatch):
+    compiler("exit 3")
+    files = {}
+    hook.initialize("standard", {"force_include": files})
+    with hook._directory:
+        (built,) = files
+        assert "status 3" in runpy.run_path(built)["NOT_COMPILED"]
+    monkeypatch.setenv("MESH_COMPILE", "1")
+    with pytest.raises(script["CannotCompile"]):
+        hook.initialize("standard", {"force_include": {}})
+    hook._directory.cleanup()
+
+
+def test_the_cache_keeps_the_most_recently_used_objects(script, tmp_path, monkeypatch):
+    monkeypatch.setenv("MESH_COMPILE_CACHE", str(tmp_path / "cache"))
+
+    def build(name, content):
+        (tmp_path / "output").write_text(content)
+        script["_cached"](tmp_path / name, lambda: tmp_path / "output")
+        return (tmp_path / name).read_text()
+
+    for used_at, name in enumerate(("used.o", "unused.o")):
+        build(name, "old")
+        os.utime(tmp_path / f"cache/object-{name}", (used_at, used_at))
+    assert build("used.o", "new") == "old"
+    script["_trim_cache"](len("old"))
+    assert (build("used.o", "new"), build("unused.o", "new")) == ("old", "new")

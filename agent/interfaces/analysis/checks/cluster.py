@@ -10,6 +10,7 @@ import msgspec
 from agent.common.parsing.error_texts import cause_of, failing_check_in, name_in
 from agent.interfaces.analysis.checks.finding import Finding, Level, config_finding
 from agent.interfaces.analysis.traffic_metrics import Traffic
+from agent.system.compile_advice import GAIN
 from mesh.causes import Cause
 from mesh.model import check
 from mesh.names import fold
@@ -240,7 +241,7 @@ class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def check_agent(own: AgentSelf) -> Iterator[Finding]:
-    """Check the agent's latest reload, clock offset, open-file limit and gossip health."""
+    """Check the agent's latest reload, clock offset, open-file limit, gossip health and build."""
     if error := own.stats.get("reload", {}).get("last_error"):
         text = f"the latest reload failed, so the agent still uses its earlier configuration: {error}"
         yield Finding("agent", "reload", "failure", text, "correct the configuration, and run `mesh reload`")
@@ -260,6 +261,8 @@ def check_agent(own: AgentSelf) -> Iterator[Finding]:
         yield Finding("agent", "gossip", "warning", text, "open port 8301, tcp and udp, between all hosts")
     else:
         yield Finding("agent", "gossip", "well", "healthy")
+    if advice := own.stats.get("build", {}).get("compile_advice"):
+        yield Finding("agent", "data plane", "well", f"not compiled ({GAIN})", advice)
 
 
 def files_finding(group: str, limit: int) -> Finding:
@@ -540,11 +543,7 @@ def _health_fix(service: Service, check_name: str | None, node: str) -> str:
         fix = f"when the work is done, run on {node}: mesh maint -disable -service={service.name}"
         return f"{fix}; if the instance has another ID, `mesh maint` lists it"
     if check_name == check.SIDECAR_LISTENING_NAME:
-        return (
-            "run `mesh check` on that node; an external sidecar needs a running Envoy, and any sidecar listens only if "
-            "its service has a port, so deregister a client-only service and register it with the sidecar check "
-            f'`alias_service = "{service.name}"`'
-        )
+        return "run `mesh check` on that node; an external sidecar needs a running Envoy"
     if check_name == check.SERF_HEALTH_NAME:
         return f"start the agent on {node}, or remove the node: mesh force-leave {node}"
     return f"fix the cause of the failing check; see all checks: mesh watch -type=checks -service={service.name}"

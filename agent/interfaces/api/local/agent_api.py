@@ -32,6 +32,7 @@ from agent.interfaces.api.common.warnings import WARNING, warning_headers
 from agent.interfaces.api.local.debug_config import debug_config
 from agent.interfaces.api.local.host_info import HostFacts, host_info
 from agent.interfaces.api.query_descriptions import FLAG
+from agent.system.compile_advice import compile_advice
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION, ENVOY_VERSION, VERSION
 from mesh.acl.authorizer import AclAuthorizer
@@ -271,6 +272,7 @@ class AgentApi(Endpoints):
                 "services": str(len(services)),
             },
             "build": {
+                "compile_advice": compile_advice(),
                 "prerelease": "",
                 "revision": f"mesh-{VERSION}",
                 "version": CONSUL_API_VERSION,
