@@ -70,6 +70,11 @@ def workload_ports(proxy: Proxy | None) -> WorkloadPorts:
         return _NONE
 
 
+def served_workload_ports(proxy: Proxy) -> WorkloadPorts:
+    """Return the workload ports that a proxy listens for. A container's sidecar serves all ports."""
+    return WorkloadPorts(all=True) if ProxySettings(proxy.config).container_interfaces else workload_ports(proxy)
+
+
 def deciding_services(proxy: Proxy) -> tuple[str, ...]:
     """Return a proxy's service, and the others whose intentions and settings apply to one of its ports."""
     return (proxy.destination_service_name, *workload_ports(proxy).destinations)

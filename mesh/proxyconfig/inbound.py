@@ -21,7 +21,7 @@ from mesh.model.learning import learning_until_s
 from mesh.model.match import RouteMatch
 from mesh.model.neighbours import bridge_address, service_behind
 from mesh.model.ports import AUTO, PORTS_MAX, application_ports, are_peers, is_never_http, may_be_http, port_protocol
-from mesh.model.workload_ports import ANY_PORT, WorkloadPorts, direct_port_name, direct_port_number, workload_ports
+from mesh.model.workload_ports import ANY_PORT, direct_port_name, direct_port_number, served_workload_ports
 from mesh.proxy.client_cert import ForwardClientCert
 from mesh.proxy.neighbour_sources import OTHER_CALLERS
 from mesh.proxy.sidecar_config import (
@@ -55,7 +55,7 @@ def inbound_listener(facts: SidecarInputs, proxy: Proxy, warnings: list[str]) ->
     if proxy.local_service_socket_path:
         warnings.append("local_service_socket_path is not supported, so the sidecar has no inbound listener")
         return None
-    own = WorkloadPorts(all=True) if ProxySettings(proxy.config).container_interfaces else workload_ports(proxy)
+    own = served_workload_ports(proxy)
     if not port or not (application_port or own.direct or own.all):
         return None  # a sidecar for outgoing connections only
     bind_address = public_address(facts, proxy)

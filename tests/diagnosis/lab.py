@@ -185,7 +185,7 @@ class Lab(ExitStack):
 def register_web(agent: AgentProcess, upstream: str) -> None:
     """Register the client-only service `web` with one upstream."""
     declared = {"destination_name": upstream, "local_bind_address": agent.address, "local_bind_port": UPSTREAM_PORT}
-    sidecar = {"port": WEB_SIDECAR_PORT, "proxy": {"upstreams": [declared]}, "checks": [{"alias_service": "web"}]}
+    sidecar = {"port": WEB_SIDECAR_PORT, "proxy": {"upstreams": [declared]}}
     agent.put("/v1/agent/service/register", {"name": "web", "connect": {"sidecar_service": sidecar}})
 
 

@@ -353,14 +353,6 @@ def test_the_port_of_an_upstream_is_in_use(lab, host, api):
     passes(host, without="in use")
 
 
-def test_a_client_only_service_has_the_default_sidecar_check(host):
-    host.register("web", 0, sidecar_port=21001)
-    assert 'alias_service = "web"' in first_finding(host, "web: .*Connect Sidecar Listening.*refused")
-    host.put("/v1/agent/service/deregister/web", None)
-    register_web(host, "api")
-    passes(host)
-
-
 def test_the_application_listens_on_another_port(lab, host):
     lab.application(host.address)
     host.register("api", APP_PORT + 1, sidecar_port=API_SIDECAR_PORT)

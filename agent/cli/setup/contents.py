@@ -74,8 +74,6 @@ def service_definition(
     if port:
         probe = {"http": f"http://127.0.0.1:{port}{check_path}"} if check_path else {"tcp": f"127.0.0.1:{port}"}
         service |= {"port": port, "check": {"name": f"{name} responds", **probe, "interval": "5s"}}
-    else:  # the default check connects to an inbound listener, which this sidecar lacks
-        sidecar["checks"] = [{"name": f"{name} is registered", "alias_service": service_id or name}]
     return {"service": service | {"connect": {"sidecar_service": sidecar}}}
 
 

@@ -17,6 +17,7 @@ from mesh.errors import InvalidRequest
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
 from mesh.model.check import SIDECAR_LISTENING_NAME, CheckDefinition
 from mesh.model.ports import with_parent_ports
+from mesh.model.workload_ports import served_workload_ports
 
 SIDECAR_SUFFIX = "-sidecar-proxy"
 SIDECAR_CHECK_INTERVAL_S = 10.0
@@ -74,15 +75,33 @@ def with_sidecar_port(
     """Return the sidecar's definition with `port` set, and with Consul's two default checks if it has no checks.
 
     The default TCP check connects to the sidecar's address. If that is 127.0.0.1, it connects to `loopback` instead.
+    A sidecar without an inbound listener does not get that check.
     """
     service = with_default_addresses(msgspec.structs.replace(sidecar.service, port=port))
-    if sidecar.checks:
-        return ServiceDefinition(service, sidecar.checks)
+    checks = sidecar.checks or _default_checks(service, parent, loopback)
+    return ServiceDefinition(
+        service, tuple(check for check in checks if not probes_absent_listener(check, service, parent.service_id))
+    )
+
+
+def probes_absent_listener(check: CheckDefinition, sidecar: Service, parent_id: str) -> bool:
+    """Return whether this is the listening check of a sidecar that has no inbound listener, as its service only calls.
+
+    The name identifies the check, because Nomad sends its own copy of Consul's default.
+    """
+    proxy = sidecar.proxy
+    if check.name != SIDECAR_LISTENING_NAME or proxy is None or not parent_id:
+        return False
+    has_target = proxy.local_service_port or proxy.local_service_socket_path or served_workload_ports(proxy).names
+    return proxy.destination_service_id == parent_id and not has_target
+
+
+def _default_checks(service: Service, parent: Service, loopback: str) -> tuple[CheckDefinition, ...]:
     proxy = service.proxy or Proxy()
     host = (service.address or proxy.local_service_address or LOOPBACK).strip("[]")
-    address = join_address((loopback if host == LOOPBACK else host, port))
+    address = join_address((loopback if host == LOOPBACK else host, service.port))
     definitions = (
         CheckDefinition(name=SIDECAR_LISTENING_NAME, tcp=address, interval_s=SIDECAR_CHECK_INTERVAL_S),
         CheckDefinition(name=f"Connect Sidecar Aliasing {parent.service_id}", alias_service=parent.service_id),
     )
-    return ServiceDefinition(service, with_default_ids(definitions, service))
+    return with_default_ids(definitions, service)

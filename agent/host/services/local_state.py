@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.common.definitions import SIDECAR_SUFFIX, ServiceDefinition, check_row, with_sidecar_port
+from agent.common.definitions.sidecar import probes_absent_listener
 from agent.host.services.entries import (
     SCRIPTS_DISABLED,
     CheckEntry,
@@ -361,10 +362,12 @@ class LocalState:
             key = fold(part.service.service_id)
             rows = {fold(check.check_id): check for check in part.checks}
             earlier = self._checks_with(key)
-            if replace_checks:
-                gone |= earlier.keys() - rows.keys()
             for check_key, entry in earlier.items():
-                if check_key not in rows and check_key not in gone:
+                if check_key in rows:
+                    continue
+                if replace_checks or probes_absent_listener(entry.definition, part.service, sidecar_of):
+                    gone.add(check_key)
+                else:
                     remaining = self._services[key].left_to(entry, source, token)
                     checks[check_key] = replace(remaining, row=_of_service(entry.row, part.service))
             kept = tuple(entry.definition for key, entry in checks.items() if key in earlier and entry.with_service)

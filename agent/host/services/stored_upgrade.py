@@ -5,6 +5,7 @@ import logging
 from msgspec.structs import replace
 
 from agent.common.definitions.check import RENAMED_PREFIX, is_reserved_id
+from agent.common.definitions.sidecar import probes_absent_listener
 from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck, StoredService
 from mesh.model.catalog import MESH_GATEWAY_KIND, Proxy
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
@@ -18,6 +19,7 @@ _LOG = logging.getLogger("mesh.local_state")
 def migrate(files: LocalFiles, services: list[StoredService], checks: list[StoredCheck]) -> list[FileChange]:
     """Update the stored `services` and `checks` in place, and return the file changes that must be stored."""
     _inherit_ports(services)
+    _drop_checks_of_absent_listeners(services)
     _leave_mesh_gateways_unmanaged(services)
     return rename_reserved(files, services, checks)
 
@@ -29,6 +31,15 @@ def _inherit_ports(services: list[StoredService]) -> None:
         parent, proxy = parents.get(fold(stored.sidecar_of)), stored.service.proxy
         if parent is not None and proxy is not None:
             services[index] = replace(stored, service=replace(stored.service, proxy=with_parent_ports(proxy, parent)))
+
+
+def _drop_checks_of_absent_listeners(services: list[StoredService]) -> None:
+    """Remove the listening check that releases up to 0.6.0 gave to the sidecar of a service without a port."""
+    for index, stored in enumerate(services):
+        kept = (
+            check for check in stored.checks if not probes_absent_listener(check, stored.service, stored.sidecar_of)
+        )
+        services[index] = replace(stored, checks=tuple(kept))
 
 
 def _leave_mesh_gateways_unmanaged(services: list[StoredService]) -> None:

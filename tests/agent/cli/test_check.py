@@ -201,7 +201,7 @@ def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, 
     local = (Problem("web-sidecar-proxy", NOT_CONNECTED, "web"),)
     (finding,) = cluster.check_services(Overview((Service("web", 1, 1, why),)), local, node)
     assert finding.mend.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
-    assert ("alias_service" in finding.mend) != is_cause
+    assert ("`mesh check` on that node" in finding.mend) != is_cause
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from agent.host.sidecars.departures import OUTBOUND_S
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, NotFound, StorageFailed
 from mesh.model.catalog import Service
-from mesh.model.check import NODE_MAINTENANCE_ID, CheckDefinition
+from mesh.model.check import NODE_MAINTENANCE_ID, SIDECAR_LISTENING_NAME, CheckDefinition
 from mesh.proxyconfig.gateway_settings import is_managed
 from tests.support.agents.clusters import until
 
@@ -22,6 +22,7 @@ unhurried = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow]
 
 WEB = {"Name": "web", "ID": "web-1", "Port": 80, "Tags": ["a"], "Check": {"TTL": "30s"}}
 SIDECAR = {"Connect": {"SidecarService": {}}}
+TCP = {"TCP": "127.0.0.1:21000", "Interval": "10s"}
 
 
 class SetClock(Runtime):
@@ -65,6 +66,44 @@ async def test_a_registration_is_stored_with_its_check_and_each_change_is_publis
     unsubscribe()
     await state.add_service(service_definition(WEB))
     assert calls == [1, 1, 0]
+
+
+def check_types(state: LocalState) -> list[str]:
+    return [state.definition(check.check_id).type for check in state.checks()]
+
+
+@pytest.mark.parametrize("source", ["api", "config"])
+@pytest.mark.parametrize(
+    ("sidecar", "types"),
+    [
+        ({}, ["alias"]),
+        ({"Checks": [{"AliasService": "job"}, {"Name": SIDECAR_LISTENING_NAME, **TCP}]}, ["alias"]),
+        ({"Checks": [{"Name": "upstream", **TCP}]}, ["tcp"]),
+        ({"Proxy": {"LocalServicePort": 80}}, ["tcp", "alias"]),
+        ({"Proxy": {"DestinationServiceID": "other"}}, ["tcp", "alias"]),
+    ],
+)
+async def test_only_a_sidecar_that_can_listen_has_a_listening_check(sidecar, types, source) -> None:
+    state = local_state()
+    await state.add_service(service_definition({"Name": "job", "Connect": {"SidecarService": sidecar}}), source=source)
+    assert check_types(state) == types
+
+
+async def test_the_listening_check_comes_and_goes_with_the_port(tmp_path: Path) -> None:
+    state = await restored(tmp_path)
+    for port, types in ((0, ["alias"]), (80, ["tcp", "alias"]), (0, ["alias"])):
+        await state.add_service(service_definition({"Name": "job", "Port": port, **SIDECAR}))
+        assert check_types(state) == check_types(await restored(tmp_path)) == types
+
+
+async def test_a_stored_listening_check_of_a_service_without_a_port_is_not_restored(tmp_path: Path) -> None:
+    state = await restored(tmp_path)
+    await state.add_service(service_definition({"Name": "job", **SIDECAR}))
+    sidecar, files = state.service("job-sidecar-proxy"), local_files.LocalFiles(tmp_path)
+    listening = check_definition({"ID": "service:job-sidecar-proxy:1", "Name": SIDECAR_LISTENING_NAME, **TCP})
+    stored = local_files.StoredService(sidecar, (listening, state.definition("service:job-sidecar-proxy:2")), "job")
+    await files.apply([files.service(sidecar.service_id, stored)])
+    assert check_types(await restored(tmp_path)) == ["alias"]
 
 
 async def test_ids_are_case_insensitive() -> None:
