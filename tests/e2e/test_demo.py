@@ -42,8 +42,17 @@ def test_the_demo_shows_everything_it_promises_and_leaves_nothing_behind() -> No
         env={**os.environ, "MARK": mark},
     )
     assert result.returncode == 0, result.stdout + result.stderr
-    assert "403 'RBAC: access denied'" in result.stdout
-    assert "failed: 0" in result.stdout
+    for claim in (
+        "denied by default: 403 'RBAC: access denied'",
+        r"the caller's certificate names spiffe://\S+/svc/web",
+        r"\d+ requests: \d+ to v1, \d+ to v2",
+        "20 requests with x-canary: 20 to v2",
+        r"api-2 failed [1-9] times, but with retries all \d+ requests succeeded",
+        r"server-\d has rejoined",
+        r"all [1-9]\d* requests during the failover succeeded",
+        r"\d+ OK\nAll steps passed",
+    ):
+        assert re.search(claim, result.stdout), result.stdout
     assert [one for one in _left_behind(mark) if "sandbox/helper.py" not in one] == []
     wait_until(lambda: not _left_behind(mark))  # a helper exits after its last worker
 

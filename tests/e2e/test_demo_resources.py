@@ -46,6 +46,7 @@ def mesh():
                 made.serve("orders", f"orders-{version}", version=version)
                 made.serve("inventory", f"inventory-{version}")
             made.serve("vault", namespace="production")
+            made.mesh("intention", "create", "*", "*")  # also for callers without a certificate
             made.call_from("shop", "orders", "inventory", "vault")
             yield made
         finally:

@@ -1,7 +1,8 @@
 """The demo's two applications: plain HTTP servers that are unaware of the mesh.
 
-`python -m agent.cli.demo.app api-1 PORT` responds with its name. Given a URL as a third argument, it first calls that
-URL and includes the response, as `web` does with its upstream `api`.
+`python -m agent.cli.demo.app api-1 PORT` responds with its name and the caller's identity. Given a URL as a third
+argument, it returns that URL's response instead, as `web` does with its upstream `api`. From a request for `/break`
+until one for `/repair`, it responds with 500. `/health` always succeeds, and counts those failures.
 """
 
 import http.client
@@ -11,20 +12,24 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
-_UPSTREAM_TIMEOUT_S = 10.0
+_UPSTREAM_TIMEOUT_S = 120.0
+
+
+def _json_line(**fields: object) -> str:
+    return json.dumps(fields) + "\n"
 
 
 def _handler(name: str, upstream: str | None) -> type[BaseHTTPRequestHandler]:
     connections = threading.local()
 
-    def ask_upstream() -> tuple[int, str]:
+    def ask_upstream(headers: dict[str, str]) -> tuple[int, str]:
         assert upstream is not None
         connection: http.client.HTTPConnection | None = getattr(connections, "one", None)
         if connection is None:
             connection = http.client.HTTPConnection(urlsplit(upstream).netloc, timeout=_UPSTREAM_TIMEOUT_S)
             connections.one = connection
         try:
-            connection.request("GET", "/")
+            connection.request("GET", "/", headers=headers)
             response = connection.getresponse()
             return response.status, response.read().decode(errors="replace")
         except (OSError, http.client.HTTPException) as error:
@@ -36,14 +41,28 @@ def _handler(name: str, upstream: str | None) -> type[BaseHTTPRequestHandler]:
         protocol_version = "HTTP/1.1"
         # Otherwise headers and body go out as two segments, and the second waits for a delayed acknowledgement.
         wbufsize = -1
+        is_broken = False
+        failures = 0
+
+        def result(self) -> tuple[int, str]:
+            if self.path in ("/break", "/repair"):
+                Handler.is_broken = self.path == "/break"
+                return 200, _json_line(broken=Handler.is_broken)
+            if self.path == "/health":
+                return 200, _json_line(failures=Handler.failures)
+            if Handler.is_broken:
+                Handler.failures += 1
+                return 500, _json_line(instance=name, broken=True)
+            if upstream is not None:
+                return ask_upstream({"x-canary": self.headers.get("x-canary", "false")})
+            certificate = self.headers.get("x-forwarded-client-cert", "")
+            return 200, _json_line(instance=name, caller=certificate.rpartition("URI=")[2])
 
         def do_GET(self) -> None:
-            status, response = 200, "hello"
-            if upstream is not None and self.path != "/health":
-                status, response = ask_upstream()
-            body = json.dumps({"service": name, "answer": response}).encode()
+            status, text = self.result()
+            body = text.encode()
             self.send_response(status)
-            self.send_header("content-type", "application/json")
+            self.send_header("content-type", "application/json" if status == 200 else "text/plain")
             self.send_header("content-length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)
