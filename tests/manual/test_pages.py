@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.manual.pages import Command, File, all_examples, examples_of
+from tests.manual.pages import ROOT, Command, File, all_examples, examples_of
 
 PAGE = """\
 <!-- setup: sample -->
@@ -38,6 +38,11 @@ def test_a_page_runs_once_for_each_tab_with_the_steps_outside_the_tabs(tmp_path)
     count = Command("server1", "count", 5, ["90 api v1"])
     assert consul.steps == [File("local", "a.hcl", 'Kind = "mesh"\n'), count]
     assert istio.steps == [Command("local", "mesh apply \\\n  -f a.yaml"), count]
+
+
+def test_the_tutorial_continues_the_readmes_first_example():
+    readme, tutorial = (examples_of(ROOT / page)[0].steps for page in ("README.md", "docs/tutorial/index.md"))
+    assert tutorial[: len(readme)] == readme
 
 
 def test_a_console_block_that_would_not_run_is_an_error(tmp_path):

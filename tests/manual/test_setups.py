@@ -14,6 +14,7 @@ WITHOUT_AGENT = {"empty", "installed", "behind_nat", COMPOSE_SETUP}
 EXCEPTIONS = {
     ("README", "empty"): "it shows agents that are run by hand",
     ("hardening", "empty"): "it secures an open cluster",
+    ("index", "empty"): "the tutorial continues the README's example, without root",
     ("migrate-from-consul", "consul"): "it starts from a Consul cluster, and keeps that cluster's tokens and CA",
     ("nomad", "nomad"): "it sets up an agent for Nomad, which registers the services",
     ("sidecar-mode", "empty"): "it converts a manifest, and needs no agent",
