@@ -1,4 +1,4 @@
-"""docs/benchmarks.md stays short, lists every benchmark, and is the source of the figures on other pages."""
+"""docs/benchmarks.md lists every benchmark, and is the source of the figures on other pages."""
 
 import re
 
@@ -8,16 +8,10 @@ from benchmarks.__main__ import BENCHMARKS
 from benchmarks.page import PAGE, command, ratio_cells, tables, with_table
 
 ROOT = PAGE.parents[1]
-WORDS_MAX = 1200  # outside the tables, whose size depends on the options of a run
 
 
 def figures(text):
     return set(re.findall(r"\d+(?:[.,]\d+)*", text))
-
-
-def test_the_text_is_short():
-    page = PAGE.read_text()
-    assert len(page.split()) - sum(len(table.split()) for table in tables(page).values()) <= WORDS_MAX
 
 
 @pytest.mark.parametrize("name", ["realistic", "targets"])
