@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.host.needs import needs_history
+from tests.support.host.needs import needs_success
 
 ROOT = Path(__file__).parents[2]
 # An installer's command with the name as an argument, or the name with an extra. Paths and wheels do not match.
@@ -37,7 +37,7 @@ def test_the_pattern_distinguishes_the_name_from_a_path(text, is_by_name):
     assert bool(BY_NAME.search(text)) == is_by_name
 
 
-@needs_history
+@needs_success("git ls-files --error-unmatch README.md", "a git checkout")
 def test_no_file_advises_installing_mesh_by_name():
     others = f":!{Path(__file__).relative_to(ROOT)}"
     lines = subprocess.check_output(["git", "grep", "-InE", r"pip|uv|poetry|mesh\[", "--", others], cwd=ROOT, text=True)

@@ -30,7 +30,7 @@ from mesh.raft.messages import (
     encode_configuration,
 )
 from mesh.raft.ready import Compaction, Write
-from tests.support.host.needs import needs
+from tests.support.host.needs import needs_success
 
 CONFIGURATION = Configuration((Server("a", "a:1"), Server("b", "b:1")))
 
@@ -292,7 +292,7 @@ def test_writes_to_deleted_files_are_not_acknowledged(tmp_path: Path, lost: str)
 
 
 @pytest.mark.interop
-@needs("strace")
+@needs_success("strace true", "strace")
 def test_failed_fsync_is_never_retried(tmp_path: Path) -> None:
     """strace makes one fdatasync fail with EIO; the write reports it, and no sync of that file follows."""
     code = (
