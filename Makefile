@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint unit format docs released chaos bench wheel packages image screenshots descriptors lock clean
+.PHONY: help demo test lint unit coverage format docs released chaos bench wheel packages image screenshots descriptors lock clean
 
 help:  ## Show the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -29,7 +29,11 @@ lint:  ## Check style, types and import contracts
 
 unit:  ## Run the unit and simulation tests, and a few real clusters (ARGS="-k name" selects tests)
 	@.ci/install dev
-	$(BIN)/python -m pytest -n auto -m 'unit and not slow or e2e and smoke' $(ARGS)
+	$(BIN)/python -m pytest -n auto --quick $(ARGS)
+
+coverage:  ## List the lines of your change that `unit` does not reach (BASE=COMMIT, and ARGS as for unit)
+	@.ci/install dev coverage
+	@.ci/coverage -n auto --quick $(ARGS)
 
 format:  ## Format the code
 	@.ci/install dev
@@ -75,7 +79,7 @@ descriptors:  ## Regenerate the protobuf types of Envoy's API
 lock:  ## Lock the development dependencies (ARGS=--upgrade takes the newest versions)
 	@.ci/install uv
 	.tools/bin/uv pip compile --quiet --native-tls --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
-		--all-extras --group dev --group advice --group applications --group browser --group docs --group tools pyproject.toml --output-file packaging/constraints.txt $(ARGS)
+		--all-extras --group dev --group advice --group applications --group browser --group coverage --group docs --group tools pyproject.toml --output-file packaging/constraints.txt $(ARGS)
 
 clean:  ## Remove what the targets installed or built in this folder
 	rm -rf .venv .tools .site dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -2,8 +2,10 @@
 
 import gc
 import os
+import re
 import sys
 from collections.abc import Generator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,14 +19,21 @@ sys.path.append(str(TESTS.parent))
 os.environ["MESH_CONTEXT"] = str(TESTS / "no-context.json")  # a developer's own may name a real cluster
 os.environ["PATH"] = f"{TESTS.parent / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
 
+from tests.support.host import seed_plugin  # noqa: E402
+from tests.support.host.clocks import simulated_clock  # noqa: E402
+
 # Collected tests are millions of long-lived objects, which the default threshold would have scanned again and again.
 gc.set_threshold(50_000)
 
 # On a busy machine an example may take any time; what must not take long is bounded by the tests themselves.
 # The first draw in a new checkout also builds Hypothesis' caches, which counts toward `too_slow`.
-settings.register_profile("mesh", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+# The examples follow from the seed alone (`seed_plugin`).
+settings.register_profile(
+    "mesh", deadline=None, derandomize=False, database=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("mesh")
 
+QUICK = "unit and not slow or e2e and smoke"
 # The markers of the suites other than `unit`. Each is also a folder, except `examples`.
 SUITES = frozenset(
     (
@@ -46,6 +55,28 @@ SUITES = frozenset(
 )
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--quick", action="store_true", help="collect and run only the tests of `make test`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.quick:
+        config.option.markexpr = config.option.markexpr or QUICK
+    config.pluginmanager.register(seed_plugin)
+
+
+@pytest.fixture
+def autojump_clock():
+    """Return a simulated clock that jumps to the next deadline whenever the test is idle."""
+    return simulated_clock()
+
+
+@pytest.fixture
+def mock_clock():
+    """Return a simulated clock that only the test moves."""
+    return simulated_clock(autojump=False)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Fail a skipped test in CI, which installs everything that tests need."""
@@ -55,19 +86,57 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, py
     return report
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import what --quick would deselect completely."""
+    if config.option.markexpr != QUICK:
+        return None
+    if collection_path.parent == TESTS:
+        return collection_path.name in SUITES - {"e2e"} or None
+    if not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_text()
+    if _folders(collection_path)[0] == "e2e":
+        return "mark.smoke" not in source or None
+    return bool(re.search(r"^pytestmark = \[?pytest\.mark\.(slow|examples)\b", source, re.MULTILINE)) or None
+
+
+@cache
+def _folders(path: Path) -> tuple[str, ...]:
+    return path.relative_to(TESTS).parts[:-1]
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Mark a test with the suite of its folder, unless it names another suite."""
-    folders = item.path.relative_to(TESTS).parts[:-1]
+    folders = _folders(item.path)
     if SUITES.isdisjoint(marker.name for marker in item.iter_markers()):
         item.add_marker(folders[0] if folders[0] in SUITES else "unit")
     if "long" in folders:
         item.add_marker("long")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Let each xdist worker start at another part of a folder, and reuse the bytecode that the others wrote."""
+    report = yield
+    if isinstance(collector, pytest.Directory) and (worker := getattr(collector.config, "workerinput", None)):
+        first = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
+        report.result = report.result[first:] + report.result[:first]
+    return report
+
+
+@pytest.hookimpl(tryfirst=True)  # before pytest groups the tests by their fixtures
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Start the files that take longest first, so that all xdist workers finish at about the same time."""
     if hasattr(config, "workerinput"):
-        items.sort(key=lambda item: item.path.relative_to(TESTS).parts[0] not in {*SUITES, "sim"})
+        items.sort(key=lambda item: str(item.path), reverse=config.getoption("reverse"))  # the same in all workers
+        items.sort(key=lambda item: _folders(item.path)[0] not in {*SUITES, "sim"})
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the collected tests from garbage collection. Each full collection would take a second."""
+    gc.freeze()
 
 
 def pytest_xdist_auto_num_workers() -> int:

@@ -8,6 +8,10 @@ on:
         description: Options for every run of pytest
         type: string
         default: ""
+      seed:
+        description: The seed of the tests, as a number or "random"
+        type: string
+        default: ""
 
 permissions:
   contents: read
@@ -31,3 +35,4 @@ jobs:
     with:
       jobs: ${{ needs.list.outputs.jobs }}
       pytest-options: ${{ inputs.pytest-options }}
+      seed: ${{ inputs.seed }}

@@ -12,6 +12,10 @@ on:
         description: Options for every run of pytest
         type: string
         default: ""
+      seed:
+        description: The seed of the tests, as a number or "random"
+        type: string
+        default: ""
 
 permissions:
   contents: read
@@ -53,3 +57,4 @@ jobs:
         env:
           JOB: ${{ matrix.job }}
           PYTEST_ADDOPTS: ${{ inputs.pytest-options }}
+          TEST_SEED: ${{ inputs.seed }}

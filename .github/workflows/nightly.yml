@@ -13,3 +13,4 @@ jobs:
     uses: ./.github/workflows/all.yml
     with:
       pytest-options: --reverse # finds tests that depend on their order
+      seed: random

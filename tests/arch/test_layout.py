@@ -28,6 +28,10 @@ def test_no_test_file_is_imported():
     assert _files_matching(r"^\s*(from|import) tests\.[\w.]*(\.test_| import (\([^)]*|.*)\btest_)") == []
 
 
+def test_simulated_time_comes_from_the_shared_clock():
+    assert _files_matching(r"MockClock\(|autojump_threshold\s= (?!0$)") == [Path("tests/support/host/clocks.py")]
+
+
 def test_make_help_shows_every_target():
     targets = re.findall(r"^([^\s#.][^\s:]*):(?!=)", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert re.findall(r"^  make (\S+)", _output("make", "help"), re.MULTILINE) == targets

@@ -25,6 +25,7 @@ from tests.chaos.observers import Observers
 from tests.chaos.schedule import Round, parse_round, rounds
 from tests.chaos.workload import Workload
 from tests.support.agents.processes import READY_S
+from tests.support.host.seeds import run_seed
 from tests.tools.record_release import RELEASES, ROOT, checkout
 
 REST_EVERY = 10  # rounds
@@ -162,7 +163,7 @@ def _first_and_last(violations: list[str]) -> list[str]:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="make chaos", description=__doc__)
-    parser.add_argument("--seed", type=int, default=Random().randrange(10**6), help="default: a random one")
+    parser.add_argument("--seed", type=int, default=run_seed(), help="default: that of TEST_SEED")
     parser.add_argument("--rounds", type=int, default=50)
     parser.add_argument("--fault", help="play only the rounds whose description has this text, such as `restore`")
     parser.add_argument("--play", type=parse_round, action="append", metavar="ROUND", help="play this printed round")

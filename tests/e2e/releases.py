@@ -6,5 +6,5 @@ from tests.tools.record_release import RELEASES
 
 _FIRST, *_BETWEEN, _LAST = RELEASES
 each_release = pytest.mark.parametrize(
-    "release", [_FIRST, *(pytest.param(one, marks=pytest.mark.middle_release) for one in _BETWEEN), _LAST]
+    "release", [_FIRST, *(pytest.param(one, marks=pytest.mark.extended) for one in _BETWEEN), _LAST]
 )

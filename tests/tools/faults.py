@@ -25,6 +25,7 @@ from typing import Any
 
 from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
 from tests.support.faults.histories import Clients, linearizable
+from tests.support.host.seeds import run_seed
 
 FROZEN_S = 10.0
 SELDOM_CALLING = 12
@@ -241,7 +242,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=", ".join(SCENARIOS))
     parser.add_argument("--rounds", type=int, help="of each scenario")
-    parser.add_argument("--seed", type=int, default=1, help="which servers, and when")
+    parser.add_argument("--seed", type=int, default=run_seed(), help="which servers, and when")
     parser.add_argument("--dev-timing", action="store_true", help="elections within 150 to 300 ms")
     given = parser.parse_args()
     unknown = set(given.scenarios) - set(SCENARIOS)

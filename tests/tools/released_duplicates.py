@@ -18,6 +18,7 @@ from pathlib import Path
 
 _FUNCTIONS = ast.FunctionDef | ast.AsyncFunctionDef
 _OPAQUE = {"__file__", "__name__", "globals", "eval", "exec", "import_module", "getfixturevalue"}
+_TIERS = {"pytest.mark.slow", "pytest.mark.extended"}  # they only choose the job that runs a test
 _ALWAYS = ""  # the name of a module's statements that affect all its tests
 
 Reference = tuple[Path, str]  # a top-level name in a file of tests or helpers
@@ -203,6 +204,7 @@ def _children(node: ast.AST) -> list[object]:
     fields = dict(ast.iter_fields(node))
     if isinstance(node, _FUNCTIONS | ast.ClassDef):
         fields |= {"body": _without_docstring(node.body), "returns": None, "name": node.name if node.col_offset else ""}
+        fields["decorator_list"] = [mark for mark in node.decorator_list if ast.unparse(mark) not in _TIERS]
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "raises":  # see `released_plugin`
         fields["keywords"] = [one for one in node.keywords if one.arg != "match"]
     return list(fields.values())

@@ -1,7 +1,6 @@
 """The pytest plugin with which `released_tests` runs a release's tests. It must not import today's test helpers.
 
 A case that corrected.toml lists runs like any other, and its result is inverted: it passes only if it fails.
-A listed property test may also pass, because Hypothesis derives its examples from the constants in today's sources.
 """
 
 import os
@@ -11,7 +10,8 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from hypothesis import Phase, is_hypothesis_test, settings
+from hypothesis import Phase, settings
+from hypothesis.internal.conjecture import providers
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -43,6 +43,7 @@ def pytest_collection() -> None:
     """Do not shrink failing examples, which takes seconds for each corrected test."""
     settings.register_profile("released", settings(), phases=(Phase.explicit, Phase.generate))
     settings.load_profile("released")
+    providers._get_local_constants = providers.Constants  # the examples would otherwise change with today's sources
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -76,5 +77,4 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     except (Exception, pytest.fail.Exception) as error:
         item.add_report_section("call", "expected failure", repr(error))
     else:
-        if not is_hypothesis_test(item.obj):
-            pytest.fail(f"this case passes, so remove it from {path}", pytrace=False)
+        pytest.fail(f"this case passes, so remove it from {path}", pytrace=False)

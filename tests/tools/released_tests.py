@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.host import seeds
 from tests.tools.record_release import RELEASED, RELEASES, ROOT, cached, extract
 from tests.tools.released_duplicates import Checkout, duplicates
 from tests.tools.released_plugin import corrected
@@ -42,6 +43,7 @@ def run(commit: str, repeated: list[str], arguments: list[str]) -> bool:
     command = [sys.executable, "-m", "pytest", "-p", "released_plugin", "-p", "no:cacheprovider"]
     command += [f"--corrected={RELEASED / commit / 'corrected.toml'}", "--override-ini=testpaths=tests/mesh"]
     environment = {**os.environ, "CI": "true"}  # Hypothesis then generates the same examples on every run
+    environment["PYTHONHASHSEED"] = str(seeds.DEFAULT)  # a listed case must fail in every run
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     with tempfile.NamedTemporaryFile("w", buffering=1) as file:
         print(*repeated, file=file)

@@ -102,7 +102,6 @@ async def test_a_client_that_never_reads_causes_backpressure_and_is_eventually_c
 
 
 async def test_an_application_that_never_reads_stops_an_endless_upload_and_times_out(autojump_clock, world_of):
-    autojump_clock.autojump_threshold = 0.002  # s: a busy kernel may carry bytes for so long, which is no silence
     world = world_of()
     client = await world.connect()
     await client.send_all(CHUNKED)

@@ -202,7 +202,6 @@ async def test_unused_pooled_connections_expire(autojump_clock, world_of):
 
 
 async def test_an_idle_tcp_relay_times_out_and_a_busy_one_does_not(autojump_clock, world_of):
-    autojump_clock.autojump_threshold = 0.001  # s: a busy kernel may carry bytes for so long, which is no silence
     world = world_of(protocol="tcp")
     client = await world.connect()
     app = await world.app()

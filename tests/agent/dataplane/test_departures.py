@@ -68,7 +68,6 @@ def with_target(config, **fields):
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
 async def test_a_departed_sidecar_is_freed(world_of, autojump_clock, is_in_flight):
-    autojump_clock.autojump_threshold = 0.02
     world = world_of()
     lasting = world.tables.config
     before = census()
@@ -85,7 +84,6 @@ async def test_a_departed_sidecar_is_freed(world_of, autojump_clock, is_in_fligh
 
 
 async def test_the_calls_of_an_exited_caller_are_in_the_next_reading_only(world_of, autojump_clock):
-    autojump_clock.autojump_threshold = 0.02
     world = world_of(target={"service": "api"})
     await call(world, 9191)
     await trio.sleep(SETTLE_S)
@@ -94,7 +92,6 @@ async def test_the_calls_of_an_exited_caller_are_in_the_next_reading_only(world_
 
 
 async def test_a_departed_sidecar_is_freed_without_another_configuration(world_of, autojump_clock):
-    autojump_clock.autojump_threshold = 0.02
     world = world_of(target={"service": "api"})
     before = census()["SidecarIdentity"]
 
@@ -109,7 +106,6 @@ async def test_a_departed_sidecar_is_freed_without_another_configuration(world_o
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
 async def test_a_departed_target_is_freed(world_of, autojump_clock, is_in_flight):
-    autojump_clock.autojump_threshold = 0.02
     world = world_of()
     lasting = world.tables.config
 
@@ -122,7 +118,6 @@ async def test_a_departed_target_is_freed(world_of, autojump_clock, is_in_flight
 
 
 async def test_a_departed_endpoint_is_freed_with_its_counters(world_of, autojump_clock):
-    autojump_clock.autojump_threshold = 0.02
     world = world_of()
     lasting = world.tables.config
 
@@ -139,7 +134,6 @@ async def test_a_departed_endpoint_is_freed_with_its_counters(world_of, autojump
 
 @pytest.mark.parametrize("is_in_flight", [False, True])
 async def test_a_departed_host_of_a_gateway_is_freed(gateway_of, autojump_clock, is_in_flight):
-    autojump_clock.autojump_threshold = 0.02
     world = gateway_of()
     edge = world.edge
     lasting = edge.config(edge.chain())

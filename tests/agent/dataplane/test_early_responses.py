@@ -28,13 +28,11 @@ from tests.support.peers.external_servers import ExternalCa
 MIB = 1024 * 1024
 POST = b"POST / HTTP/1.1\r\nHost: shop.example\r\nContent-Length: %d\r\n\r\n"
 STEP_S = 0.5
-STUCK_S = 5.0  # as the threshold of the clock: no deadline passes during a transfer, unless that is stuck
 
 
 @pytest.fixture
-def limited(autojump_clock, gateway_of):
+def limited(gateway_of):
     """Return a factory of worlds whose gateway accepts bodies of 10 bytes, and one connection per client."""
-    autojump_clock.autojump_threshold = 0.02  # s: a busy kernel may take so long to carry bytes
 
     def make(**fields):
         world = gateway_of()
@@ -57,7 +55,6 @@ async def rejected_upload(world):
 
 
 async def test_a_client_that_reads_only_after_its_upload_gets_the_response(autojump_clock, limited):
-    autojump_clock.autojump_threshold = STUCK_S
     world = limited(tls=TerminatedTls((ExternalCa().issue("shop.example"),)))
     client = trio.SSLStream(await world.connect(world.edge.port), browser(), server_hostname="shop.example")
     await client.send_all(POST % (20 * MIB))
@@ -83,10 +80,8 @@ async def test_an_endless_upload_is_cut_off(autojump_clock, limited, piece_bytes
 
 async def test_a_fast_upload_is_discarded_only_up_to_a_limit(autojump_clock, limited):
     client = await rejected_upload(limited())
-    threshold, autojump_clock.autojump_threshold = autojump_clock.autojump_threshold, STUCK_S
     for _ in range(UPLOAD_BYTES_MAX // MIB):
         await client.send_all(bytes(MIB))
-    autojump_clock.autojump_threshold = threshold
 
     with pytest.raises(trio.BrokenResourceError):
         await client.send_all(bytes(64 * MIB))  # more than the kernel buffers
@@ -169,7 +164,6 @@ async def test_a_stream_that_keeps_sending_is_reset_after_a_timeout(autojump_clo
 
 async def test_a_stream_is_reset_above_the_limit_of_discarded_bytes(autojump_clock, client):
     stream = await upload(client)
-    autojump_clock.autojump_threshold = STUCK_S
     client.frames.send_body(stream, bytes(DISCARD_BYTES_MAX + MIB))
     while stream.queue:
         await client.flush()
@@ -204,14 +198,12 @@ async def test_an_application_that_responds_first_still_gets_the_whole_upload(
         closes = b"close" in (await client.receive_some())
         assert closes == (b"close" in status)
 
-        autojump_clock.autojump_threshold = STUCK_S
         nursery.start_soon(client.send_all, bytes(8 * MIB) + REQUEST)
         received = 0
         while received < 8 * MIB:
             piece = await app.receive_some(8 * MIB - received)
             assert piece
             received += len(piece)
-        autojump_clock.autojump_threshold = 0.02
         if closes:
             assert await client.receive_some() == b""
         else:

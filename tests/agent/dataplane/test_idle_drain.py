@@ -8,7 +8,6 @@ from tests.agent.dataplane.own_sidecars import AUTHORITY, until_end
 
 
 async def test_an_established_inbound_connection_closes_after_the_idle_time(autojump_clock, world_of):
-    autojump_clock.autojump_threshold = 0.02  # the kernel may still carry bytes
     world = world_of()
     context = client_context(*AUTHORITY.leaf("web"), (AUTHORITY.root.root_cert_pem,))
     client = trio.SSLStream(await world.connect(21000), context)

@@ -36,7 +36,7 @@ async def read(stream, count):
 
 @pytest.fixture
 def clock(mock_clock):
-    mock_clock.autojump_threshold = 0.02
+    mock_clock.autojump_threshold = 0
     return mock_clock
 
 

@@ -20,11 +20,6 @@ from tests.support.sidecars.manifest_mesh import manifest_mesh
 NO_APPLICATION_PROTOCOL = bytes.fromhex("15030300020278")  # a fatal TLS alert
 
 
-@pytest.fixture(autouse=True)
-def _patient_clock(autojump_clock):
-    autojump_clock.autojump_threshold = 0.005  # s: a busy kernel may take so long to carry bytes
-
-
 @contextlib.asynccontextmanager
 async def instances(protocol, count):
     """Yield a mesh, and the listening sockets of the applications of `api`."""
@@ -117,7 +112,6 @@ async def test_an_upload_above_the_retry_buffer_moves_to_a_running_instance(auto
     async with instances("http", 3) as (mesh, listeners):
         listeners[0].close()
         listeners[1].close()
-        autojump_clock.autojump_threshold = 5.0
         for _ in range(3):
             async with await connect(mesh) as client:
                 head = b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: %d\r\n\r\n" % len(body)

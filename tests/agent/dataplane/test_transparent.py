@@ -90,14 +90,19 @@ class World:
         self._before = self._outcomes()
 
 
-@pytest.fixture(scope="module")
-def module_world(tmp_path_factory):
+@contextlib.contextmanager
+def new_world(tmp_path_factory):
     with hosts(1) as (host,), host.entered():
         ip(f"address add {OUTSIDE}/32 dev lo", "route add fd00::/64 dev lo")
         subprocess.run(["nft", "-f", "-"], input=RULES, text=True, check=True)
-        world = World(host, tmp_path_factory.mktemp("transparent"))
+        with contextlib.closing(World(host, tmp_path_factory.mktemp("transparent"))) as world:
+            yield world
+
+
+@pytest.fixture(scope="module")
+def module_world(tmp_path_factory):
+    with new_world(tmp_path_factory) as world:
         yield world
-        world.close()
 
 
 @pytest.fixture
@@ -285,11 +290,13 @@ def test_a_connection_that_was_not_redirected_is_closed(world):
     assert world.outcomes() == {"not_redirected": 1}
 
 
-def test_a_proxy_connection_that_loops_back_is_closed(world):
-    world.serve()
-    assert world.dial(OUTSIDE, 7).at_end()  # where even the proxy is redirected
-    assert world.outcomes() == {"outside": 1, "loop": 1}
-    assert "exempt the user" in world.worker.log.read_text()
+def test_a_proxy_connection_that_loops_back_is_closed(tmp_path_factory):
+    # The proxy recognizes its own source port, which NAT changes if an earlier connection on the host has used it.
+    with new_world(tmp_path_factory) as world:
+        world.begin()
+        assert world.dial(OUTSIDE, 7).at_end()  # where even the proxy is redirected
+        assert world.outcomes() == {"outside": 1, "loop": 1}
+        assert "exempt the user" in world.worker.log.read_text()
 
 
 def test_an_application_may_have_the_local_port_of_one_of_the_proxys_own_connections(world):

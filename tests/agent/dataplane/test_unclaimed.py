@@ -31,8 +31,7 @@ def handshakes(world):
 
 
 @pytest.fixture
-async def world(autojump_clock, world_of):
-    autojump_clock.autojump_threshold = 0.002  # s: for so long the kernel may carry bytes
+async def world(world_of):
     return world_of()
 
 
@@ -96,7 +95,6 @@ async def test_a_truncated_upload_ends_immediately_and_holds_nothing_once_the_ap
 
 
 async def test_an_abandoned_response_takes_no_connection_from_waiting_requests(autojump_clock, world_of):
-    autojump_clock.autojump_threshold = 0.002
     world = world_of(target={"limits": LimitsConfig(connections_max=1)})
     app = await deserted(world)
     assert (await until_end(app))[0] == b"<reset>"

@@ -1,16 +1,9 @@
-import pytest
 import trio
-from trio.testing import MockClock
 
 from agent.system.file_changes import LOOK_INTERVAL_S, follow_files
 
 
-@pytest.fixture
-def clock() -> MockClock:
-    return MockClock(autojump_threshold=0.03)  # s: files are looked at in threads, and no time may pass meanwhile
-
-
-async def test_a_change_is_reported_once_the_files_are_stable(tmp_path, clock, nursery):
+async def test_a_change_is_reported_once_the_files_are_stable(tmp_path, autojump_clock, nursery):
     """A folder's files count, too, and what is written meanwhile is one change."""
     file, folder, changes = tmp_path / "a.hcl", tmp_path / "conf.d", []
     folder.mkdir()

@@ -3,7 +3,7 @@
 import contextlib
 
 import pytest
-from hypothesis import given, seed
+from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.model.networks import canonical_address
@@ -14,7 +14,6 @@ CLIENTS = st.tuples(st.ip_addresses().map(str), st.integers(0, 65535))
 WRITERS = st.just(version_1) | st.binary(max_size=20).map(lambda more: lambda client: version_2(client, more))
 
 
-@seed(1)
 @given(CLIENTS, WRITERS, st.binary(max_size=20))
 def test_a_header_is_incomplete_until_its_last_byte_and_ends_there(client, write, payload):
     header = write(client)
@@ -23,7 +22,6 @@ def test_a_header_is_incomplete_until_its_last_byte_and_ends_there(client, write
     assert parse_proxy_header(header + payload) == ProxyHeader(len(header), (canonical_address(client[0]), client[1]))
 
 
-@seed(1)
 @given(CLIENTS, WRITERS, st.integers(0, 200), st.binary(max_size=3), st.integers(0, 3))
 def test_a_damaged_header_is_rejected_or_reports_a_valid_address_within_the_limit(client, write, at, new, removed):
     header = write(client)

@@ -23,6 +23,7 @@ from agent.host.workers.process import WorkerDirectory, stored_groups
 from tests.support.agents.workers import cpu_seconds
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
+from tests.support.host.seeds import seeded_process
 
 __all__ = ["AgentProcess", "Cluster", "cluster_of", "cpu_seconds", "wait_until"]
 
@@ -135,12 +136,11 @@ class AgentProcess:
     def start(self, *more: str) -> None:
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
-                [*self.command(), *self.flags, *more],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 cwd=self._checkout,
-                env={**os.environ, **self._environment},
+                **seeded_process([*self.command(), *self.flags, *more], os.environ | self._environment),
             )
 
     @property

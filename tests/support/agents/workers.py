@@ -1,7 +1,7 @@
 """Real workers for tests and benchmarks: identities from our own CA, a process, and a control connection."""
 
 import os
-import random
+import secrets
 import socket
 import struct
 import subprocess
@@ -26,9 +26,9 @@ from mesh.proxy.sidecar_config import (
     WorkerConfig,
 )
 from tests.support.host.deadlines import DEADLINE_S
+from tests.support.host.seeds import seeded_process
 from tests.support.sidecars import transport
 
-_RNG = random.Random()
 REPOSITORY = Path(__file__).resolve().parents[3]
 
 
@@ -41,7 +41,7 @@ class Authority:
         self.root = authority.create_root(
             ec.generate_private_key(ec.SECP256R1()),
             cluster_id=cluster_id,
-            serial_number=_RNG.getrandbits(62) | 1,
+            serial_number=secrets.randbits(62) | 1,
             not_before_s=now - 60,
             not_after_s=now + lifetime_s,
         )
@@ -59,7 +59,7 @@ class Authority:
             self._signing_key,
             create_csr(key, service_spiffe_id(self.trust_domain, "dc1", service)),
             datacenter="dc1",
-            serial_number=_RNG.getrandbits(62) | 1,
+            serial_number=secrets.randbits(62) | 1,
             not_before_s=now - 60 if not_before_s is None else not_before_s,
             not_after_s=now + 3000 if not_after_s is None else not_after_s,
             namespace=namespace,
@@ -122,8 +122,10 @@ class WorkerProcess:
             command = ["prlimit", f"--nofile={descriptors}:{descriptors}", *command]
         self.log = Path(directory) / "worker.log"
         with self.log.open("ab") as log:
-            environment = {**os.environ, "PYTHONPATH": str(checkout)} if checkout else None
-            self.process = subprocess.Popen(command, cwd=checkout or REPOSITORY, env=environment, stderr=log)
+            environment = {**os.environ, "PYTHONPATH": str(checkout)} if checkout else os.environ
+            self.process = subprocess.Popen(
+                **seeded_process(command, environment), cwd=checkout or REPOSITORY, stderr=log
+            )
         self._control = None
         self._buffer = b""
         self.connect()

@@ -48,7 +48,7 @@ def _is_free(port):
 
 def _shuffled(values):
     """A process that a killed run left behind then rarely has an address of this run."""
-    return random.Random().sample(values, len(values))
+    return random.SystemRandom().sample(values, len(values))
 
 
 _own_addresses = (

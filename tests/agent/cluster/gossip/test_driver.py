@@ -2,7 +2,6 @@
 
 import errno
 import logging
-import math
 import random
 import resource
 import socket
@@ -25,12 +24,6 @@ from mesh.gossip.stream import PushPull, StreamDecoder, StreamError, encode_stre
 from tests.support.agents.clusters import until
 
 KEY = bytes(range(32))
-
-
-@pytest.fixture
-def clock():
-    # Loopback packets arrive at once; 10 ms without any of them means that everybody waits for a timer.
-    return trio.testing.MockClock(autojump_threshold=0.01)
 
 
 def make(name, *, host="127.0.0.1", port=0, keys=(), tags=None, config=LAN, events=None):
@@ -78,7 +71,7 @@ async def read_reply(stream):
             return message
 
 
-async def test_joined_drivers_see_each_other_and_report_it(clock):
+async def test_joined_drivers_see_each_other_and_report_it(autojump_clock):
     events = []
     async with running(make("a", events=events), make("b"), make("c")) as (a, b, c):
         await until(lambda: all(len(driver.members()) == 3 for driver in (a, b, c)))
@@ -93,7 +86,7 @@ async def test_joined_drivers_see_each_other_and_report_it(clock):
         assert set(statistics) >= {"health_score", "member_time", "event_time", "query_time", "intent_queue"}
 
 
-async def test_reconnect_revives_only_the_failed_members_that_respond(clock):
+async def test_reconnect_revives_only_the_failed_members_that_respond(autojump_clock):
     async with running(make("a", config=replace(LAN, reconnect_interval_s=3600))) as (a,):
         async with running(make("b"), make("c"), make("d")) as (b, c, _):
             await a.join([at(b)])
@@ -101,17 +94,16 @@ async def test_reconnect_revives_only_the_failed_members_that_respond(clock):
         await until(lambda: list(statuses(a).values()).count("failed") == 3)
         await trio.sleep(60)  # until gossip to failed members has stopped
         async with running(make("b", port=b.address[1])), running(make("stranger", port=c.address[1])):
-            clock.autojump_threshold = math.inf  # the deadlines must not pass on a slow machine
             assert await a.reconnect(a.members()[1:]) == {"b"}
             assert statuses(a) == {"a": "alive", "b": "alive", "c": "failed", "d": "failed"}
 
 
-async def test_ipv6_pool_works(clock):
+async def test_ipv6_pool_works(autojump_clock):
     async with running(make("a", host="::1"), make("b", host="::1")) as (a, b):
         await until(lambda: statuses(a) == statuses(b) == {"a": "alive", "b": "alive"})
 
 
-async def test_join_counts_the_reached_addresses_and_tolerates_the_rest(clock):
+async def test_join_counts_the_reached_addresses_and_tolerates_the_rest(autojump_clock):
     a, b = make("a"), make("b")
     async with running(a), trio.open_nursery() as nursery:
         await nursery.start(b.run)
@@ -119,7 +111,7 @@ async def test_join_counts_the_reached_addresses_and_tolerates_the_rest(clock):
         nursery.cancel_scope.cancel()
 
 
-async def test_failed_join_names_each_address_and_why(clock):
+async def test_failed_join_names_each_address_and_why(autojump_clock):
     async with running(make("a")) as (a,):
         with pytest.raises(Unreachable) as caught:
             await a.join(["127.0.0.1:1", "127.0.0.1:99999"])
@@ -134,7 +126,7 @@ async def test_failed_join_names_each_address_and_why(clock):
 
 @pytest.mark.parametrize("keys", [(), (KEY,)])
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b""])
-async def test_a_join_at_another_programs_port_suggests_checking_the_port(clock, nursery, answer, keys):
+async def test_a_join_at_another_programs_port_suggests_checking_the_port(autojump_clock, nursery, answer, keys):
     async def other_server(stream):
         async with stream:
             await stream.receive_some()
@@ -149,7 +141,7 @@ async def test_a_join_at_another_programs_port_suggests_checking_the_port(clock,
     nursery.cancel_scope.cancel()
 
 
-async def test_join_gives_up_on_a_silent_peer(clock):
+async def test_join_gives_up_on_a_silent_peer(autojump_clock):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with running(make("a")) as (a,):
             with pytest.raises(Unreachable, match="no answer within 10 s"):
@@ -157,7 +149,7 @@ async def test_join_gives_up_on_a_silent_peer(clock):
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
-async def test_port_in_use_is_a_config_error_that_names_the_address(clock, kind):
+async def test_port_in_use_is_a_config_error_that_names_the_address(autojump_clock, kind):
     with socket.socket(socket.AF_INET, kind) as taken:
         taken.bind(("127.0.0.1", 0))
         if kind == socket.SOCK_STREAM:
@@ -176,7 +168,7 @@ def test_bad_configuration_is_rejected_before_any_socket():
         make("a", tags={"big": "x" * 600})
 
 
-async def test_leave_is_seen_as_left_and_ends_in_bounded_time(clock):
+async def test_leave_is_seen_as_left_and_ends_in_bounded_time(autojump_clock):
     events = []
     async with running(make("a", events=events), make("b")) as (a, b):
         await until(lambda: statuses(a).get("b") == "alive")
@@ -188,7 +180,7 @@ async def test_leave_is_seen_as_left_and_ends_in_bounded_time(clock):
         assert not any(isinstance(event, MemberFailed) for event in events)
 
 
-async def test_vanished_member_fails_and_can_be_forced_out_and_pruned(clock):
+async def test_vanished_member_fails_and_can_be_forced_out_and_pruned(autojump_clock):
     events = []
     a, b, c = make("a", events=events), make("b"), make("c")
     async with running(a, c):
@@ -205,7 +197,7 @@ async def test_vanished_member_fails_and_can_be_forced_out_and_pruned(clock):
         assert isinstance(events[-1], MemberReaped)
 
 
-async def test_a_tag_change_reaches_all_members(clock):
+async def test_a_tag_change_reaches_all_members(autojump_clock):
     events = []
     async with running(make("a", events=events), make("b")) as (a, b):
         await until(lambda: statuses(a).get("b") == "alive")
@@ -217,7 +209,7 @@ async def test_a_tag_change_reaches_all_members(clock):
         assert b.local_member().tags == {"dc": "dc2"}
 
 
-async def test_a_restart_on_the_same_port_works_immediately(clock):
+async def test_a_restart_on_the_same_port_works_immediately(autojump_clock):
     a = make("a")
     async with running(a):
         first = make("b")
@@ -230,7 +222,7 @@ async def test_a_restart_on_the_same_port_works_immediately(clock):
             assert statuses(second) == {"a": "alive", "b": "alive"}
 
 
-async def test_encrypted_pool_rejects_plain_text_and_other_keys(clock):
+async def test_encrypted_pool_rejects_plain_text_and_other_keys(autojump_clock):
     async with running(make("a", keys=(KEY,)), make("b", keys=(KEY,))) as (a, _):
         await until(lambda: statuses(a) == {"a": "alive", "b": "alive"})
         assert a.statistics()["encrypted"] == "true"
@@ -255,7 +247,7 @@ async def test_encrypted_pool_rejects_plain_text_and_other_keys(clock):
         ((KEY, ""), (KEY, "two"), "has no gossip label, but this agent has one"),
     ],
 )
-async def test_a_join_with_the_wrong_key_or_label_reports_the_cause_in_one_line(clock, pool, joiner, reason):
+async def test_a_join_with_the_wrong_key_or_label_reports_the_cause_in_one_line(autojump_clock, pool, joiner, reason):
     there, here = (
         make(name, keys=(key,) if key else (), config=replace(LAN, label=label))
         for name, (key, label) in (("a", pool), ("b", joiner))
@@ -269,7 +261,7 @@ async def test_a_join_with_the_wrong_key_or_label_reports_the_cause_in_one_line(
     assert "\n" not in text
 
 
-async def test_bad_packets_are_counted_dropped_and_logged_once(clock, caplog):
+async def test_bad_packets_are_counted_dropped_and_logged_once(autojump_clock, caplog):
     caplog.set_level(logging.WARNING, "mesh.gossip")
     async with running(make("a")) as (a,):
         noise = random.Random(5)
@@ -288,7 +280,7 @@ async def test_bad_packets_are_counted_dropped_and_logged_once(clock, caplog):
         assert statuses(a) == {"a": "alive"}
 
 
-async def test_stray_acks_and_nacks_change_nothing(clock):
+async def test_stray_acks_and_nacks_change_nothing(autojump_clock):
     async with running(make("a"), make("b")) as (a, b):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             for sequence in range(50):
@@ -298,7 +290,7 @@ async def test_stray_acks_and_nacks_change_nothing(clock):
         assert statuses(a) == statuses(b) == {"a": "alive", "b": "alive"}
 
 
-async def test_a_bad_stream_gets_an_error_and_is_closed(clock):
+async def test_a_bad_stream_gets_an_error_and_is_closed(autojump_clock):
     async with running(make("a")) as (a,):
         async with await trio.open_tcp_stream(*a.address) as stream:
             await stream.send_all(b"GET / HTTP/1.1\r\n\r\n")
@@ -308,7 +300,7 @@ async def test_a_bad_stream_gets_an_error_and_is_closed(clock):
         assert a.counters["type"] == 1
 
 
-async def test_a_stream_ping_is_acked_only_for_this_node(clock):
+async def test_a_stream_ping_is_acked_only_for_this_node(autojump_clock):
     async with running(make("a")) as (a,):
         for node, expected in (("a", Ack(5)), ("b", None)):
             async with await trio.open_tcp_stream(*a.address) as stream:
@@ -316,7 +308,7 @@ async def test_a_stream_ping_is_acked_only_for_this_node(clock):
                 assert await read_reply(stream) == expected
 
 
-async def test_stalled_stream_is_closed_at_its_deadline(clock):
+async def test_stalled_stream_is_closed_at_its_deadline(autojump_clock):
     async with running(make("a")) as (a,), await trio.open_tcp_stream(*a.address) as stream:
         await stream.send_all(b"\x06")
         started = trio.current_time()
@@ -325,7 +317,7 @@ async def test_stalled_stream_is_closed_at_its_deadline(clock):
         await until(lambda: a.counters["stream-timeout"] == 1)
 
 
-async def test_a_stream_reset_at_any_byte_leaves_the_driver_working(clock):
+async def test_a_stream_reset_at_any_byte_leaves_the_driver_working(autojump_clock):
     entry = NodeStateEntry("x", bytes((127, 0, 0, 1)), 1, b"", 1, NodeState.LEFT, VERSIONS)
     message = encode_stream(PushPull(True, (entry,), b""), keyring=None, label="")
     async with running(make("a")) as (a,):
@@ -339,7 +331,7 @@ async def test_a_stream_reset_at_any_byte_leaves_the_driver_working(clock):
         assert a._inbound <= 1
 
 
-async def test_connections_above_the_limit_are_closed_and_the_rest_served(clock):
+async def test_connections_above_the_limit_are_closed_and_the_rest_served(autojump_clock):
     async with running(make("a")) as (a,):
         held = [
             await trio.open_tcp_stream(
@@ -359,7 +351,7 @@ async def test_connections_above_the_limit_are_closed_and_the_rest_served(clock)
             assert await read_reply(stream) == Ack(1)
 
 
-async def test_one_host_that_stalls_its_streams_blocks_no_other(clock):
+async def test_one_host_that_stalls_its_streams_blocks_no_other(autojump_clock):
     async with running(make("a")) as (a,):
         held = [
             await trio.open_tcp_stream(*a.address, local_address="127.0.0.2")
@@ -375,7 +367,7 @@ async def test_one_host_that_stalls_its_streams_blocks_no_other(clock):
         assert not a._inbound_from
 
 
-async def test_unfinished_streams_together_hold_bounded_memory(clock, monkeypatch):
+async def test_unfinished_streams_together_hold_bounded_memory(autojump_clock, monkeypatch):
     monkeypatch.setattr("agent.cluster.gossip.streams.STREAM_BUFFER_BYTES_MAX", 300_000)
     unfinished = b"\x06" + pack({"Nodes": 0, "UserStateLen": 10_000_000, "Join": True}) + bytes(200_000)
     async with running(make("a")) as (a,):
@@ -392,7 +384,7 @@ async def test_unfinished_streams_together_hold_bounded_memory(clock, monkeypatc
             assert await read_reply(stream) == Ack(1)
 
 
-async def test_listener_survives_running_out_of_descriptors(clock):
+async def test_listener_survives_running_out_of_descriptors(autojump_clock):
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     async with running(make("a")) as (a,):
         with socket.socket() as client:
@@ -414,7 +406,7 @@ async def test_listener_survives_running_out_of_descriptors(clock):
         await until(lambda: a._inbound == 0)
 
 
-async def test_a_large_state_is_merged(clock):
+async def test_a_large_state_is_merged(autojump_clock):
     entries = tuple(
         NodeStateEntry(f"node-{i}", bytes((127, 99, i >> 8, i & 255)), 7946, b"m" * 100, 1, NodeState.ALIVE, VERSIONS)
         for i in range(3000)

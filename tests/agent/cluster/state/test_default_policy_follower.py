@@ -1,6 +1,5 @@
 """An agent inherits the cluster's default intention policy, and its sidecars wait for it."""
 
-import math
 import random
 
 import pytest
@@ -128,10 +127,8 @@ async def test_a_deny_is_inherited_although_the_upgraded_servers_then_change_the
     default = follower(servers)
     nursery.start_soon(default.run)
     await settle(1)
-    autojump_clock.autojump_threshold = math.inf  # the agent's read of the roots spans the upgrade
     servers.policy_error = None
     await servers.apply(IntentionDefaultSet("deny"))
     await servers.authority.configure(CaConfig(settings={"PrivateKeyType": "ec", "PrivateKeyBits": 384}))
-    autojump_clock.autojump_threshold = 0
     await settle(15)
     assert default.policy == "deny"

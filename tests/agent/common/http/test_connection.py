@@ -19,6 +19,7 @@ from agent.common.http.router import Router
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.common.http.watchers import Watchers
 from agent.system.runtime import Runtime
+from tests.support.host.clocks import simulated_clock
 from tests.support.state.api_server import Answer, all_routes, read_answer
 from tests.support.state.state_backend import MemoryBackend
 
@@ -492,7 +493,7 @@ def run_bytes(pieces: list[bytes]) -> bytes:
             await client.done.wait()
         return received
 
-    return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    return trio.run(main, clock=simulated_clock())
 
 
 GOOD = (

@@ -75,7 +75,7 @@ async def test_a_voter_connects_to_other_voters_before_it_has_a_message(nursery,
     transport = RaftTransport("s1", lambda _: address, random.Random(1))
     await nursery.start(transport.run)
     nursery.start_soon(transport.stay_connected, lambda: voters)
-    mock_clock.autojump_threshold = 0.01
+    mock_clock.autojump_threshold = 0
     await trio.sleep(1.5 * STANDBY_INTERVAL_S)
     assert server.connection_count == 0  # a non-voter never campaigns
     voters.append("s1")

@@ -136,7 +136,7 @@ async def test_an_idle_client_of_a_crowded_server_pings_rarely_and_then_disconne
     pool = RpcPool(random.Random(1))
     await nursery.start(pool.run)
     nursery.start_soon(trio.serve_listeners, serve, listeners)
-    mock_clock.autojump_threshold = 0.002
+    mock_clock.autojump_threshold = 0
     with pytest.raises(OutcomeUnknown):
         await pool.call(address, b"unanswered", timeout_s=1, is_blocking=True)
     await trio.sleep(rpc_pool.UNUSED_S_MAX + 10)

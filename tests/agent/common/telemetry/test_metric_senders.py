@@ -12,11 +12,6 @@ from agent.common.telemetry.names import MetricNames
 from agent.common.telemetry.senders import PACKET_BYTES_MAX, MetricSender
 
 
-@pytest.fixture
-def autojump_clock():
-    return trio.testing.MockClock(autojump_threshold=0.002)
-
-
 def some_metrics() -> Metrics:
     metrics = Metrics(lambda: 0.0, MetricNames(hostname="vm", rules=("-consul.dns",)))
     metrics.gauge("consul.members.servers", lambda: 3, datacenter="dc1")

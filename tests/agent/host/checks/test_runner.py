@@ -16,6 +16,7 @@ from mesh.model.catalog import Node, Service
 from mesh.model.check import Check, CheckStatus
 from mesh.model.command import Register
 from mesh.model.last_resort import PORT_CLOSED
+from tests.support.agents.processes import wait_until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 from tests.support.peers.check_targets import listening
@@ -190,14 +191,15 @@ async def test_a_long_note_is_cut_at_the_smaller_limit(host: Host) -> None:
 
 
 async def test_a_script_runs_only_if_the_configuration_allows_it(
-    tmp_path: Path, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
+    tmp_path: Path, nursery: trio.Nursery, mock_clock: trio.testing.MockClock
 ) -> None:
     script = check_definition({"Name": "disk", "Args": ["echo", "fine"], "Interval": "10s"})
     allowed = Host(tmp_path, script_sources=("api", "config"))
     await nursery.start(allowed.runner.run)
     await allowed.state.add_check(script)
-    autojump_clock.autojump_threshold = 0.5  # a process takes real time
-    await trio.sleep(FIRST_RUN_S_MAX + 1)
+    await allowed.settled()
+    mock_clock.jump(FIRST_RUN_S_MAX)
+    await trio.to_thread.run_sync(wait_until, lambda: allowed.output("disk"))  # a process takes real time
     assert (allowed.status("disk"), allowed.output("disk")) == ("passing", "fine\n")
     # The same data directory, with an agent that may no longer do so.
     strict = Host(tmp_path, script_sources=("config",))

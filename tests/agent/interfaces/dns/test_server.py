@@ -87,7 +87,6 @@ async def receive_framed(stream: trio.SocketStream) -> dns.message.Message | Non
 
 @pytest.fixture
 def clock(autojump_clock):
-    autojump_clock.autojump_threshold = 0.002  # real sockets need real time
     return autojump_clock
 
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from agent.server.raft.driver import RaftDriver
 from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
@@ -21,12 +20,6 @@ from mesh.raft.config import RaftConfig
 from mesh.raft.messages import AppendResponse
 from tests.agent.server.raft.driver_cluster import CONFIG, Cluster, History, three
 from tests.support.agents.clusters import until
-
-
-@pytest.fixture
-def clock() -> MockClock:
-    """Virtual time that moves only when nothing has happened for a while, so that it seldom runs on during an fsync."""
-    return MockClock(autojump_threshold=0.003)
 
 
 @pytest.fixture
@@ -41,7 +34,7 @@ async def cluster(nursery: trio.Nursery, sqlite_stores: Callable[[str], RaftStor
     return cluster
 
 
-async def test_three_servers_elect_a_leader_and_commit_to_all(clock: MockClock, cluster: Cluster) -> None:
+async def test_three_servers_elect_a_leader_and_commit_to_all(autojump_clock, cluster: Cluster) -> None:
     assert await cluster.propose(b"one") == 1
     assert await cluster.propose(b"two") == 2
     await until(lambda: all(h.data == [b"one", b"two"] for h in cluster.histories.values()))
@@ -64,7 +57,7 @@ async def test_a_new_cluster_can_elect_its_leader_before_an_election_timeout(aut
 # -- commits
 
 
-async def test_replaying_costly_entries_does_not_hold_the_event_loop(clock, cluster, monkeypatch) -> None:
+async def test_replaying_costly_entries_does_not_hold_the_event_loop(autojump_clock, cluster, monkeypatch) -> None:
     leader = cluster.drivers[await cluster.leader()]
     async with trio.open_nursery() as writers:
         for _ in range(200):
@@ -73,7 +66,7 @@ async def test_replaying_costly_entries_does_not_hold_the_event_loop(clock, clus
     await until(lambda: all(len(history.data) == 200 for history in cluster.histories.values()))
     await cluster.kill(follower)
     apply = History.apply
-    monkeypatch.setattr(History, "apply", lambda *given: clock.jump(0.002) or apply(*given))
+    monkeypatch.setattr(History, "apply", lambda *given: autojump_clock.jump(0.002) or apply(*given))
     await cluster.start(follower)
     history, steps = cluster.histories[follower], []
     with trio.fail_after(60):
@@ -85,7 +78,7 @@ async def test_replaying_costly_entries_does_not_hold_the_event_loop(clock, clus
 
 
 async def test_a_slow_command_holds_up_what_follows_it_and_nothing_else(
-    clock: MockClock, nursery: trio.Nursery, cluster: Cluster
+    autojump_clock, nursery: trio.Nursery, cluster: Cluster
 ) -> None:
     await cluster.propose(b"before")
     leader = await cluster.leader()
@@ -110,7 +103,7 @@ async def test_a_slow_command_holds_up_what_follows_it_and_nothing_else(
 
 
 async def test_a_snapshot_that_arrives_while_a_command_is_slow_takes_its_place(
-    clock: MockClock, nursery: trio.Nursery, sqlite_stores
+    autojump_clock, nursery: trio.Nursery, sqlite_stores
 ) -> None:
     config = replace(CONFIG, snapshot_entries=10, snapshot_interval_s=0.0, trailing_entries=2)
     cluster = Cluster(nursery, sqlite_stores, config)
@@ -133,7 +126,7 @@ async def test_a_snapshot_that_arrives_while_a_command_is_slow_takes_its_place(
     await until(lambda: cluster.histories[slow].data == cluster.histories[leader].data)
 
 
-async def test_many_concurrent_proposals_share_writes_and_messages(clock: MockClock, cluster: Cluster) -> None:
+async def test_many_concurrent_proposals_share_writes_and_messages(autojump_clock, cluster: Cluster) -> None:
     await cluster.propose(b"first")
     leader = await cluster.leader()
     store = cluster.stores[leader]
@@ -158,7 +151,7 @@ async def test_many_concurrent_proposals_share_writes_and_messages(clock: MockCl
     assert len(writes) < 15
 
 
-async def test_acknowledged_writes_survive_a_kill_of_all_servers(clock: MockClock, cluster: Cluster) -> None:
+async def test_acknowledged_writes_survive_a_kill_of_all_servers(autojump_clock, cluster: Cluster) -> None:
     written: list[bytes] = []
     for life in range(3):
         for number in range(10):
@@ -176,7 +169,7 @@ async def test_acknowledged_writes_survive_a_kill_of_all_servers(clock: MockCloc
     assert cluster.histories[leader].data == written
 
 
-async def test_the_status_is_available_while_the_driver_shuts_down(clock: MockClock, cluster: Cluster) -> None:
+async def test_the_status_is_available_while_the_driver_shuts_down(autojump_clock, cluster: Cluster) -> None:
     driver = cluster.drivers[await cluster.leader()]
     await cluster.kill(await cluster.leader())
     assert driver.status.voters.keys() == {"a", "b", "c"}
@@ -184,7 +177,7 @@ async def test_the_status_is_available_while_the_driver_shuts_down(clock: MockCl
         await driver.propose(b"too late")
 
 
-async def test_writes_go_on_when_the_leader_is_killed(clock: MockClock, cluster: Cluster) -> None:
+async def test_writes_go_on_when_the_leader_is_killed(autojump_clock, cluster: Cluster) -> None:
     await cluster.propose(b"before")
     old = await cluster.leader()
     await cluster.kill(old)
@@ -195,7 +188,7 @@ async def test_writes_go_on_when_the_leader_is_killed(clock: MockClock, cluster:
     await until(lambda: cluster.histories[old].data == [b"before", b"after"])
 
 
-async def test_proposal_on_a_leader_without_quorum_ends_as_unknown(clock: MockClock, cluster: Cluster) -> None:
+async def test_proposal_on_a_leader_without_quorum_ends_as_unknown(autojump_clock, cluster: Cluster) -> None:
     leader = await cluster.leader()
     driver = cluster.drivers[leader]
     cluster.cut_off.add(leader)
@@ -212,7 +205,7 @@ async def test_proposal_on_a_leader_without_quorum_ends_as_unknown(clock: MockCl
 
 
 async def test_waiting_for_followers_that_respond_but_never_store_times_out(
-    clock: MockClock, nursery: trio.Nursery
+    autojump_clock, nursery: trio.Nursery
 ) -> None:
     cluster = Cluster(nursery, lambda _: MemoryRaftStore())
     await three(cluster)
@@ -226,12 +219,12 @@ async def test_waiting_for_followers_that_respond_but_never_store_times_out(
     assert await cluster.propose(b"y") == 2, "the first was committed in the end"
 
 
-async def test_oversized_entry_is_rejected(clock: MockClock, cluster: Cluster) -> None:
+async def test_oversized_entry_is_rejected(autojump_clock, cluster: Cluster) -> None:
     with pytest.raises(LimitExceeded):
         await cluster.drivers[await cluster.leader()].propose(b"x" * (CONFIG.entry_bytes_max + 1))
 
 
-async def test_cancelled_proposal_leaves_nothing_behind(clock: MockClock, cluster: Cluster) -> None:
+async def test_cancelled_proposal_leaves_nothing_behind(autojump_clock, cluster: Cluster) -> None:
     leader = await cluster.leader()
     with trio.move_on_after(0) as scope:
         await cluster.drivers[leader].propose(b"given up")
@@ -242,7 +235,7 @@ async def test_cancelled_proposal_leaves_nothing_behind(clock: MockClock, cluste
 # -- reads, leadership
 
 
-async def test_reads_are_confirmed_by_a_quorum_and_see_earlier_writes(clock: MockClock, cluster: Cluster) -> None:
+async def test_reads_are_confirmed_by_a_quorum_and_see_earlier_writes(autojump_clock, cluster: Cluster) -> None:
     leader = await cluster.leader()
     driver = cluster.drivers[leader]
     await driver.propose(b"x")
@@ -256,7 +249,7 @@ async def test_reads_are_confirmed_by_a_quorum_and_see_earlier_writes(clock: Moc
         assert caught.value.leader_id == leader
 
 
-async def test_an_unconfirmed_read_ends_at_its_timeout(clock: MockClock, cluster: Cluster) -> None:
+async def test_an_unconfirmed_read_ends_at_its_timeout(autojump_clock, cluster: Cluster) -> None:
     leader = await cluster.leader()
     await cluster.propose(b"x")
     cluster.cut_off.add(leader)
@@ -266,7 +259,7 @@ async def test_an_unconfirmed_read_ends_at_its_timeout(clock: MockClock, cluster
     assert 0.1 <= trio.current_time() - started <= 0.1 + 2 * CONFIG.heartbeat_interval_s
 
 
-async def test_leadership_is_transferred_immediately(clock: MockClock, cluster: Cluster) -> None:
+async def test_leadership_is_transferred_immediately(autojump_clock, cluster: Cluster) -> None:
     await cluster.propose(b"x")
     old = await cluster.leader()
     started = trio.current_time()
@@ -280,7 +273,7 @@ async def test_leadership_is_transferred_immediately(clock: MockClock, cluster: 
 
 
 async def test_a_single_server_leads_immediately_and_cannot_transfer_leadership(
-    clock: MockClock, nursery: trio.Nursery
+    autojump_clock, nursery: trio.Nursery
 ) -> None:
     cluster = Cluster(nursery, lambda _: MemoryRaftStore(), RaftConfig.dev())
     driver = await cluster.start("a")
@@ -293,7 +286,7 @@ async def test_a_single_server_leads_immediately_and_cannot_transfer_leadership(
         await driver.transfer_leadership()
 
 
-async def test_empty_server_joins_and_a_member_leaves(clock: MockClock, nursery: trio.Nursery, sqlite_stores) -> None:
+async def test_empty_server_joins_and_a_member_leaves(autojump_clock, nursery: trio.Nursery, sqlite_stores) -> None:
     cluster = Cluster(nursery, sqlite_stores)
     driver = await cluster.start("a")
     driver.bootstrap({"a": "127.0.0.1:1"})
@@ -333,7 +326,7 @@ SMALL = RaftConfig(
 
 @pytest.mark.parametrize("kind", ["sqlite", "memory"])
 async def test_a_follower_that_was_down_catches_up_by_snapshot(
-    clock: MockClock, nursery: trio.Nursery, sqlite_stores: Callable[[str], RaftStore], kind: str
+    autojump_clock, nursery: trio.Nursery, sqlite_stores: Callable[[str], RaftStore], kind: str
 ) -> None:
     cluster = Cluster(nursery, sqlite_stores if kind == "sqlite" else lambda _: MemoryRaftStore(), SMALL)
     await three(cluster)
@@ -352,7 +345,7 @@ async def test_a_follower_that_was_down_catches_up_by_snapshot(
 
 
 async def test_restart_restores_the_snapshot_and_replays_the_rest(
-    clock: MockClock, nursery: trio.Nursery, sqlite_stores
+    autojump_clock, nursery: trio.Nursery, sqlite_stores
 ) -> None:
     cluster = Cluster(nursery, sqlite_stores, SMALL)
     (await cluster.start("a")).bootstrap({"a": "127.0.0.1:1"})
@@ -414,7 +407,7 @@ async def test_failed_write_stops_the_server_without_acknowledging(tmp_path: Pat
     store.close()
 
 
-async def test_exception_from_apply_stops_the_server(clock: MockClock) -> None:
+async def test_exception_from_apply_stops_the_server(autojump_clock) -> None:
     class Broken(History):
         def apply(self, index: int, data: bytes) -> object:
             raise AssertionError("apply is total")
@@ -431,7 +424,7 @@ async def test_exception_from_apply_stops_the_server(clock: MockClock) -> None:
             await trio.sleep(1.0)
 
 
-async def test_malformed_message_is_rejected_and_changes_nothing(clock: MockClock, nursery: trio.Nursery) -> None:
+async def test_malformed_message_is_rejected_and_changes_nothing(autojump_clock, nursery: trio.Nursery) -> None:
     driver = _driver(MemoryRaftStore(), History())
     driver.receive_message("b", b"before it runs, messages are dropped")
     await nursery.start(driver.run)

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from agent.server.raft.store import SqliteRaftStore
 from mesh.errors import StorageFailed
@@ -23,18 +22,13 @@ VOTERS = Configuration((Server("a", "a:8300"),))
 
 
 @pytest.fixture
-def clock() -> MockClock:
-    return MockClock(autojump_threshold=0.003)
-
-
-@pytest.fixture
-async def cluster(clock: MockClock, nursery: trio.Nursery, tmp_path: Path) -> Cluster:
+async def cluster(nursery: trio.Nursery, tmp_path: Path) -> Cluster:
     cluster = Cluster(nursery, lambda node_id: SqliteRaftStore(tmp_path / node_id), SMALL_CACHE)
     await three(cluster)
     return cluster
 
 
-async def test_a_follower_catches_up_from_the_disk_of_a_restarted_leader(cluster: Cluster) -> None:
+async def test_a_follower_catches_up_from_the_disk_of_a_restarted_leader(autojump_clock, cluster: Cluster) -> None:
     await cluster.propose(b"first")
     await until(lambda: all(one.data == [b"first"] for one in cluster.histories.values()))
     await cluster.kill("c")
@@ -50,7 +44,7 @@ async def test_a_follower_catches_up_from_the_disk_of_a_restarted_leader(cluster
     assert cluster.histories["c"].restored_at == 0
 
 
-async def test_an_empty_server_gets_the_snapshot_although_the_log_is_complete(cluster: Cluster) -> None:
+async def test_an_empty_server_gets_the_snapshot_although_the_log_is_complete(autojump_clock, cluster: Cluster) -> None:
     for value in VALUES:
         await cluster.propose(value)
     leader = cluster.drivers[await cluster.leader()]
