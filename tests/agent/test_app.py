@@ -27,6 +27,8 @@ from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 
+pytestmark = pytest.mark.slow
+
 
 def config(**changes) -> AgentConfig:
     http, serf, rpc = free_ports(3)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+import pytest
 
 from agent.cli.main import cli
 
@@ -37,6 +38,7 @@ def test_a_flag_of_another_command_is_found():
     assert unknown_flags("tls renew-secrets -force -wan=true") == ["-wan"]
 
 
+@pytest.mark.slow
 def test_every_advised_flag_exists():
     sources = {path: path.read_text() for package in ("agent", "mesh") for path in (ROOT / package).rglob("*.py")}
     wrong = [

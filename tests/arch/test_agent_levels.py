@@ -29,13 +29,14 @@ print(json.dumps([PROTOCOL, found]))
 """
 
 
+@pytest.mark.slow
 @needs_history
 @pytest.mark.parametrize(
     ("release", "level"),
     [
-        pytest.param("17cc1e85", LEVEL_0_3, marks=pytest.mark.slow),
-        pytest.param("2151a103", LEVEL_0_4, marks=pytest.mark.slow),
-        pytest.param("e7d0d2d4", LEVEL_0_5, marks=pytest.mark.slow),
+        ("17cc1e85", LEVEL_0_3),
+        ("2151a103", LEVEL_0_4),
+        ("e7d0d2d4", LEVEL_0_5),
         ("fd6d0e17", LEVEL_0_6),
     ],
 )

@@ -6,10 +6,13 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import pytest
 import yaml
 
 from agent.dataplane.telemetry.exposition import is_gauge
 from mesh.proxy.access_log.flags import LONG_FORMS
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 TYPES = {"count": "counter", "gauge": "gauge", "sample": "summary", "sampler": "summary", "samples": "histogram"}

@@ -22,6 +22,8 @@ from mesh.model.last_resort import SILENT_AT_PEER, STARTING
 from mesh.resources.validity import LEFT_OUT
 from mesh.workloads.compose_override import MARK
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 FALLBACK = Path(error_texts.__file__)
 

@@ -27,6 +27,7 @@ def test_an_old_name_is_the_current_object(module):
         assert getattr(importlib.import_module(module), old) is getattr(importlib.import_module(owner), name)
 
 
+@pytest.mark.slow
 def test_old_imports_work_as_the_first_import_of_a_program():
     program = (
         "import agent.cli.flags, agent.cli.common.flags; assert agent.cli.flags is agent.cli.common.flags\n"
@@ -75,6 +76,7 @@ def test_an_unknown_name_of_a_moved_module_is_still_an_error():
         from agent.cli.acl import no_such_name  # noqa: F401
 
 
+@pytest.mark.slow
 def test_the_modules_of_a_moved_package_are_loaded_once_under_both_paths():
     program = (
         "import agent.api.coordination.kv as old, agent.interfaces.api.coordination.kv as new; assert old is new\n"

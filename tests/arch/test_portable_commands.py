@@ -9,6 +9,8 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 IMPORTER = r"""

@@ -31,6 +31,7 @@ def spelled_keys(text):
                 yield node.value
 
 
+@pytest.mark.slow
 def test_no_other_source_file_spells_a_key():
     paths = (path.relative_to(ROOT) for part in ("mesh", "agent") for path in (ROOT / part).rglob("*.py"))
     texts = {str(path): (ROOT / path).read_text() for path in paths if not str(path).startswith(tuple(HOMONYMS))}

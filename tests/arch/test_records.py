@@ -57,6 +57,7 @@ def _sources(root: Path) -> dict[str, str]:
     return {path.relative_to(root).as_posix(): path.read_text() for path in paths}
 
 
+@pytest.mark.slow
 @needs_history
 def test_every_new_record_is_a_frozen_keyword_only_struct():
     released, current = _sources(checkout("2151a103")), _sources(ROOT)

@@ -12,6 +12,8 @@ import pytest
 from tests.support.host.needs import needs_history
 from tests.tools.record_release import LAST_FROZEN, RELEASED, RELEASES, checkout
 
+pytestmark = pytest.mark.slow
+
 
 def public_names(tree: ast.Module) -> Iterator[str]:
     for node in tree.body:

@@ -7,6 +7,7 @@ from pkgutil import resolve_name
 
 import pytest
 
+from tests.support.host.needs import needs_history
 from tests.tools import signatures
 from tests.tools.record_release import LAST_FROZEN, run_in_release
 
@@ -32,12 +33,14 @@ def released() -> dict[str, list]:
 
 
 @pytest.mark.slow
+@needs_history
 def test_released_signatures_still_work(released):
     problems = {name: _problems(former, signatures.parameters(name)) for name, (former, _, _) in released.items()}
     assert {name: found for name, found in problems.items() if found} == {}
 
 
 @pytest.mark.slow
+@needs_history
 def test_released_classes_can_still_be_unpacked_and_subclassed(released):
     """A tuple's new field needs `unpacks_as`. A class's first field with a default must be keyword-only."""
     lost = {name: {*former} - {*signatures.uses(resolve_name(name))} for name, (_, former, _) in released.items()}
@@ -45,6 +48,7 @@ def test_released_classes_can_still_be_unpacked_and_subclassed(released):
 
 
 @pytest.mark.slow
+@needs_history
 def test_subclasses_of_released_classes_need_no_new_members(released):
     new = {name: {*signatures.obligations(resolve_name(name))} - {*former} for name, (_, _, former) in released.items()}
     assert {name: found for name, found in new.items() if found} == {}

@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from unittest.mock import MagicMock
 
+import pytest
+
 import agent
 import mesh
 
@@ -69,6 +71,7 @@ def holders() -> Iterator[tuple[type, str]]:
                             yield kind, field
 
 
+@pytest.mark.slow
 def test_no_repr_shows_a_secret() -> None:
     printed = []
     for kind, field in holders():

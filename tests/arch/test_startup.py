@@ -9,6 +9,8 @@ import pytest
 
 from agent.system.imports import hidden_modules
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 # Runs the module of the first argument as `python -m` does, and prints a report as the last line.

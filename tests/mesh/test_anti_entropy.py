@@ -1,5 +1,6 @@
 """The plan brings the catalog to what the agent says, in commands that are valid in their order."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -159,6 +160,7 @@ def agents(draw: st.DrawFn) -> tuple[list[Service], list[Check]]:
     return rows, [replace(row, check_id=key) for key, row in checks.items()]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(agents(), agents())
 def test_after_the_plan_the_catalog_agrees_and_there_is_nothing_left_to_do(

@@ -21,6 +21,7 @@ BARS = {  # the share of calls that may fail or take over a second, and the repo
 }
 
 
+@pytest.mark.slow
 @sizes
 @pytest.mark.parametrize("fault", BARS)
 @pytest.mark.parametrize(
@@ -34,12 +35,14 @@ def test_a_sick_instance_costs_few_requests(size, fault, options):
     assert world.ejections == has_failed * len(world.workers)
 
 
+@pytest.mark.slow
 @sizes
 @pytest.mark.parametrize(("fault", "most"), [("drop", 0.0), ("refuse", 0.0), ("app_down", 0.01), ("hang", 0.01)])
 def test_a_sick_instance_costs_few_tcp_connections(size, fault, most):
     assert bad_share(World(size, reuses=False).open_loop().suffer(fault)) <= most
 
 
+@pytest.mark.slow
 @sizes
 @pytest.mark.parametrize(("service_s", "most"), [(0.001, 0.08), (0.05, 0.25)])
 def test_a_slower_instance_gets_few_requests_but_is_not_ejected(size, service_s, most):
@@ -48,6 +51,7 @@ def test_a_slower_instance_gets_few_requests_but_is_not_ejected(size, service_s,
     assert world.ejections == 0
 
 
+@pytest.mark.slow
 @sizes
 @pytest.mark.parametrize("fault", [*BARS, "slow"])
 def test_an_instance_has_its_share_within_30_s_of_its_recovery(size, fault):
@@ -67,6 +71,7 @@ def test_random_errors_eject_nothing_and_leave_the_load_even(size, minutes):
     assert world.ejections == 0
 
 
+@pytest.mark.slow
 @sizes
 @pytest.mark.parametrize("fault", ["503", "hang", "power"])
 def test_few_clients_that_wait_for_each_response_lose_few_requests(size, fault):
@@ -84,6 +89,7 @@ def test_one_request_a_second_finds_the_sick_instance(size, fault):
     assert share(world.run(300.0)) <= 0.07
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["503", "hang"])
 def test_workers_that_share_nothing_each_find_the_sick_instance(fault):
     assert bad_share(World(2, shares=False, timeout_s=1.0).open_loop().suffer(fault)) <= 0.01
@@ -123,6 +129,7 @@ def test_instances_that_fail_alike_are_not_ejected(size, fault, part):
     assert world.ejections == 0
 
 
+@pytest.mark.slow
 @sizes
 @pytest.mark.parametrize("period", [1, 2, 3, 5, 10])
 def test_one_users_bad_requests_eject_nothing_even_if_they_keep_step_with_the_balancer(size, period):
@@ -150,6 +157,7 @@ def test_rejections_are_not_an_instances_fault(status):
     assert world.ejections == 0
 
 
+@pytest.mark.slow
 @sizes
 @pytest.mark.parametrize(
     ("part", "fields"),
@@ -226,6 +234,7 @@ def test_an_ejection_for_errors_moves_no_traffic_to_a_lower_priority():
     assert (world.causes(), share(calls, 2)) == ({"errors"}, 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["503", "hang", "reset"])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_slow_instance_takes_over_when_its_peer_fails(fault, seed):
@@ -244,6 +253,7 @@ def test_quick_rejections_do_not_make_healthy_instances_look_slow(size, warm_s):
     assert (world.ejections, world.causes(1)) == (ejections, {None})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weight", [9, 99])
 def test_a_heavy_instance_is_ejected_as_quickly(weight):
     assert bad_share(World([Instance(weight=weight), Instance()]).open_loop().suffer("503")) <= 0.01
@@ -254,6 +264,7 @@ def test_weights_are_followed_exactly():
     assert share(world.run(20.0)) == pytest.approx(0.75, abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["round_robin", "random", "peak_ewma"])
 @pytest.mark.parametrize("fault", ["503", "hang"])
 def test_a_configured_balancer_also_avoids_a_sick_instance(kind, fault):

@@ -8,6 +8,8 @@ from mesh.gossip.config import LAN
 from tests.sim import scenarios
 from tests.sim.scenarios import SCENARIOS, SWIM
 
+pytestmark = pytest.mark.slow
+
 SMALL = {
     "1": lambda seed: scenarios.steady(seed, nodes=24, seconds=40),
     "2": lambda seed: scenarios.one_crash(seed, nodes=64),

@@ -36,6 +36,7 @@ def test_nodes_that_join_one_seed_concurrently_all_see_each_other(count, seed):
     assert world.deaths() == []
 
 
+@pytest.mark.slow
 def test_a_steady_pool_has_no_suspects_and_sends_little():
     world = pool(32, seed=3)
     world.run_for(5)
@@ -55,6 +56,7 @@ def test_a_steady_pool_has_no_suspects_and_sends_little():
     assert sent_bytes / 32 / 60 <= 1024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4, 10))
 def test_crash_is_seen_by_all_within_the_bound(seed):
     world = pool(16, seed=seed)
@@ -69,6 +71,7 @@ def test_crash_is_seen_by_all_within_the_bound(seed):
     assert {subject for _, _, subject in world.deaths()} == {"n5"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [11, slow(12)])
 def test_ten_percent_loss_fails_no_member(seed):
     world = pool(32, seed=seed, loss=0.1)
@@ -76,6 +79,7 @@ def test_ten_percent_loss_fails_no_member(seed):
     assert world.deaths() == []
 
 
+@pytest.mark.slow
 def test_duplicated_delayed_and_reordered_packets_change_nothing():
     world = pool(16, seed=13, duplication=0.5, delay=uniform_delay(0.0, 0.2))
     world.run_for(60)
@@ -83,6 +87,7 @@ def test_duplicated_delayed_and_reordered_packets_change_nothing():
     assert world.all_see(names(world), "alive", observers=names(world))
 
 
+@pytest.mark.slow
 def test_sudden_twenty_percent_loss_fails_no_member_permanently():
     world = pool(16, seed=14, loss=0.2)
     world.run_for(60)
@@ -90,6 +95,7 @@ def test_sudden_twenty_percent_loss_fails_no_member_permanently():
     world.run_till(lambda: world.all_see(names(world), "alive", observers=names(world)), limit_s=90)
 
 
+@pytest.mark.slow
 def test_pause_shorter_than_the_suspicion_is_refuted():
     world = pool(16, seed=15)
     world.pause("n3", 4.0)
@@ -99,6 +105,7 @@ def test_pause_shorter_than_the_suspicion_is_refuted():
     assert world.hosts["n3"].node._membership.local.incarnation > 1
 
 
+@pytest.mark.slow
 def test_long_pause_fails_the_node_and_it_comes_back_by_itself():
     world = pool(16, seed=16)
     others = [name for name in names(world) if name != "n3"]
@@ -111,6 +118,7 @@ def test_long_pause_fails_the_node_and_it_comes_back_by_itself():
     assert {subject for _, _, subject in world.deaths()} == {"n3"}
 
 
+@pytest.mark.slow
 def test_one_way_link_is_bridged_by_relays():
     world = pool(16, seed=17)
     world.network.cut(["n1"], ["n2"])
@@ -118,6 +126,7 @@ def test_one_way_link_is_bridged_by_relays():
     assert world.deaths() == []
 
 
+@pytest.mark.slow
 def test_blocked_udp_is_noticed_but_tcp_keeps_the_member_alive():
     world = pool(8, seed=18)
     others = [name for name in names(world) if name != "n2"]
@@ -127,6 +136,7 @@ def test_blocked_udp_is_noticed_but_tcp_keeps_the_member_alive():
     assert any(world.hosts[name].node.counters["udp-blocked"] for name in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [20, slow(21)])
 def test_partition_heals_without_an_operator(seed):
     world = pool(20, seed=seed)
@@ -139,6 +149,7 @@ def test_partition_heals_without_an_operator(seed):
     world.run_till(lambda: world.all_see(names(world), "alive", observers=names(world)), limit_s=90)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 3, 6, 8])
 def test_a_host_that_was_isolated_does_not_declare_healthy_members_failed_afterwards(seed):
     world = pool(8, seed=seed)
@@ -151,6 +162,7 @@ def test_a_host_that_was_isolated_does_not_declare_healthy_members_failed_afterw
     assert {failed for _, observer, failed in world.deaths() if observer != isolated} <= {isolated}
 
 
+@pytest.mark.slow
 def test_a_graceful_leave_is_reported_as_left_and_not_failed():
     world = pool(16, seed=22)
     others = [name for name in names(world) if name != "n4"]
@@ -171,6 +183,7 @@ def test_a_lone_node_leaves_immediately():
     assert world.run_till(lambda: world.hosts["n0"].left, limit_s=5) <= LAN.leave_propagate_s + 0.1
 
 
+@pytest.mark.slow
 def test_restart_with_a_lower_incarnation_comes_back():
     world = pool(12, seed=24)
     others = [name for name in names(world) if name != "n6"]
@@ -187,6 +200,7 @@ def test_restart_with_a_lower_incarnation_comes_back():
     assert world.all_see(names(world), "alive", observers=names(world))
 
 
+@pytest.mark.slow
 def test_full_restart_with_lower_incarnations_converges():
     world = pool(24, seed=25)
     for name in names(world):
@@ -284,6 +298,7 @@ def test_failed_members_are_reaped_after_their_time():
     assert "n4" not in world.hosts["n0"].node._membership.records
 
 
+@pytest.mark.slow
 def test_short_lived_members_are_reaped_on_their_own_timeout_and_stay_reaped():
     world = pool(6, seed=33)
     heeding, old = ["n0", "n1", "n2"], ["n3"]
@@ -315,6 +330,7 @@ def test_new_tags_reach_all_as_an_update():
         assert update.member.tags == {"role": "new"}
 
 
+@pytest.mark.slow
 def test_each_member_is_reported_joined_once():
     world = pool(12, seed=33)
     world.run_for(60)
@@ -342,6 +358,7 @@ def test_rejoin_after_leave_is_alive_again():
     assert world.all_see(names(world), "alive", observers=names(world))
 
 
+@pytest.mark.slow
 def test_a_run_is_a_function_of_its_seed():
     def history(seed: int) -> list[object]:
         world = CheckedWorld(seed=seed, loss=0.1)

@@ -15,6 +15,7 @@ class FullTables(GossipWorld):
         return host
 
 
+@pytest.mark.slow
 def test_shared_records_change_no_packet_and_no_event():
     def history(world):
         world.at(2, world.crash, "n1")
@@ -44,6 +45,7 @@ def test_a_run_stops_if_a_stable_member_is_suspected():
         world.run_until(10)
 
 
+@pytest.mark.slow
 def test_churn_and_a_mass_restart_cause_no_false_failure():
     result = scenarios.large_pool(0, nodes=30, churn=1, restarts=5, seconds=50)
     assert result["false_failures"] == 0

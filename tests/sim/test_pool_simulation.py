@@ -7,6 +7,8 @@ import pytest
 
 from tests.sim.pool_world import IDLE_S, World
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(*map(int, os.environ.get("POOL_SEEDS", "0:25").split(":")))
 STEPS = 300
 

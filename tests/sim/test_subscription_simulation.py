@@ -6,6 +6,8 @@ import pytest
 
 from tests.sim.subscription_world import simulate
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 30
 SEEDS_PER_TEST = 10
 

@@ -25,6 +25,8 @@ from tests.sim.tenant_operations import OF_OTHER, OF_VICTIM, join, set_up
 from tests.sim.tenant_view import View
 from tests.sim.tenant_world import World
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(*map(int, os.environ.get("TENANT_SEEDS", "0:100").split(":")))
 STEPS = 20
 SECURITY_MODEL = Path(__file__).parents[2] / "docs/concepts/security-model.md"
@@ -91,7 +93,6 @@ FAULTS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.sources
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_planted_fault_is_found(monkeypatch, fault):

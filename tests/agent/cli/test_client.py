@@ -47,6 +47,7 @@ def test_a_gateway_that_accepts_but_does_not_respond_may_lack_servers() -> None:
             Api(client, url, {}).attempt("GET", "/v1/forward/service/db")
 
 
+@pytest.mark.slow
 def test_a_missing_unix_socket_is_named() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)  # httpcore does not close the socket that finds nobody

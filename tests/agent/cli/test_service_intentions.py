@@ -14,6 +14,7 @@ from mesh.model.ownership import SHARED_KEY
 ENTRY = {"Kind": "service-intentions", "Name": "api_shop"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["web", "billing", "*"])
 @pytest.mark.parametrize("action", ["allow", "deny"])
 async def test_a_vm_is_granted_and_loses_access_whatever_the_team_has_written(api, source, action):

@@ -8,6 +8,8 @@ from click.testing import CliRunner
 
 from agent.cli.demo.simulate import simulate
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def collector():

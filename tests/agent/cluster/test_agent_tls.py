@@ -43,6 +43,8 @@ from tests.support.agents import clusters
 from tests.support.agents.clusters import three_servers, until, world
 from tests.support.agents.flaky_servers import member
 
+pytestmark = pytest.mark.slow
+
 
 def are_certified(*agents) -> bool:
     return all(agent.cluster.port.shown.is_certified for agent in agents)

@@ -124,6 +124,7 @@ async def test_a_used_up_token_repeats_only_the_same_join(change):
             await server.backend.ask(changed.get(change, call))
 
 
+@pytest.mark.slow
 async def test_the_joins_of_other_hosts_do_not_end_a_joining_hosts_connection(monkeypatch, caplog):
     monkeypatch.setattr("agent.common.rpc.server.RETURN_S", 0.0)
     async with world(expect=1) as cluster:
@@ -173,6 +174,7 @@ async def test_a_token_is_valid_only_for_its_intended_use(limits, changes, reaso
         assert parse_join_token(token).secret not in str(refused.value)
 
 
+@pytest.mark.slow
 async def test_a_server_of_another_cluster_never_sees_the_secret(monkeypatch, caplog):
     received = []
     handle = RpcServer.__init__
@@ -197,6 +199,7 @@ async def test_a_server_of_another_cluster_never_sees_the_secret(monkeypatch, ca
         assert {type(CALLS.decode(body)) for body in received} == {TrustCall}
 
 
+@pytest.mark.slow
 async def test_a_single_use_token_admits_one_machine_during_leader_changes():
     async with three_servers() as cluster:
         leader = await cluster.wait_for_leader()
@@ -269,6 +272,7 @@ async def check(server, token: str, **changes):
     return await call_with_token(call, parsed, parsed.servers[0], Runtime(), datacenter="dc1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -288,6 +292,7 @@ async def test_a_join_check_rejects_what_would_not_work_and_leaves_the_token_unu
         assert uses_left(server) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [True, False])
 async def test_revoking_a_host_revokes_the_token_that_admitted_it(is_recorded, monkeypatch):
     monkeypatch.setattr("agent.server.ca.agent_authority.ADMITTED_MAX", 256 if is_recorded else 0)

@@ -59,6 +59,7 @@ def test_requests_and_connections_are_logged_as_json_lines(pair, tmp_path):
     assert line["connection"] > 0
 
 
+@pytest.mark.slow
 def test_a_tcp_connection_is_logged_at_its_end_with_the_reason_for_a_denial(pair, tmp_path):
     hops = pair.hops(protocol="tcp", default_allow=False)
     path = tmp_path / "tcp.log"
@@ -128,6 +129,7 @@ def test_an_invalid_format_is_rejected_and_the_previous_log_stays(pair, tmp_path
     assert wait_until(lambda: path.read_text()) == "HTTP/1.1\n"
 
 
+@pytest.mark.slow
 def test_an_unwritable_log_fails_no_request_and_is_reported(pair, tmp_path):
     hops = pair.hops()
     hops.serve()
@@ -156,6 +158,7 @@ def test_an_unwritable_log_fails_no_request_and_is_reported(pair, tmp_path):
     assert "no collector is configured" in wait_until(problems)[0]
 
 
+@pytest.mark.slow
 def test_a_renamed_file_is_reopened_and_sigusr1_reopens_it_immediately(pair, tmp_path):
     hops = pair.hops()
     hops.serve()
@@ -325,6 +328,7 @@ def collector():
     server.server_close()
 
 
+@pytest.mark.slow
 def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector):
     endpoint, received, _ = collector
     hops = pair.hops()

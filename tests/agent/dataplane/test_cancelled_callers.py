@@ -5,12 +5,15 @@ before it on the same connections.
 import random
 import socket
 
+import pytest
 import trio
 
 from agent.dataplane.upstream.abandoned_responses import AWAITED_BYTES
 from mesh.proxy.sidecar_config import EndpointConfig
 from tests.support.host.loopback import loopback_address
 from tests.support.peers.socket_peers import TIMEOUT_S
+
+pytestmark = pytest.mark.slow
 
 CALLERS = 40
 WAY_S = 0.02  # from one sidecar to the other, so that many handshakes are under way together

@@ -11,6 +11,8 @@ from mesh.traffic.edge import EdgePolicy
 from tests.agent.dataplane.detecting_scene import scene
 from tests.agent.dataplane.own_sidecars import until_end
 
+pytestmark = pytest.mark.slow
+
 GIB = 1 << 30
 SOCKETS = 100
 GET = b"GET %b HTTP/1.1\r\nHost: api\r\n%b\r\n"

@@ -150,6 +150,7 @@ def test_only_configured_logs_are_opened_and_only_for_writing(inside):
     assert inside.evaluate(f"client.open_path('append', '{token}')") == "EACCES"
 
 
+@pytest.mark.slow
 def test_without_landlock_a_worker_runs_and_the_check_names_the_gap(tmp_path):
     with closing(Inside(tmp_path, "WITHOUT_LANDLOCK=1")) as worker:
         (finding,) = check_proxies(Proxies((), sandbox_gaps=(worker.ping().sandbox_gaps,)))
@@ -159,6 +160,7 @@ def test_without_landlock_a_worker_runs_and_the_check_names_the_gap(tmp_path):
     assert [path.name for path in worker.path.parent.iterdir()] == ["worker.log"]
 
 
+@pytest.mark.slow
 def test_the_hosts_configuration_of_openssl_applies(tmp_path):
     text = "openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nCiphersuites=TLS_AES_128_CCM_SHA256\n"
     (tmp_path / "openssl.cnf").write_text(text)
@@ -166,6 +168,7 @@ def test_the_hosts_configuration_of_openssl_applies(tmp_path):
         assert "TLS_AES_128_CCM_SHA256" in worker.evaluate("ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).get_ciphers()")
 
 
+@pytest.mark.slow
 def test_a_worker_reports_the_loss_of_its_helper(tmp_path):
     with closing(Inside(tmp_path)) as worker:
         assert not worker.ping().has_lost_helper

@@ -80,6 +80,7 @@ def direct(world, name, port=8080):
     return replace(target, name=name, plain=True, endpoints=(EndpointConfig(name, world.address, port),))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", [9191, PORT], ids=["sidecar", "gateway"])
 @pytest.mark.parametrize(
     "settings",

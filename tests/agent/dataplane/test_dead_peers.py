@@ -15,7 +15,7 @@ from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import is_a, monitored, until_end
 from tests.support.host.deadlines import DEADLINE_S
 
-pytestmark = pytest.mark.usefixtures("sockets")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sockets")]
 
 SO_ATTACH_FILTER = 26
 DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0

@@ -220,6 +220,7 @@ def living_tls_connections():
     return sum(is_a(thing, Connection) and thing.tls is not None for thing in gc.get_objects())
 
 
+@pytest.mark.slow
 async def test_a_closed_tcp_relay_leaves_no_reference_cycles(autojump_clock, world_of):
     world = world_of(protocol="tcp")
     gc.collect()

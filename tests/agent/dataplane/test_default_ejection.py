@@ -62,6 +62,7 @@ async def served(mesh, count, **options):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "fault", "cause"),
     [
@@ -124,6 +125,7 @@ async def test_a_session_stays_with_an_instance_that_pauses(autojump_clock):
         assert (await mesh.request(headers={"cookie": first.headers["set-cookie"].partition(";")[0]})).app == first.app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["auto", "tcp"])
 async def test_an_instance_whose_application_is_down_is_ejected(autojump_clock, protocol):
     async with calling(defaults(protocol)) as mesh:

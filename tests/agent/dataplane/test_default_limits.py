@@ -46,6 +46,7 @@ async def start(mesh, *entries, **api):
     return by_service["web"], by_service["api"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("entries", "timeout_s"),
     [

@@ -66,6 +66,7 @@ def with_target(config, **fields):
     return replace(config, sidecars=(replace(web, outbound=(listener,)), api))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_flight", [False, True])
 async def test_a_departed_sidecar_is_freed(world_of, autojump_clock, is_in_flight):
     world = world_of()

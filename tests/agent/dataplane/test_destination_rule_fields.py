@@ -5,10 +5,13 @@ import socket
 from collections import Counter
 from pathlib import Path
 
+import pytest
 import trio
 
 from tests.support.resources.field_table import Row, failures, manifest, uncovered
 from tests.support.sidecars.manifest_mesh import manifest_mesh
+
+pytestmark = pytest.mark.slow
 
 KIND = "DestinationRule"
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}

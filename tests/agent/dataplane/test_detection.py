@@ -175,6 +175,7 @@ async def test_a_failure_is_a_response_for_http_and_a_close_for_others(autojump_
             assert (await client.receive_some()).startswith(b"HTTP/1.1 %d" % status)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", HTTP_POLICIES.values(), ids=HTTP_POLICIES)
 @pytest.mark.parametrize(
     "first",

@@ -174,6 +174,7 @@ def test_an_expired_revocation_list_rejects_the_clients_of_its_ca_until_a_newer_
     assert results == [[False, True], [True, True]]
 
 
+@pytest.mark.slow
 def test_a_tcp_connection_ends_when_its_client_certificate_expires(pair):
     edge = Edge(pair, protocol="tcp")
     edge.apply(verifying(edge))

@@ -22,6 +22,8 @@ from tests.support.resources.route_probes import (
     upstream,
 )
 
+pytestmark = pytest.mark.slow
+
 PARENT = {"group": "", "kind": "Service", "name": "api"}
 API, COPY = ({"backendRefs": [{"name": name, "port": 80}]} for name in ("api", "copy"))
 EDITS = {"set": [{"name": "x-set", "value": "new"}], "add": [{"name": "x-own", "value": "new"}]}

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from agent.dataplane.host_memory import HostMemory
 from mesh.proxy.host_counts import ROWS
 
@@ -74,6 +76,7 @@ def test_without_shared_memory_limits_apply_per_worker(tmp_path):
     assert HostMemory(tmp_path, tmp_path / "none").counts is None
 
 
+@pytest.mark.slow
 def test_rows_that_only_garbage_refers_to_are_reused(tmp_path):
     memory = HostMemory(tmp_path, tmp_path)
     cycle = [memory.counts.row(str(number)) for number in range(ROWS)]

@@ -32,6 +32,7 @@ async def client(world_of, nursery):
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_client_that_cancels_most_requests_is_disconnected_after_the_other_responses(
     autojump_clock, client, nursery
 ):
@@ -111,6 +112,7 @@ async def test_a_client_that_stalls_inside_a_frame_is_disconnected(autojump_cloc
     await all_closed(world)
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_responses_is_no_longer_read(autojump_clock, world_of):
     world = world_of()
     sock = trio.socket.socket()

@@ -17,6 +17,8 @@ from tests.support.host.loopback import loopback_address
 from tests.support.peers.http2_peers import GRPC, OK, App, connect, echo, served
 from tests.support.peers.socket_peers import TIMEOUT_S
 
+pytestmark = pytest.mark.slow
+
 SPOKEN = {"target": {"http2": "always"}, "local_http2": True}
 
 

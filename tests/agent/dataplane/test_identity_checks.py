@@ -97,6 +97,7 @@ def test_an_expired_client_is_rejected(pair):
         ask_as(hops, leaf)
 
 
+@pytest.mark.slow
 def test_a_connection_lasts_no_longer_than_its_clients_certificate(pair):
     hops = pair.hops()
     hops.serve()

@@ -80,6 +80,7 @@ def with_timeouts(config, timeouts):
     return replace(config, version=config.version + 1, sidecars=(web, api, gateway))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", [9191, PORT])
 @pytest.mark.parametrize(
     ("timeouts", "delay_s", "status", "after_s"),

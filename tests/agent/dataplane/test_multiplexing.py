@@ -292,6 +292,7 @@ def test_a_mesh_gateway_passes_a_multiplexed_connection(pair):
     assert is_shared(pair, hops)
 
 
+@pytest.mark.slow
 def test_a_callee_that_dies_fails_the_requests_in_flight_and_frees_their_places(pair, tmp_path):
     hops = pair.hops(target={"limits": LimitsConfig(connections_max=3)})
     web, api = hops.apply().sidecars
@@ -306,6 +307,7 @@ def test_a_callee_that_dies_fails_the_requests_in_flight_and_frees_their_places(
     assert is_shared(pair, hops)
 
 
+@pytest.mark.slow
 def test_a_callee_that_dies_loses_no_get_on_new_connections(pair, tmp_path):
     hops = pair.hops()
     web, api = hops.apply().sidecars

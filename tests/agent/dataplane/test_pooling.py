@@ -44,6 +44,7 @@ def without_sidecar(world):
     world.apply(target={"plain": True, "endpoints": (EndpointConfig("outside", world.address, 8080),)}, version=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, AUTO], ids=["http", "auto"])
 @pytest.mark.parametrize("keep_alive_s", [2.0, 1.0, 0.3])
 async def test_posts_do_not_race_with_a_short_keep_alive(autojump_clock, world_of, nursery, settings, keep_alive_s):
@@ -115,6 +116,7 @@ async def test_concurrent_requests_reach_a_server_with_few_slots(autojump_clock,
             assert await burst(world, 8) == [200] * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slots", [1, 3])
 async def test_a_busy_pool_leaves_room_for_other_workers_and_health_checks(autojump_clock, world_of, nursery, slots):
     world = world_of(**AUTO)
@@ -144,6 +146,7 @@ async def test_connections_to_a_concurrent_server_are_reused(autojump_clock, wor
     assert (len(server.connections), len(server.open)) == (2, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slots", "method", "pause_s", "connections"),
     [(2, "GET", 1.0, 3), (1, "GET", 1.0, 11), (2, "GET", 5.0, 10), (2, "POST", 1.0, 11)],

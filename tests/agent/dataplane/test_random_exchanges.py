@@ -46,6 +46,7 @@ async def observe(played, app, script, port, *, is_first):
     return app.seen, received
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_multiplexed", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_both_ends_see_what_they_see_directly(autojump_clock, seed, is_multiplexed):

@@ -25,6 +25,8 @@ from tests.support.resources.field_table import manifest
 from tests.support.sidecars.managed_sidecars import settle
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 
+pytestmark = pytest.mark.slow
+
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 DENY_WEB = {"Name": "web", "Action": "deny"}
 THROUGH_GATEWAYS = {**HTTP, "MeshGateway": {"Mode": "remote"}}

@@ -548,6 +548,7 @@ async def test_a_tcp_listeners_rate_limit_closes_connections(autojump_clock, wor
     assert world.service().metrics.active == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "watch",
     [

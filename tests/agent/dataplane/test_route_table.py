@@ -14,6 +14,8 @@ from mesh.model.acl import Rule
 from mesh.traffic_metrics.memory import Memory, Shown
 from mesh.traffic_metrics.routes import OTHER, ROUTES_MAX, merge_routes
 
+pytestmark = pytest.mark.slow
+
 REAL = [f"/page-{letter}" for letter in string.ascii_lowercase[:20]]
 
 

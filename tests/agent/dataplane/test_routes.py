@@ -138,6 +138,7 @@ async def test_a_caller_that_leaves_during_a_delay_causes_no_upstream_request(au
     assert world.service().target.breaker.requests == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("percent", "least", "most"), [(0.0, 0, 0), (50.0, 20, 80), (100.0, 100, 100)])
 async def test_a_share_of_requests_is_mirrored(autojump_clock, world, percent, least, most):
     api, shadow = world.backend(), world.backend(answer(500, b""))

@@ -80,6 +80,7 @@ async def test_a_session_resumes_with_each_of_four_workers(tmp_path, nursery):
         await supervisor.stop(drain=True)
 
 
+@pytest.mark.slow
 @VERSIONS
 def test_a_session_resumes_only_under_the_secret_of_its_first_handshake(pair, edge, version):
     context = browser(version=version)

@@ -48,6 +48,7 @@ async def accept(listener):
 # ---- HTTP
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "method", "crashes", "reached", "status"),
     [
@@ -143,6 +144,7 @@ async def send_and_end(stream, data):
     await stream.send_eof()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["tcp", "auto"])
 @pytest.mark.parametrize("size", [0, 5, 1_000_000])
 async def test_a_tcp_connection_moves_to_a_running_instance(autojump_clock, nursery, protocol, size):

@@ -91,6 +91,7 @@ def test_taps_are_limited_and_validated(taps):
     assert taps.take("more", TapFilter()) == ((), 0)
 
 
+@pytest.mark.slow
 def test_requests_of_a_real_worker_are_shown_as_they_end(pair):
     hops = pair.hops()
     hops.serve()

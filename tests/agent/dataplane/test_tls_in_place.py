@@ -46,6 +46,7 @@ def pieces(data, rng, *sizes):
         start = end
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @pytest.mark.parametrize("seed", range(8))
 def test_a_stream_passes_two_connections_unchanged(version, seed):

@@ -178,6 +178,7 @@ def sent_spans(hops, spans, count):
     return sorted(spans, key=lambda span: span.name, reverse=True)
 
 
+@pytest.mark.slow
 def test_both_hops_of_a_sampled_request_reach_the_collector(pair, collector):
     endpoint, spans = collector
     hops = pair.hops()

@@ -26,7 +26,7 @@ from tests.support.agents.workers import Authority, WorkerProcess, protocols
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
-pytestmark = needs_namespaces
+pytestmark = [pytest.mark.slow, needs_namespaces]
 
 HERE, OUTSIDE = "127.0.0.2", "10.9.0.2"
 API, SHOP = "240.0.0.1", "240.0.0.2"

@@ -18,6 +18,8 @@ from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import AUTHORITY, at_rest, is_a, until_end
 from tests.support.agents.workers import Authority
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(*map(int, os.environ.get("RELAY_SEEDS", "0:2").split(":")))
 REUSED, IN_PROCESS = "mesh_target_reused_connections_total", "mesh_target_in_process_connections_total"
 

@@ -85,6 +85,7 @@ async def scene(request, world_of):
     return Scene(world_of(protocol="tcp"), request.param == "auto")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout_s", [0.2, 3])
 async def test_a_canary_fails_if_clients_give_up_on_a_frozen_version(autojump_clock, scene, timeout_s):
     await scene.serve()
@@ -95,6 +96,7 @@ async def test_a_canary_fails_if_clients_give_up_on_a_frozen_version(autojump_cl
     assert analysis.open_connections(("v2",)) == ""
 
 
+@pytest.mark.slow
 async def test_each_such_connection_fails_once_and_names_its_instance(autojump_clock, scene):
     await scene.serve()
     apps = await scene.time_out()
@@ -106,6 +108,7 @@ async def test_each_such_connection_fails_once_and_names_its_instance(autojump_c
     assert (scene.failed(), row.succeeded, row.failures) == (MANY, MANY, {"stalled": MANY})
 
 
+@pytest.mark.slow
 async def test_responses_after_the_clients_have_left_do_not_excuse_the_next_freeze(autojump_clock, scene):
     await scene.serve()
     apps = await scene.time_out()
@@ -121,6 +124,7 @@ async def test_responses_after_the_clients_have_left_do_not_excuse_the_next_free
     assert scene.failed() == MANY + 1
 
 
+@pytest.mark.slow
 async def test_a_connection_fails_if_the_server_closes_it_only_after_its_client_gave_up(autojump_clock, scene):
     await scene.serve()
     for app in await scene.time_out():
@@ -129,6 +133,7 @@ async def test_a_connection_fails_if_the_server_closes_it_only_after_its_client_
     assert scene.failed() == MANY
 
 
+@pytest.mark.slow
 async def test_a_server_that_never_responds_raises_no_alarm_and_passes_a_canary(autojump_clock, scene):
     await scene.serve(b"")
     analysis = scene.canary()
@@ -139,6 +144,7 @@ async def test_a_server_that_never_responds_raises_no_alarm_and_passes_a_canary(
     assert (scene.failed(), analysis.problem(), analysis.missing_evidence()) == (0, "", "")
 
 
+@pytest.mark.slow
 async def test_idle_connections_and_clients_that_keep_sending_raise_no_alarm(autojump_clock, scene):
     await scene.serve()
     analysis = scene.canary()
@@ -154,6 +160,7 @@ async def test_idle_connections_and_clients_that_keep_sending_raise_no_alarm(aut
     assert (analysis.problem(), analysis.missing_evidence()) == ("", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "failures"),
     [

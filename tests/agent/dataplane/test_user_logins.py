@@ -12,6 +12,8 @@ from mesh.model.users import User, UserLogin
 from mesh.names import user_spiffe_id
 from tests.support.credentials.certificates import key_pem
 
+pytestmark = pytest.mark.slow
+
 LOGIN = UserLogin(accessor="a1")
 RULES = (SourceRule("group:sso/dev", "allow"),)
 REQUEST = b"GET / HTTP/1.1\r\nHost: api\r\n\r\n"

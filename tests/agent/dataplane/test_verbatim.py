@@ -79,6 +79,7 @@ async def tunnel(played, protocol, early=b""):
 # ---- paths and methods
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", PATH_READERS.values(), ids=PATH_READERS)
 async def test_a_path_that_is_read_is_forwarded_normalized(autojump_clock, reader):
     async with scene(reader) as played:
@@ -93,6 +94,7 @@ async def test_a_policy_that_reads_no_path_leaves_it_alone(autojump_clock, rule)
         assert (await played.first_request())[1].startswith(b"GET /b/../100% HTTP/1.1\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "status"),
     [
@@ -128,6 +130,7 @@ async def test_a_policy_applies_to_a_request_that_was_parsed_before_it(autojump_
 # ---- upgrades
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", NEEDS_REQUESTS.values(), ids=NEEDS_REQUESTS)
 @pytest.mark.parametrize("protocol", [b"tcp", b"h2c", b"websocket, h2c"])
 async def test_a_policy_keeps_a_caller_from_upgrading(autojump_clock, policy, protocol):
@@ -148,6 +151,7 @@ async def test_a_websocket_cannot_become_another_protocol(autojump_clock):
         assert (await client.receive_some()).startswith(b"HTTP/1.1 502")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", NEEDS_REQUESTS.values(), ids=NEEDS_REQUESTS)
 @pytest.mark.parametrize("is_open", [False, True])
 async def test_a_new_policy_ends_a_tunnel(autojump_clock, policy, is_open):
@@ -348,6 +352,7 @@ async def test_an_invalid_response_is_logged_with_its_reason(autojump_clock, cap
         assert reason in record.getMessage()
 
 
+@pytest.mark.slow
 async def test_interim_responses_wait_for_a_caller_that_does_not_read(autojump_clock):
     async with scene() as played:
         await (await played.client()).send_all(REQUEST)
@@ -429,6 +434,7 @@ CLAIMS_PATH = (b"Connection: mesh-sent-path", b"Mesh-Sent-Path: /admin/../a")
 ROUTED = table(Rule(Forward((WeightedTarget("api"),)), matches=under("/a")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "path", "expected"),
     [

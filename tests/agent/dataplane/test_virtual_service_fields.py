@@ -4,6 +4,8 @@ import base64
 import re
 import socket
 
+import pytest
+
 from tests.support.resources.field_table import Row, failures, manifest, uncovered
 from tests.support.resources.route_probes import (
     ADMIN_PORT,
@@ -22,6 +24,8 @@ from tests.support.resources.route_probes import (
     timing,
     upstream,
 )
+
+pytestmark = pytest.mark.slow
 
 API, COPY = {"destination": {"host": "api"}}, {"host": "copy"}
 SHOP_V2 = {"host": "shop", "subset": "v2"}

@@ -119,6 +119,7 @@ async def test_a_wildcard_is_validated_like_any_rule(autojump_clock, host):
             await check_apply(mesh.backend, entries(rule(host, "shop", 1), rule(host, "shop", 2)), (), datacenter="dc1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("namespace", "host"), [("shop", SHOP), ("default", "*.local"), ("default", "*")])
 async def test_running_sidecars_follow_a_wildcard_and_keep_relaying_tcp(autojump_clock, namespace, host):
     policy = {

@@ -12,6 +12,8 @@ from mesh.proxy.pool import IDLE_TIMEOUT_S
 from mesh.proxy.sidecar_config import EndpointConfig
 from tests.agent.dataplane.own_sidecars import all_closed, stop_monitors
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 ROUND_TRIP_S = 0.2
 LINK_PORT = 21001

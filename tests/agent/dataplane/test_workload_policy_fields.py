@@ -19,6 +19,8 @@ from tests.support.host.namespaces import hosts, ip, needs_namespaces
 from tests.support.resources.field_table import Row, failures, manifest, supported_fields, uncovered
 from tests.support.sidecars.manifest_mesh import Application, manifest_mesh
 
+pytestmark = pytest.mark.slow
+
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 NAME = "app.kubernetes.io/name"
 SELECTOR = {"selector": {"matchLabels": {NAME: "api"}}}

@@ -21,7 +21,7 @@ from tests.support.sidecars import kubernetes
 from tests.support.sidecars.kubernetes import Cluster, replica
 from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
 
-pytestmark = pytest.mark.sources
+pytestmark = [pytest.mark.slow, pytest.mark.sources]
 
 HTTP = {"name": "http", "port": 80, "targetPort": 8080}
 BACK_IP, OTHER_IP, THIRD_IP = (loopback_address() for _ in range(3))  # a call that passes through stays on loopback

@@ -41,6 +41,7 @@ async def lead_one_astray(tmp_path: Path, names: list[str]) -> None:
                 await leader.write(KvSet("k", b"%d" % index, cas_index=index))
 
 
+@pytest.mark.slow
 async def test_a_follower_with_other_results_than_the_majority_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

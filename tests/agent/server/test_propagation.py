@@ -56,6 +56,7 @@ async def waited(backend, timeout_s=DEADLINE_S):
     return result.is_complete, {one.node: one.state for one in result.hosts}
 
 
+@pytest.mark.slow
 async def test_all_kinds_of_readers_have_the_write_and_other_agents_are_not_asked():
     async with three_servers() as cluster:
         callers = [await calling(cluster, name) for name in ("s1", "s2", "s3", "c1")]

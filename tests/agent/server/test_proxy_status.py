@@ -19,6 +19,8 @@ from mesh.proxy.sync_status import ProxySync
 from tests.support.agents.clusters import three_servers, until, world
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 WEB = ProxySync("web-proxy", "web", "connect-proxy", "synced", 0.0)
 PAY = ProxySync("pay-proxy", "pay", "connect-proxy", "denied", 900.0, is_external=True)
 

@@ -53,6 +53,7 @@ async def test_a_replica_does_not_count_for_bootstrap_expect() -> None:
         await until(lambda: roles(first) == (["id-s1", "id-s2"], ["id-r1"]))
 
 
+@pytest.mark.slow
 async def test_the_only_voter_leads_as_a_replica_until_it_is_replaced_and_can_become_a_voter_again(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -61,6 +61,7 @@ def test_a_clock_needs_a_majority_of_all_voters(clocks, voters, expected):
     assert majority_time(clocks, voters) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_s", [-2 * HOUR_S, 96 * HOUR_S])
 async def test_a_step_of_the_leaders_clock_changes_no_date_and_deletes_no_token(step_s, monkeypatch):
     monkeypatch.setattr(voter_clocks, "HANDOVER_AFTER_S", HOUR_S)
@@ -84,6 +85,7 @@ async def test_a_step_of_the_leaders_clock_changes_no_date_and_deletes_no_token(
         assert leaf.valid_after_s < time.time() < leaf.valid_before_s
 
 
+@pytest.mark.slow
 async def test_a_leader_with_a_wrong_clock_hands_over_and_is_named_everywhere(monkeypatch, caplog):
     monkeypatch.setattr(voter_clocks, "HANDOVER_AFTER_S", 0.5)
     async with three_servers() as cluster:
@@ -113,6 +115,7 @@ async def test_a_server_that_starts_with_a_wrong_clock_takes_the_time_of_the_oth
         assert servers[1].cluster.store.signing_root().not_before_s < time.time()
 
 
+@pytest.mark.slow
 async def test_the_time_follows_when_all_clocks_are_corrected():
     async with three_servers() as cluster:
         await (await cluster.start_client("c1")).write(KvSet("connect", b""))
@@ -120,6 +123,7 @@ async def test_the_time_follows_when_all_clocks_are_corrected():
         await until(lambda: not any(one.cluster.time.ahead_s for one in cluster.agents.values()))
 
 
+@pytest.mark.slow
 async def test_two_voters_that_disagree_keep_the_time_and_delete_no_token():
     async with world(expect=2) as cluster:
         servers = [await cluster.start_server(name) for name in ("s1", "s2")]

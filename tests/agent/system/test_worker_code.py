@@ -39,6 +39,7 @@ def test_of_the_environment_only_the_telemetry_settings_change_the_digest(monkey
     assert (worker_code() == before) is is_same
 
 
+@pytest.mark.slow
 def test_the_digest_covers_all_code_that_a_worker_runs():
     show = (
         "import sys, agent.dataplane.worker; print(*(m.__file__ for n, m in sys.modules.items() if n[:6] == 'agent.'))"

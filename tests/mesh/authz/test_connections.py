@@ -39,6 +39,7 @@ def rule_sets(draw: st.DrawFn) -> list[Intention]:
     return rules
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(rule_sets(), st.booleans())
 def test_decisions_agree_with_a_naive_oracle(rules: list[Intention], default_allow: bool) -> None:

@@ -57,6 +57,7 @@ def test_a_query_is_parsed():
     assert decode_query(query()).edns is None
 
 
+@pytest.mark.slow
 @given(NAME, st.lists(st.tuples(NAME, NAME), max_size=8), st.booleans())
 def test_dnspython_parses_encoded_responses(asked, targets, compress):
     items = tuple(

@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 
+import pytest
 from msgspec.structs import replace
 
 from mesh.effective.compiler import ConfigCompiler
@@ -122,6 +123,7 @@ def run(seed, apis, steps):
     return seen
 
 
+@pytest.mark.slow
 def test_incremental_results_equal_fresh_ones():
     seen = sum((run(3, (api,), 32) for api in APIS), run(3, APIS, 15))
 

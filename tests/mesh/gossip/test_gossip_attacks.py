@@ -7,6 +7,7 @@ import pytest
 from tests.support.faults.gossip_attacks import attack
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ["", "pool"])
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("seed", [1, 2])

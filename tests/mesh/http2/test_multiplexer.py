@@ -113,6 +113,7 @@ def test_responses_reach_h2_within_its_windows(seed):
     assert not server.streams
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_client_and_the_server_interoperate(seed):
     rng = random.Random(seed)
@@ -246,6 +247,7 @@ def test_data_beyond_the_content_length_is_never_delivered():
     assert (delivery.fault, delivery.body) == ("the body is longer than its Content-Length", b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "status"),
     [

@@ -3,9 +3,12 @@
 import json
 import random
 
+import pytest
+
 from mesh.kubernetes.deep_json import DEPTH_MAX, decoded_to_depth
 
 
+@pytest.mark.slow
 def test_only_the_deep_part_of_a_document_is_cut():
     rng = random.Random(1)
     expected = None

@@ -129,6 +129,7 @@ def test_upgrade_joins_both_sides_with_what_they_already_sent():
 STEPS = ("ready", "body", "end", "head", "more", "finish", "lost", "malformed", "gone", "timeout", "fail", "drained")
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.lists(st.sampled_from(STEPS), max_size=14), st.booleans(), st.sampled_from([b"GET", b"POST"]))
 def test_any_order_of_events_ends_once_and_returns_every_channel(steps, reused, method):

@@ -3,6 +3,8 @@
 import os
 import random
 
+import pytest
+
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy import route_index
 from mesh.proxy.route_matching import Router
@@ -49,6 +51,7 @@ def disagreements(cases, seed):
     return hits, wrong
 
 
+@pytest.mark.slow
 def test_the_router_agrees_with_a_linear_scan():
     hits, wrong = disagreements(CASES, SEED)
     assert wrong == []

@@ -171,6 +171,7 @@ def test_equal_configurations_have_equal_bytes() -> None:
     assert encode_configuration(forwards) == encode_configuration(backwards)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.sampled_from("bcx"), messages(small), st.floats(0, 1.5)), max_size=25), st.integers(0, 3))
 def test_no_sequence_of_valid_messages_breaks_a_server(steps: list[tuple[str, Message, float]], seed: int) -> None:

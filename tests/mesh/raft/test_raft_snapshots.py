@@ -26,6 +26,7 @@ def test_a_follower_that_was_down_too_long_catches_up_by_snapshot_and_continues(
     assert world.hosts[away].state == world.hosts[leader].state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps_done", range(12))
 def test_crash_at_any_point_of_a_snapshot_install_leaves_a_server_that_starts(steps_done: int) -> None:
     world = World(11, "abc")

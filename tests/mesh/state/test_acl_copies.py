@@ -108,6 +108,7 @@ def fresh(cluster_id: str = "there") -> tuple[Datacenter, Datacenter]:
     return here, there
 
 
+@pytest.mark.slow
 @settings(
     max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture]
 )

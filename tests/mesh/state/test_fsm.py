@@ -179,6 +179,7 @@ wild_commands = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.lists(wild_commands, max_size=8))
 def test_any_decodable_entry_is_applied_or_rejected_and_can_be_snapshotted(history):

@@ -3,6 +3,7 @@
 from copy import deepcopy
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -272,6 +273,7 @@ class Naive:
         return True
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories)
 def test_sessions_locks_and_transactions_agree_with_a_naive_table(history: list[Command]) -> None:
@@ -306,6 +308,7 @@ QUERIES = (
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories)
 def test_a_changed_result_has_the_index_of_the_change_and_wakes_its_watchers(history: list[Command]) -> None:

@@ -96,6 +96,7 @@ def _restored(saved, *, in_steps: bool = False) -> Log:
     return log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", LARGE, ids=repr)
 def test_a_result_and_its_index_belong_to_one_state_although_entries_are_applied_between_steps(saved, query):
     log, rng = _restored(saved), random.Random(1)
@@ -133,6 +134,7 @@ def test_the_sliced_acl_filter_returns_what_the_plain_one_does(saved, query):
     assert is_less == (not isinstance(query, ListServices))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

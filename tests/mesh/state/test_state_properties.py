@@ -1,6 +1,7 @@
 """The store against a naive model: plain lists, everything recomputed, no indexes to keep."""
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -212,12 +213,14 @@ OTHER_QUERIES: tuple[ReadQuery[object], ...] = (
 QUERIES = CATALOG_QUERIES + OTHER_QUERIES
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.one_of(catalog_histories, virtual_histories))
 def test_a_changed_catalog_result_has_the_index_of_the_change_and_wakes_its_watchers(history: list[Command]) -> None:
     assert_changes_are_told(history, CATALOG_QUERIES)
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(other_histories)
 def test_a_changed_kv_or_policy_result_has_the_index_of_the_change_and_wakes_its_watchers(
@@ -253,6 +256,7 @@ def without_indexes(value: object) -> object:
     return [without_indexes(one) for one in value] if isinstance(value, list | tuple) else value
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(histories, st.sampled_from((3, 1000)))
 def test_a_restored_backup_has_the_same_data_at_a_single_new_index(history: list[Command], at: int) -> None:
@@ -432,6 +436,7 @@ class NaiveCatalog:
             self.remove_node(name)
 
 
+@pytest.mark.slow
 @settings(max_examples=120, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(catalog_histories)
 def test_catalog_agrees_with_a_naive_table(history: list[Register | Deregister]) -> None:

@@ -195,6 +195,7 @@ def test_inconsistent_entries_are_rejected(entries, text):
     assert str(caught.value) == text
 
 
+@pytest.mark.slow
 def test_splitters_that_double_each_time_are_rejected_before_they_fill_memory():
     doubling = [HTTP]
     for level in range(16):
@@ -210,6 +211,7 @@ def test_splitters_that_double_each_time_are_rejected_before_they_fill_memory():
         graph(HTTP, *row, ("service-splitter", "all", {"Splits": last_first}), service="all")
 
 
+@pytest.mark.slow
 def test_an_entrys_destinations_are_computed_once_and_dropped_with_it():
     former, entry = (ConfigEntry(*splitter("web", name)) for name in ("Old", "New"))
     related = related_services(former)

@@ -21,6 +21,8 @@ from mesh.state.kept_credentials import keep_credentials
 from mesh.state.store import Store
 from tests.support.agents.clusters import until, world
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def hosts(folder="", pod="", server_folder=""):

@@ -41,6 +41,7 @@ async def is_known(agent: Running, secret: str) -> bool:
         return False
 
 
+@pytest.mark.slow
 async def test_every_agent_accepts_a_new_token_and_denies_a_revoked_one_immediately():
     async with three_servers() as cluster:
         clients = [await cluster.start_client(name) for name in ("c1", "c2")]

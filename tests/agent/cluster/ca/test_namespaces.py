@@ -193,6 +193,7 @@ async def test_an_older_server_still_gives_a_leaf(autojump_clock, servers, nurse
     assert stated_in(manager.current("web", declared).issued) == ("prod", "")
 
 
+@pytest.mark.slow
 async def test_a_revoked_namespace_ends_shortly_before_its_leaf_expires(autojump_clock, servers, nursery, monkeypatch):
     monkeypatch.setattr(leaves, "CLOCK_CHECK_S", 3600.0)
     monkeypatch.setattr(leaves, "UNVERIFIED_RETRY_S", (1800.0, 1800.0))

@@ -24,6 +24,8 @@ from mesh.gossip.config import LAN
 from mesh.gossip.links import Heartbeat
 from tests.support.agents.clusters import three_servers, until, world
 
+pytestmark = pytest.mark.slow
+
 
 async def start_linked(made, server):
     others, made.agents = made.agents, {}  # so that it is not given gossip addresses

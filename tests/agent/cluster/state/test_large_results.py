@@ -95,6 +95,7 @@ async def test_a_filtered_result_is_shared_only_between_callers_with_the_same_pe
         await Guard(store, judge, key_lists=True).seen_in_slices(one, QUERY, result)
 
 
+@pytest.mark.slow
 async def test_a_large_tree_is_read_at_every_agent_and_deleted_on_every_server():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")

@@ -276,6 +276,7 @@ def test_excessive_alias_expansion_is_rejected(tmp_path: Path) -> None:
     assert "more than 1000000 values" in refusal(written(tmp_path, "a.yaml", "\n".join(lines)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["a = " + "[" * 100_000, "a {" * 100_000, 'a "b" ' * 100_000])
 def test_hcl_nesting_is_limited(text: str) -> None:
     with pytest.raises(MalformedHcl):

@@ -276,6 +276,7 @@ NAMES = st.sampled_from(
 BODIES = st.recursive(SCALARS, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES, inner, max_size=4))
 
 
+@pytest.mark.slow
 @unhurried
 @given(st.dictionaries(NAMES, BODIES))
 def test_any_body_is_a_definition_or_one_of_two_errors(body: dict[str, object]) -> None:

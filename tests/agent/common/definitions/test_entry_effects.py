@@ -328,6 +328,7 @@ def is_among(name, patterns):
     return any(re.fullmatch(pattern, name) for pattern in patterns)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KIND_CLASSES)
 def test_each_field_changes_a_configuration_or_causes_a_notice(kind):
     wrong = {}

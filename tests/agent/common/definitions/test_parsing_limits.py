@@ -133,6 +133,7 @@ def count(value):
 TEXTS = st.text(alphabet='a,[]{}"\\', max_size=6)
 
 
+@pytest.mark.slow
 @given(st.recursive(TEXTS | st.integers(), lambda inner: st.lists(inner) | st.dictionaries(TEXTS, inner)))
 def test_json_values_are_counted_exactly_without_parsing(value):
     text = json.dumps(value)

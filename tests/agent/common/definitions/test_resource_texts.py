@@ -150,6 +150,7 @@ def test_json_that_is_not_valid_yaml_is_read():
     assert "a.yaml:1:1: " in read('{"\\ud83d\\ude00": 1}')[1][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_any_input_is_read_or_rejected(seed):
     rng = random.Random(seed)

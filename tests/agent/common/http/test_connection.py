@@ -513,6 +513,7 @@ def whole_response():
     return run_bytes([GOOD])
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, len(GOOD)), max_size=8))
 def test_chunking_of_the_input_does_not_matter(whole_response, cuts):
     edges = [0, *sorted(cuts), len(GOOD)]
@@ -522,6 +523,7 @@ def test_chunking_of_the_input_does_not_matter(whole_response, cuts):
     assert received.count(b"HTTP/1.1 200 OK") == 4
 
 
+@pytest.mark.slow
 @given(st.integers(0, len(GOOD) - 1), st.binary(max_size=6), st.integers(0, 6))
 def test_mutated_input_never_breaks_the_server(position, inserted, removed):
     received = run_bytes([GOOD[:position] + inserted + GOOD[position + removed :]])
@@ -530,6 +532,7 @@ def test_mutated_input_never_breaks_the_server(position, inserted, removed):
                             b"500", b"501", b"505")  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_random_bytes_get_a_400_or_a_close(data):
     received = run_bytes([data])

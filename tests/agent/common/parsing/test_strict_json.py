@@ -27,6 +27,7 @@ JSON_VALUES = st.recursive(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @unhurried
 @given(JSON_VALUES)
 def test_decode_agrees_with_the_plain_decoder_on_what_it_accepts(value: object) -> None:

@@ -59,6 +59,7 @@ async def changing(nursery):
     return made
 
 
+@pytest.mark.slow
 async def test_no_call_is_lost_when_a_connection_is_replaced(changing, nursery):
     pool = RpcPool(random.Random(1), tls=changing.by_tls)
     await nursery.start(pool.run)

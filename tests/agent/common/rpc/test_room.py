@@ -21,6 +21,7 @@ from tests.support.agents.clusters import until
 from tests.support.host.deadlines import DEADLINE_S
 
 
+@pytest.mark.slow
 async def test_more_blocking_queries_than_one_connection_holds_leave_room_for_other_calls():
     count = IN_FLIGHT_MAX + 100
     async with running() as (service, server, pool, address), trio.open_nursery() as nursery:

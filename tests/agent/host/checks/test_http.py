@@ -202,6 +202,7 @@ def answer(body: bytes, *headers: bytes) -> bytes:
     return b"\r\n".join(lines) + b"\r\n\r\n" + body
 
 
+@pytest.mark.slow
 async def test_a_compression_bomb_is_never_inflated() -> None:
     bomb = gzip.compress(gzip.compress(bytes(64 * 1024 * 1024)))
     statuses, heads, peak = await visit([answer(bomb, b"Content-Encoding: gzip, gzip")])

@@ -86,6 +86,7 @@ async def test_a_service_that_starts_listening_late_passes_soon_and_is_then_chec
     assert 300 / 30 <= len(connections) <= 300 / 30 + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("interval_s", "instants"), [(5, range(16)), (1, [20 * 15])])
 async def test_checks_keep_their_interval_and_only_slow_ones_run_together(
     host: Host, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, interval_s: int, instants

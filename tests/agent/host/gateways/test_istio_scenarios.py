@@ -22,6 +22,8 @@ from tests.support.peers.external_servers import ExternalCa
 from tests.support.peers.http2_peers import Answer, Client
 from tests.support.resources.field_table import manifest
 
+pytestmark = pytest.mark.slow
+
 CA = ExternalCa()
 WILDCARD = {"mode": "SIMPLE", "credentialName": "wildcard"}
 HOSTS = ("a.example.test", "b.example.test")

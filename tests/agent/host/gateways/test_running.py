@@ -14,6 +14,8 @@ from tests.support.gateways.istio_gateways import gateway, routes, to
 from tests.support.host.loopback import loopback_address
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
 
+pytestmark = pytest.mark.slow
+
 METRICS = {"telemetry": {"prometheus_retention_time": "1m"}}
 
 

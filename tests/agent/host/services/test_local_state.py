@@ -171,6 +171,7 @@ async def test_a_damaged_file_is_left_alone_and_the_rest_restored(
     assert "damaged.json" in caplog.text
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow], deadline=None)
 @given(st.data())
 def test_no_damage_to_a_stored_file_stops_the_agent_or_loses_another(tmp_path: Path, data: st.DataObject) -> None:
@@ -360,6 +361,7 @@ async def test_check_output_can_be_discarded() -> None:
     assert (check.status, check.output) == ("passing", "")
 
 
+@pytest.mark.slow
 @unhurried
 @given(st.text(), st.integers(1, 50))
 def test_cut_output_never_splits_a_character(output: str, limit: int) -> None:

@@ -341,6 +341,7 @@ async def test_warn_mode_allows_a_shared_port_and_records_only_the_missing_permi
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", [SHOP, ALLOW_ALL])
 def test_a_registration_looks_at_no_unrelated_service(who):
     class Counting(dict):

@@ -1,5 +1,6 @@
 """Servers, workers and managers that are away or start again: sidecars serve on as they did."""
 
+import pytest
 import trio
 import trio.testing
 
@@ -19,6 +20,7 @@ from tests.support.sidecars.managed_sidecars import (
 )
 
 
+@pytest.mark.slow
 async def test_a_server_outage_changes_nothing_and_updates_resume_afterwards(autojump_clock, backend):
     await register_api(backend)
     async with running(Agent(backend, WEB, WEB_PROXY)) as agent:

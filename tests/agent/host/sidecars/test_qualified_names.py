@@ -35,6 +35,7 @@ async def outcome(mesh, to):
     return response.app or response.status, "x-route" in response.headers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_early", [True, False])
 async def test_a_route_applies_only_to_the_service_of_its_namespace(autojump_clock, is_early):
     async with manifest_mesh() as mesh:

@@ -37,6 +37,7 @@ from tests.agent.host.sidecars.sidecar_inputs import API, HOST, PROXY, ROOTS, fa
 from tests.support.state.state_backend import MemoryBackend
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.integers(0, 2**32), st.booleans())
 def test_rendered_rules_decide_as_the_intentions_do(seed, default_allow):
@@ -97,6 +98,7 @@ KEYS = (
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.dictionaries(st.sampled_from(KEYS), JSON), st.dictionaries(st.sampled_from(KEYS), JSON))
 def test_any_opaque_configuration_is_rendered_or_ignored_but_never_raises(config, body):
@@ -432,6 +434,7 @@ def probes(shape, name=""):
             yield from ({**AROUND.get(name, {}), field: value} for value in probes(inner, field))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["service-defaults", "proxy-defaults", "mesh", "service-resolver", "service-router", "service-splitter"]
 )

@@ -19,6 +19,8 @@ from mesh.resources.document import Document, entry_of
 from tests.support.resources.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, selector
 from tests.support.sidecars.managed_sidecars import WEB, WEB_PROXY, Agent, proxy_of, register, running, settle
 
+pytestmark = pytest.mark.slow
+
 SERVICES = ("web", "api", "db", "shop", "cart", "mail")
 NAMESPACES = ("default", "default", "store", "istio-system")
 EXTERNAL = "pay.example"

@@ -112,6 +112,7 @@ def test_a_service_with_invalid_entries_keeps_its_previous_configuration():
     assert list(VirtualListeners().render((API,), inputs, (), {}, HERE, {}, [])) == []
 
 
+@pytest.mark.slow
 def test_the_limit_on_virtual_services_is_reported():
     rows = tuple(VirtualIp(f"s{number}", f"240.0.{number // 256}.{number % 256}") for number in range(SERVICES_MAX + 5))
     services = virtual_services(rows, (), {}, source="web", default_allow=True)

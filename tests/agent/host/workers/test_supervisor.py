@@ -28,7 +28,7 @@ from tests.support.host.loopback import loopback_address
 EMPTY = WorkerConfig(version=0)
 
 # Workers that outlive their agent are the point here: their process objects are dropped while they run.
-pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
 
 @pytest.fixture

@@ -151,6 +151,7 @@ async def test_a_request_that_is_not_grpc_gets_an_http_error(nursery):
     assert [dict(one.headers)[":status"] for one in events if isinstance(one, h2.events.ResponseReceived)] == ["415"]
 
 
+@pytest.mark.slow
 async def test_a_call_that_violates_http2_is_logged(nursery):
     client = Client(nursery)
     client.open("/echo", "application/grpc", ("x-consul-token", "a" * 100_000))

@@ -24,6 +24,7 @@ async def received(channel):
     return [message async for message in channel.receive(msgspec.json.Decoder(Enrolled))]
 
 
+@pytest.mark.slow
 async def test_a_sender_that_is_cancelled_does_not_close_the_connection(ends):
     sender, receiver = ends
     messages = receiver.receive(msgspec.json.Decoder(Enrolled))

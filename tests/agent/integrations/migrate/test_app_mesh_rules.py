@@ -142,6 +142,7 @@ def through_mesh(rules, path):
     ] if "uri" in rewrite else path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("prefix", "replacement"), [("/", "/"), ("/a/", "/"), ("/a/", "/b/"), ("/", "/b/a/")])
 def test_a_combined_rule_acts_like_the_gateway_route_followed_by_the_router(prefix, replacement):
     inner = [({"exact": "/b/a"}, "x"), ({"prefix": "/b/a/b"}, "y"), ({"prefix": "/b"}, "z")]

@@ -10,6 +10,7 @@ from agent.common.http.api_client import AgentClient
 from agent.integrations.workloads.agent_link import AgentLink
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stop_at", "back_at", "is_drained", "delay_s"),
     [(101, 104, True, 3), (101, math.inf, False, 9), (160, math.inf, False, 0)],

@@ -8,6 +8,7 @@ from agent.common.http.permission import PUBLIC, by_agent
 from agent.common.http.request import Route
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.middleware.permissions import with_permission_checks
+from tests.support.host.needs import needs_history
 from tests.support.state.declared_routes import PERMISSIONS
 from tests.tools.record_release import run_in_release
 
@@ -52,6 +53,7 @@ def test_a_permission_names_only_parameters_of_its_own_path():
 
 
 @pytest.mark.slow
+@needs_history
 def test_released_routes_keep_their_permissions():
     script = (
         "import json; from agent.api.middleware.permissions import PERMISSIONS\n"

@@ -114,6 +114,7 @@ async def test_an_invalid_event_is_rejected_with_its_reason(agents, path, body, 
     assert await names(agents[0]) == []
 
 
+@pytest.mark.slow
 async def test_only_the_last_events_are_kept(agents):
     for number in range(EVENTS_MAX + 2):
         await agents[0].put(f"/v1/event/fire/e{number}")

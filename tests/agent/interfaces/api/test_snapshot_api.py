@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import httpx
+import pytest
 import trio
 
 from agent.common.http.server import HttpServer, TcpListen
@@ -39,6 +40,7 @@ async def value(agent: Running, key: str) -> bytes | None:
     return None if entry is None else entry.value
 
 
+@pytest.mark.slow
 async def test_a_restored_state_is_on_all_servers_and_wakes_blocking_queries() -> None:
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")

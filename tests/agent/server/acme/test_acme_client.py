@@ -78,6 +78,7 @@ def problem(code, detail):
     return json.dumps({"type": f"urn:ietf:params:acme:error:{code}", "detail": detail})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "expected", "text"),
     [

@@ -171,6 +171,7 @@ def test_a_backup_leaves_space_for_the_raft_log(tmp_path):
     assert names(tmp_path) == []
 
 
+@pytest.mark.slow
 async def test_a_new_leaders_backup_restores_and_check_names_the_server_without_a_schedule(tmp_path):
     async with world() as cluster:
         for name in ("s1", "s2", "s3"):

@@ -69,6 +69,8 @@ from mesh.traffic.credentials import CredentialRef
 from tests.support.agents.clusters import until, world
 from tests.support.credentials.secrets import CHAIN, KEY_PEM
 
+pytestmark = pytest.mark.slow
+
 SITE = "shop.example"
 
 

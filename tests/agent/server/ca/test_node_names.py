@@ -44,6 +44,7 @@ async def join_call(server, node: str, **options) -> JoinCall:
     return JoinCall(agents.request(agents.new_key(), node), node, "client", token_id=token_id, secret=secret)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["host", "HOST", "s1"])
 async def test_the_name_of_a_member_is_rejected_and_the_token_is_not_spent(name):
     async with world(expect=1) as cluster:

@@ -16,6 +16,8 @@ from mesh.state import snapshot
 from tests.support.agents.clusters import until, world
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 WEST = Origin("west")
 API = ListImportedHealth(WEST, "api")
 

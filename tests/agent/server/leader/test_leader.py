@@ -127,6 +127,7 @@ async def test_a_stopping_leader_hands_over_and_stays_a_voter():
         assert old.cluster.node_id in leader.cluster.raft.status.voters
 
 
+@pytest.mark.slow
 async def test_a_fourth_server_becomes_a_voter_and_then_replaces_a_dead_one(caplog):
     caplog.set_level("INFO", "mesh.leader")
     async with three_servers() as cluster:
@@ -172,6 +173,7 @@ async def test_servers_that_expect_different_numbers_do_not_bootstrap(caplog):
         assert not any(agent.cluster.raft.has_state() for agent in cluster.servers())
 
 
+@pytest.mark.slow
 async def test_five_servers_that_expect_three_make_one_cluster_of_five():
     async with world(expect=3) as cluster:
         async with trio.open_nursery() as nursery:
@@ -187,6 +189,7 @@ async def test_five_servers_that_expect_three_make_one_cluster_of_five():
         )
 
 
+@pytest.mark.slow
 async def test_a_new_server_waits_for_a_cluster_that_exists_instead_of_starting_one():
     async with three_servers() as cluster:
         await cluster.agents["s1"].leave()
@@ -196,6 +199,7 @@ async def test_a_new_server_waits_for_a_cluster_that_exists_instead_of_starting_
         assert fresh.cluster.leadership.leader_id in ("id-s2", "id-s3")
 
 
+@pytest.mark.slow
 async def test_servers_that_are_rebuilt_one_after_the_other_take_the_places_of_the_lost_ones(monkeypatch):
     monkeypatch.setattr("agent.server.leader.voters.REBUILT_SILENT_S", 1.0)
     # A member abandons its probe if a timer runs later than the probe timeout. With a short one, a busy machine would
@@ -213,6 +217,7 @@ async def test_servers_that_are_rebuilt_one_after_the_other_take_the_places_of_t
         assert set((await cluster.wait_for_leader()).cluster.raft.status.voters) == {"new-s1", "new-s2", "new-s3"}
 
 
+@pytest.mark.slow
 async def test_a_rebuilt_server_leads_while_the_lost_one_is_still_a_voter_at_its_address(monkeypatch):
     monkeypatch.setattr("agent.server.leader.voters.REBUILT_SILENT_S", math.inf)
     monkeypatch.setattr("agent.server.leader.voters.UNKNOWN_SILENT_S", math.inf)
@@ -237,6 +242,7 @@ async def test_a_rebuilt_server_leads_while_the_lost_one_is_still_a_voter_at_its
         assert raft.status.voters["id-s3"] == raft.status.voters["new-s3"]
 
 
+@pytest.mark.slow
 async def test_a_new_server_does_not_vote_before_it_is_admitted(monkeypatch):
     """Else it makes a majority larger and is of no use to it: beside a lost voter, no election could be won again."""
     async with world(expect=1) as cluster:

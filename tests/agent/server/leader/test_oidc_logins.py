@@ -25,6 +25,8 @@ from tests.support.agents.clusters import until
 from tests.support.credentials.issuers import NOW_S, pem
 from tests.support.credentials.scripted_provider import REDIRECT, scripted_provider
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def provider(monkeypatch):

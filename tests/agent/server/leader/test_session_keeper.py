@@ -17,6 +17,8 @@ from mesh.model.query import GetKv, ReadOptions
 from mesh.model.session import Session
 from tests.support.agents.clusters import Running, three_servers, until
 
+pytestmark = pytest.mark.slow
+
 NEVER_NS = 60_000_000_000
 
 

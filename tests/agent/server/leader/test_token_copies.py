@@ -40,6 +40,8 @@ from tests.support.credentials import issuers
 from tests.support.credentials.scripted_provider import REDIRECT, scripted_provider
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 ADMIN = "11111111-0000-4000-8000-000000000000"
 APP = "22222222-0000-4000-8000-000000000000"
 LATE = "55555555-0000-4000-8000-000000000000"

@@ -115,6 +115,7 @@ def test_a_folder_of_another_datacenter_or_a_newer_version_is_rejected_with_both
         require_own_folder(tmp_path, "dc1")
 
 
+@pytest.mark.slow
 async def test_a_server_with_the_log_of_another_cluster_cannot_join(tmp_path: Path, caplog) -> None:
     async with world() as cluster:
         for name in ("old1", "old2", "old3"):
@@ -134,6 +135,7 @@ async def test_a_server_with_the_log_of_another_cluster_cannot_join(tmp_path: Pa
         assert "id-old1" not in {**status.voters, **status.learners}
 
 
+@pytest.mark.slow
 async def test_the_last_of_three_servers_goes_on_alone_and_others_join_it(tmp_path: Path) -> None:
     async with world() as cluster:
         for name in ("s1", "s2", "s3"):
@@ -154,6 +156,7 @@ async def test_the_last_of_three_servers_goes_on_alone_and_others_join_it(tmp_pa
         await until(lambda: set(alone.cluster.raft.status.voters) == {"id-s2", "id-s4"})
 
 
+@pytest.mark.slow
 async def test_the_survivor_with_the_longest_log_leads(tmp_path: Path) -> None:
     names = ("s1", "s2", "s3", "s4", "s5")
     async with world(expect=5) as cluster:

@@ -205,6 +205,7 @@ def journal_after_kill(folder: Path) -> tuple[bytes, int]:
     return path.read_bytes(), path.stat().st_size
 
 
+@pytest.mark.slow
 def test_acknowledged_entries_survive_a_kill_and_a_damaged_journal_is_never_silently_truncated(tmp_path: Path) -> None:
     original = tmp_path / "original"
     wal, size = journal_after_kill(original)

@@ -15,6 +15,8 @@ from mesh.raft.log import RaftLog
 from mesh.raft.messages import Entry, EntryKind
 from tests.support.agents.clusters import until, world
 
+pytestmark = pytest.mark.slow
+
 STALE = ReadOptions(consistency="stale")
 
 

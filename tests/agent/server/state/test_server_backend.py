@@ -26,6 +26,8 @@ from mesh.raft.messages import VoteRequest, encode_message
 from tests.support.agents.clusters import three_servers, until, world
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 
 async def get(agent, key: str, **options):
     result = await agent.backend.read(GetKv(key), ReadOptions(**options))

@@ -25,6 +25,8 @@ from mesh.wire import encode
 from tests.support.agents.clusters import three_servers, until, world
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 API = ListServiceHealth("api", connect=True)
 STALE = ReadOptions(consistency="stale")
 

@@ -23,6 +23,8 @@ from tests.agent.common.rpc.rpc_pair import running
 from tests.support.agents.clusters import until
 from tests.support.host.descriptors import no_free_descriptors
 
+pytestmark = pytest.mark.slow
+
 META = SnapshotMeta(1, 1, Configuration((Server("a", "a:1"),)))
 
 

@@ -133,6 +133,7 @@ def test_deletions_reach_mesh(world):
         assert world.read(f"/v1/acl/{kind}/{name}") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_use", [False, True])
 def test_a_login_that_may_need_a_rejected_role_keeps_the_mirror_stream_failing(world, is_in_use):
     put_method(world)
@@ -151,6 +152,7 @@ def test_a_login_that_may_need_a_rejected_role_keeps_the_mirror_stream_failing(w
     assert rules_of(world) == {RULE, OTHER_RULE}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method_type", "fails"), [("jwt", True), ("aws-iam", False)])
 def test_a_rejected_binding_rule_keeps_the_mirror_stream_failing_if_its_method_is_usable(world, method_type, fails):
     put_method(world, method_type)

@@ -42,6 +42,7 @@ def accept(world, name):
     world.copy(name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deletes", [False, True])
 def test_no_entry_changes_after_the_lock_is_lost_during_a_pass(world, deletes):
     for name in ("a", "b"):
