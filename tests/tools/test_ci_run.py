@@ -1,4 +1,4 @@
-"""`.ci/run all`, `status` and `deflake`, in a repository that has the real scripts and three small jobs."""
+"""`.ci/run`, `all`, `status` and `deflake`, in a repository that has the real scripts and three small jobs."""
 
 import os
 import re
@@ -19,12 +19,15 @@ unset -f $(compgen -A function job_)
 job_a() { echo a >>../started; }
 job_b() { echo b >>../started; eval "${B:-}"; true; }
 job_c() { echo c >>../started; }
+part_d() { echo "d${TEST_SEED:-}" >>../started; echo "1 passed"; }
+steps=(a b d)
 """
 FAILS = "echo the reason; false"
 FLAKY = """
 import os, pathlib, subprocess
 
 def test_flaky():
+    assert os.environ["TEST_SEED"] == "random"
     runs = pathlib.Path("../started")
     runs.write_text(runs.read_text() + "run ")
     pathlib.Path("../load").write_bytes(subprocess.check_output(["pgrep", "--session=0", "--exact", "yes"]))
@@ -79,6 +82,29 @@ def test_a_second_run_repeats_only_the_failed_job_and_still_shows_its_failure(ci
     assert ci.run("all") == (0, ["b"])
     assert ci.run("status") == (0, [])
     assert re.findall(r"^b +(\w+)", ci.output, re.MULTILINE) == ["FAILED", "passed"]
+
+
+def test_a_plain_run_prints_its_steps_and_repeats_only_those_that_failed(ci):
+    assert ci.run(B=FAILS) == (1, ["a", "b", "d"])
+    assert {"the reason", "1 passed"} <= set(ci.output.splitlines())
+    assert ci.run() == (0, ["b"])
+    assert ci.run("all") == (0, ["c"])
+
+
+def test_a_plain_run_checks_uncommitted_files_every_time_and_proves_nothing_for_the_commit(ci):
+    (ci.root / "new.py").touch()
+    assert ci.run() == (0, ["a", "b", "d"])
+    assert ci.run(B=FAILS) == (1, ["a", "b", "d"])
+    (ci.root / "new.py").unlink()
+    assert ci.run() == (0, ["a", "b", "d"])
+
+
+def test_a_run_with_a_random_seed_resumes_with_the_printed_one(ci):
+    ci.run()
+    result = ci.run(TEST_SEED="random", B=FAILS)
+    (seed,) = set(re.findall(r"TEST_SEED=(\d+)", ci.output))
+    assert result == (1, ["a", "b", f"d{seed}"])
+    assert ci.run(TEST_SEED=seed) == (0, ["b"])
 
 
 def test_an_interrupted_run_resumes(ci):
