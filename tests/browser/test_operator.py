@@ -106,6 +106,17 @@ def test_servers_are_not_shown_as_healthy_after_quorum_is_lost(browser, tmp_path
             assert visit.page.locator(".freshness").inner_text().startswith("last updated")
 
 
+def test_a_server_that_is_down_is_named(browser, tmp_path):
+    with cluster_of(tmp_path, servers=3, clients=0) as cluster:
+        survivor, _, victim = cluster.servers
+        victim.kill()
+        with browser.visit(survivor.url, may_fail="Failed to load") as visit:
+            for screen in ("topology", "services", "services/consul", "servers"):
+                visit.open(screen)
+                visit.wait_text(f"{victim.name} is down")
+                visit.check_access()
+
+
 def test_nodes_show_the_version_of_mesh(browser, agent):
     with browser.visit(agent.url) as visit:
         visit.open("nodes")

@@ -16,7 +16,7 @@ from agent.interfaces.ui.pages import Pages
 from agent.system.runtime import Runtime
 
 STATIC = resources.files("agent.interfaces.ui") / "static"
-BYTES_MAX = 305_000  # of all files, as they are: a phone loads them over a tunnel
+BYTES_MAX = 340_000  # of all files, uncompressed: a phone loads them over a tunnel
 
 
 @asynccontextmanager
@@ -77,5 +77,4 @@ async def test_browsers_are_redirected_to_the_web_ui_and_probes_get_a_response()
 
 
 def test_the_page_stays_small():
-    files = [file for folder in (STATIC, STATIC / "core", STATIC / "screens") for file in folder.iterdir()]
-    assert sum(len(file.read_bytes()) for file in files if file.is_file()) < BYTES_MAX
+    assert 0 < sum(file.stat().st_size for file in STATIC.rglob("*") if file.is_file()) < BYTES_MAX

@@ -4,7 +4,7 @@
 /** @typedef {import("./parts.js").Tone} Tone */
 /** @typedef {{Requests: number, Failed: number, ClientErrors: number, Denied: number, FailedAtLeast: number, Rate: number, P50Ms: number | null, P99Ms: number | null, Atmost: boolean, Protocol: string, LastAt: string | null, Open: number, SentRate: number, ReceivedRate: number, Stalled?: number, StalledS?: number, Why?: string}} Golden `Why`: a service's failing instances */
 /** @typedef {Golden & {Source: string, Destination: string, Outcome?: string}} Call `Outcome`: of the connections to an external host */
-/** @typedef {{Name: string, Kind: string, Protocol: string, Instances: number, Passing: number, Warning: number, Critical: number, Tags: string[], InMesh: boolean, Since: string | null, Why: string, Versions: {Name: string, Instances: number, Critical: number}[]}} Service */
+/** @typedef {{Name: string, Kind: string, Protocol: string, Instances: number, Passing: number, Warning: number, Critical: number, Tags: string[], InMesh: boolean, Since: string | null, Why: string, FailingCheck: string, FailingNode: string, Versions: {Name: string, Instances: number, Critical: number}[]}} Service */
 
 const FAILURES_MIN = 5; // fewer failures may be noise
 const WARNING_SHARE = 0.01;
@@ -64,6 +64,11 @@ export function ofHealth(service) {
   if (!service?.Instances) return service?.Why ? "warning" : "unknown";
   if (service.Critical === service.Instances) return "failing";
   return service.Critical || service.Warning || service.Why ? "warning" : "well";
+}
+
+/** Return the first server that is down, or "". The catalog lists the servers as the service `consul`. @param {Service | undefined} service */
+export function downServer(service) {
+  return service?.Name === "consul" && service.FailingCheck === "Serf Health Status" ? service.FailingNode : "";
 }
 
 /** Return true for the name of a person or a job, or of a group of them. @param {string} name */

@@ -36,12 +36,13 @@ function raft({ Healthy, FailureTolerance, Leader, Servers }, failure) {
     return h("section", null, facts([["Raft", state("failing", text)]]));
   }
   const servers = /** @type {any[]} */ (Object.values(Servers)).sort((one, other) => one.Name.localeCompare(other.Name));
+  const down = servers.filter((server) => server.NodeStatus === "failed").map((server) => `${visible(server.Name)} is down`);
   const last = Math.max(...servers.map(({ LastIndex }) => LastIndex));
   return h(
     "section",
     null,
     facts([
-      ["Raft", state(Healthy ? "well" : "failing", Healthy ? "all servers are healthy" : "not all servers are healthy")],
+      ["Raft", state(Healthy ? "well" : "failing", Healthy ? "all servers are healthy" : down.join(", ") || "not all servers are healthy")],
       ["Leader", name(Servers[Leader]?.Name)],
       ["Failure tolerance", state(FailureTolerance ? "well" : "warning", counted(FailureTolerance, "server"))],
     ]),

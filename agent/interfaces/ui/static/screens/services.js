@@ -3,7 +3,7 @@
 
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { ofCalls, ofHealth, ofHidden, troubles, worst } from "../core/judge.js";
+import { downServer, ofCalls, ofHealth, ofHidden, troubles, worst } from "../core/judge.js";
 import { state, time } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { table } from "../core/table.js";
@@ -39,7 +39,7 @@ export const screen = {
         {
           title: "Name",
           by: (service) => service.Name,
-          cell: (service) => [h("a", { href: page.link(["services", service.Name]) }, name(service.Name)), [service.Why, calls.get(service.Name)?.Why].map((why) => why && h("p", { class: "why" }, name(why)))],
+          cell: (service) => [h("a", { href: page.link(["services", service.Name]) }, name(service.Name)), [downServer(service) ? `${downServer(service)} is down` : service.Why, calls.get(service.Name)?.Why].map((why) => why && h("p", { class: "why" }, name(why)))],
         },
         {
           title: "Instances",

@@ -3,7 +3,7 @@
 
 import { h } from "../core/dom.js";
 import { counted, duration, rate, whole } from "../core/format.js";
-import { clusterOf, failingSince, isTcp, ofCalls, rank } from "../core/judge.js";
+import { clusterOf, downServer, failingSince, isTcp, ofCalls, rank } from "../core/judge.js";
 import { minute, state, time, when } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { name } from "../core/text.js";
@@ -75,6 +75,16 @@ export function describe(page, trouble) {
   const link = (/** @type {string} */ one) => h("a", { href: page.link(["services", one]) }, name(one));
   const callers = affected.length > 0 && ["Affected callers: ", list(affected, link), ". "];
   const isPartial = page.isPartial("overview");
+  const health = page.answers.overview.Services.find((/** @type {any} */ row) => row.Name === service);
+  const server = downServer(health);
+  if (server) {
+    return h(
+      "article",
+      { key: service, class: tone },
+      h("h2", null, state(tone, h("a", { href: page.link(["nodes", server]) }, name(server))), " is down"),
+      h("p", null, "Start the agent on this server, or replace the server. ", h("a", { href: page.link(["services", service, "instances"]) }, `Healthy servers: ${health.Passing} of ${health.Instances}`), "."),
+    );
+  }
   if (isUnregistered && !isPartial) {
     return h(
       "article",
@@ -124,7 +134,7 @@ function refusals(page, calls) {
   return h(
     "article",
     { key: "refused", class: "warning" },
-    h("h2", null, state("warning", `${counted(calls.length, "caller is", "callers are")} denied by intentions or policies`)),
+    h("h2", null, state("warning", `${counted(calls.length, "caller was", "callers were")} denied by intentions or policies`)),
     h("ul", null, calls.slice(0, SHOWN).map(one)),
     calls.length > SHOWN && h("p", null, `and ${calls.length - SHOWN} more: see the table, sorted by “Denied”.`),
   );
