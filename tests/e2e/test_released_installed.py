@@ -9,17 +9,36 @@ from pathlib import Path
 
 import pytest
 
+from agent.integrations.workloads.projects import REMOVED_PROJECTS
+from mesh.state.encryption import KEY_PREFIX, WRONG_KEY
 from tests.e2e.dated_agent import dated_program
 from tests.manual.hosts import Shell
 from tests.manual.pages import File
 from tests.support.host.namespaces import needs_namespaces
-from tests.tools.record_installed import AS_HOST, AS_USER, FOLDER_ID, HOSTS, ISSUER, expect, hosts_with, start_container
+from tests.tools.record_installed import (
+    AS_HOST,
+    AS_INVITED,
+    AS_OPERATOR,
+    AS_USER,
+    FOLDER_ID,
+    HOSTS,
+    ISSUER,
+    OWN_OVERRIDE,
+    PROJECT,
+    SAVED,
+    call_api_as,
+    call_from,
+    expect,
+    hosts_with,
+    start_containers,
+)
 from tests.tools.record_release import RELEASED
 
 pytestmark = needs_namespaces
 
 AGE_S = 3600  # the client's stored token lasts a day
 WITHOUT_OWNERS = "2151a103"  # it also has no host tokens, containers, units or users
+BEFORE_0_6 = (WITHOUT_OWNERS, "e7d0d2d4")  # without projects, pairs, invitations, revocations or a recovery key
 
 
 @pytest.fixture(scope="module", params=sorted(RELEASED.glob("*/installed.snap")), ids=lambda path: path.parent.name)
@@ -33,7 +52,7 @@ def started(backup, tmp_path_factory) -> Iterator[tuple[Shell, Shell]]:
         ahead_s = max(member.mtime for member in archive) + AGE_S - time.time()
     with hosts_with(tmp_path_factory.mktemp("installed"), [sys.executable, "-c", dated_program(ahead_s)]) as shells:
         if backup.parent.name != WITHOUT_OWNERS:
-            start_container(shells["host1"])
+            start_containers(shells["host1"])
         for name in HOSTS:
             shells[name].require(f"tar -C / -xf {backup.with_name(f'{name}.tar.xz')} && systemctl start mesh")
         yield tuple(shells.values())
@@ -42,8 +61,7 @@ def started(backup, tmp_path_factory) -> Iterator[tuple[Shell, Shell]]:
 
 
 def read(shell: Shell, path: str) -> object:
-    header = '"X-Consul-Token: $(cat /etc/mesh.d/operator/token)"'
-    return json.loads(shell.require(f"curl -s --fail-with-body -H {header} 'localhost:8500{path}'"))
+    return json.loads(shell.require(f"curl -s --fail-with-body {AS_OPERATOR} 'localhost:8500{path}'"))
 
 
 def expect_status(shell: Shell, arguments: str, status: int) -> None:
@@ -82,34 +100,86 @@ def assert_rows(server: Shell) -> None:
         assert text in stored
 
 
-def assert_owners(server: Shell, host: Shell) -> None:
+def assert_owners(server: Shell, host: Shell, release: str) -> None:
     owners = {one["Name"]: one["Nodes"] for one in read(server, "/v1/acl/owners")}
     of_host = {name: ["host1"] for name in ("web", "cart", "report", "edge", "https://shop.example", "batch*")}
-    assert owners == {"lost": [], **of_host}
+    later = {} if release in BEFORE_0_6 else {"till": [], "blog-web": ["host1"], "blog-db": ["host1"]}
+    assert owners == {"lost": [], **of_host, **later}
     for name, status in (("web", 200), ("api", 403), ("lost", 403)):
         expect_status(host, f"{AS_HOST} localhost:8500/v1/agent/connect/ca/leaf/{name}", status)
 
 
-def assert_workloads(host: Shell) -> None:
+def assert_workloads(host: Shell, release: str) -> None:
     expect(host, "curl -s localhost:9192", "cart")
     found = json.loads(host.require(f"curl -s {AS_HOST} localhost:8500/v1/agent/workloads"))["Workloads"]
-    assert {one["Name"]: one["Kind"] for one in found} == {"shop-cart-1": "container", "report.service": "unit"}
+    kinds = {workload["Name"]: workload["Kind"] for workload in found}
+    later = {} if release in BEFORE_0_6 else {"blog-web-1": "container", "blog-db-1": "container"}
+    assert kinds == {"shop-cart-1": "container", "report.service": "unit", **later}
 
 
-def assert_user(host: Shell) -> None:
-    """Check the stored login. `mesh run` cannot do that, because OpenSSL checks certificates by the real clock."""
-    token = json.loads(host.require(f"{AS_USER} mesh acl token read -self -format json"))["SecretID"]
-    for name, status in (("api", 200), ("cart", 200), ("web", 403)):
+def assert_user(host: Shell, context: str, *allowed: str) -> None:
+    """Check a stored login. `mesh run` cannot do that, because OpenSSL checks certificates by the real clock."""
+    token = json.loads(host.require(f"{context} mesh acl token read -self -format json"))["SecretID"]
+    for name in ("api", "cart", "web"):
+        status = 200 if name in allowed else 403
         expect_status(host, f"-H 'X-Consul-Token: {token}' localhost:8500/v1/forward/service/{name}", status)
+
+
+def assert_learning(server: Shell, host: Shell) -> None:
+    """Check the recorded pairs. Only `blog-db` calls in these tests, so those of `blog-web` cannot be new."""
+    expect(server, "mesh intention suggest cart", "blog-web cart learned ...")
+    expect(server, "mesh intention suggest -project blog", "blog-web blog-db covered ...")
+    expect(host, call_from("blog-db", "cart"), "cart")  # learning is still on
+
+
+def assert_neighbours(host: Shell) -> None:
+    expect(host, call_from("blog-db", "blog-web"), "blog-web")
+    expect(host, call_from("blog-db", "api"), "HTTP/1.1 403 Forbidden")
+
+
+def assert_revocation(server: Shell, host: Shell) -> None:
+    assert read(server, "/v1/connect/intentions/check?source=till&destination=api") == {"Allowed": True}
+    expect(host, call_api_as("web", server), "api")
+    status, output = host.run(call_api_as("till", server))
+    assert status != 0, output
+    expect(server, "cat /var/lib/mesh/worker.log", ".../svc/till was revoked")
+
+
+def assert_only_the_unused_invitation_logs_in(host: Shell) -> None:
+    context = "MESH_CONTEXT=~/bob.json"
+    host.require(f"{context} mesh context set -http-addr 127.0.0.1:8500")
+    for name, result in (("ann", "was used"), ("bob", "Logged in as user:invited/bob"), ("bob", "was used")):
+        assert result in host.run(f"{context} mesh login -invitation $(cat {SAVED}/{name}.invitation)")[1]
+    assert_user(host, context, "api")
+
+
+def assert_the_project_can_be_removed(host: Shell) -> None:
+    assert host.require(f"cat {PROJECT}/compose.override.yaml").count("runtime: mesh") == 2
+    host.require(f"env -C {PROJECT} mesh compose remove")
+    assert host.require(f"cat {PROJECT}/compose.override.yaml") == OWN_OVERRIDE
+    record = json.loads(host.require(f"cat {REMOVED_PROJECTS}/blog.json"))
+    assert (record["services"], record["outside"]) == (["blog-db", "blog-web"], ["monitor"])
+
+
+def assert_only_the_recovery_key_opens(server: Shell, backup: Path) -> None:
+    assert server.require("mesh snapshot key") == server.require(f"cat {SAVED}/recovery.key")
+    verify = f"mesh snapshot verify {backup} -recovery-key"
+    assert "Clients: host1" in server.require(f"{verify} @{SAVED}/recovery.key")
+    assert WRONG_KEY in server.run(f"{verify} {KEY_PREFIX}{'0' * 64}")[1]
 
 
 def assert_intact(server: Shell, host: Shell, release: str) -> None:
     assert_traffic(host)
     assert_rows(server)
     if release != WITHOUT_OWNERS:
-        assert_owners(server, host)
-        assert_workloads(host)
-        assert_user(host)
+        assert_owners(server, host, release)
+        assert_workloads(host, release)
+        assert_user(host, AS_USER, "api", "cart")
+    if release not in BEFORE_0_6:
+        assert_user(host, AS_INVITED, "api")
+        assert_learning(server, host)
+        assert_neighbours(host)
+        assert_revocation(server, host)
 
 
 def test_the_configuration_files_are_valid(started):
@@ -121,10 +191,17 @@ def test_the_data_directories_and_the_backup_have_every_row_and_serve_the_same_t
     server, host = started
     assert_intact(server, host, backup.parent.name)
     expect(host, "mesh status", "web...8000...passing...api:9191")
+    backups = [backup]
+    if backup.parent.name not in BEFORE_0_6:
+        backups.append(backup.with_suffix(".encrypted"))
+        assert_only_the_recovery_key_opens(server, backups[-1])
+        assert_only_the_unused_invitation_logs_in(host)  # before a restore, which deletes invitations
+        assert_the_project_can_be_removed(host)
 
     server.save(File(server.name, "site/.mesh-folder", FOLDER_ID))
     server.save(File(server.name, "site/other.yaml", "{kind: Namespace, apiVersion: v1, metadata: {name: other}}"))
-    assert "Ingress default/old" in server.require("mesh apply -prune -f site")  # the folder still owns it
-    expect_status(host, "-H 'Host: ingress.example' localhost:8080/old/cart", 404)
-    server.require(f"mesh snapshot restore {backup}")
-    assert_intact(server, host, backup.parent.name)
+    for restored in backups:
+        assert "Ingress default/old" in server.require("mesh apply -prune -f site")  # the folder still owns it
+        expect_status(host, "-H 'Host: ingress.example' localhost:8080/old/cart", 404)
+        server.require(f"mesh snapshot restore {restored}")
+        assert_intact(server, host, backup.parent.name)

@@ -1,11 +1,14 @@
 """Records a cluster that a release's `mesh init`, `mesh join` and `mesh service add` set up.
 
-`python -m tests.tools.record_installed COMMIT` adds it to `tests/released/COMMIT`. It needs root and
-`.ci/install oidc_provider`. On `server1`, `api` runs. On `host1`, `web` calls it, and the gateway `edge` serves `web`.
-There, the unit `report` also calls the container `cart`, and a user has logged in.
+`python -m tests.tools.record_installed COMMIT` adds it to `tests/released/COMMIT`. It needs root,
+`.ci/install oidc_provider`, Docker's client and Compose 2 as `docker-compose`, but no Docker engine.
+
+On `server1`, `api` runs. On `host1`, `web` calls it, and the gateway `edge` serves `web`. There, the unit `report` also
+calls the container `cart`, the Compose project `blog` runs, and users have logged in.
 """
 
 import json
+import re
 import shlex
 import sys
 import tempfile
@@ -24,14 +27,38 @@ HOSTS = ("server1", "host1")
 APPLICATIONS = {"server1": ("api", 9001), "host1": ("web", 8000)}
 FOLDER_ID = "0123456789abcdef site"
 ISSUER = "http://127.0.0.1:5556"
-AS_USER = "MESH_CONTEXT=/var/lib/mesh/user/context.json"
+SAVED = "/var/lib/mesh/user"  # files that people keep, such as an invitation or the recovery key
+AS_USER = f"MESH_CONTEXT={SAVED}/context.json"
+AS_INVITED = f"MESH_CONTEXT={SAVED}/invited.json"
+PROJECT = "/var/lib/blog"
+OWN_OVERRIDE = "services:\n  db:\n    restart: always\n"
+AS_OPERATOR = '-H "X-Consul-Token: $(cat /etc/mesh.d/operator/token)"'
 AS_HOST = '-H "X-Consul-Token: $(cat /var/lib/mesh/host-token)"'
 _BROKER = "/run/netns.sock"
 # What mesh-workloads.service sends. It needs systemd, so tests/packages/test_released_workloads.py covers its files.
 _WORKLOADS = {
     "cart": {"Kind": "container", "Name": "shop-cart-1", "NetworkNamespace": "cart.1", "Ports": [8001]},
     "report": {"Kind": "unit", "Name": "report.service", "Upstreams": {"cart": 9192}},
+} | {
+    name: {
+        "Kind": "container",
+        "Name": f"{name}-1",
+        "NetworkNamespace": f"{name}.1",
+        "Ports": [8001],
+        "Meta": {"mesh-project": "blog"},
+        "Interfaces": [interface],
+        "AdmitsNeighbours": True,
+        "Upstreams": {"cart": 9192, neighbour: 9193, "api": 9194},
+    }
+    for name, interface, neighbour in (
+        ("blog-web", "172.30.0.2/24", "blog-db"),
+        ("blog-db", "172.30.0.3/24", "blog-web"),
+    )
 }
+_COMPOSE_FILE = "services: {web: {image: web}, db: {image: db}, monitor: {image: monitor, network_mode: host}}"
+# The last step of `mesh compose add` configures Docker and systemd, which these hosts lack.
+_WITHOUT_ENGINE = """from agent.cli.setup import workloads; workloads.enable_docker = lambda changes: True
+from agent.__main__ import main; main()"""
 _KEY = "dGhlIGtleSBvZiB0aGUgcmVjb3JkZWQgaXNzdWVyISE="
 _RESOURCES = f"""
 apiVersion: networking.k8s.io/v1
@@ -148,13 +175,28 @@ def expect(shell: Shell, command: str, *lines: str) -> None:
     shell.follow(Command(shell.name, command, expected=list(lines)), retry_s=READY_S)
 
 
-def start_container(host: Shell, sources: Path = ROOT) -> None:
-    """Run `cart` in a network namespace, and a broker that has the namespace."""
-    host.require("touch /run/cart && unshare --net=/run/cart ip link set lo up")
-    host.require("nsenter --net=/run/cart python3 examples/traffic/app.py cart 8001 >cart.log 2>&1 &")
+def start_containers(host: Shell, sources: Path = ROOT) -> None:
+    """Run each container in a network namespace, and a broker that has the namespaces."""
+    names = sorted(name for name, fields in _WORKLOADS.items() if fields["Kind"] == "container")
+    for name in names:
+        host.require(f"touch /run/{name} && unshare --net=/run/{name} ip link set lo up")
+        host.require(f"nsenter --net=/run/{name} python3 examples/traffic/app.py {name} 8001 >{name}.log 2>&1 &")
+        host.require(f"echo add {name}.1 /run/{name} >>broker.commands")
     broker = f"env -C {sources} python3 -m tests.support.agents.brokers {_BROKER} /run/brokers"
-    host.require(f"(echo add cart.1 /run/cart; sleep infinity) | {broker} >broker.log 2>&1 &")
-    expect(host, "cat broker.log", "cart.1")
+    host.require(f"(cat broker.commands; sleep infinity) | {broker} >broker.log 2>&1 &")
+    expect(host, "cat broker.log", " ".join(f"{name}.1" for name in names))
+
+
+def call_from(container: str, service: str) -> str:
+    """Return the command with which a container calls one of its upstreams, and prints the whole response."""
+    return f"nsenter --net=/run/{container} curl -si 127.0.0.1:{_WORKLOADS[container]['Upstreams'][service]}"
+
+
+def _add_project(host: Shell, sources: Path) -> None:
+    host.save(File(host.name, f"{PROJECT}/compose.yaml", _COMPOSE_FILE))
+    host.save(File(host.name, f"{PROJECT}/compose.override.yaml", OWN_OVERRIDE))
+    host.require('mkdir -p .docker/cli-plugins && ln -s "$(which docker-compose)" .docker/cli-plugins')
+    host.require(f"env -C {PROJECT} PYTHONPATH={sources} python3 -c '{_WITHOUT_ENGINE}' compose add")
 
 
 def _add_workloads(server: Shell, host: Shell) -> None:
@@ -178,6 +220,48 @@ def _add_user(server: Shell, host: Shell) -> None:
     host.require(f"{AS_USER} mesh context set -http-addr 127.0.0.1:8500")
     host.require(f"bash examples/traffic/issue-jwt.sh dev | {AS_USER} mesh login -method ci -bearer-token-file -")
     expect(host, f"{AS_USER} mesh run -calls api:7001 -- curl -s localhost:7001", "api")
+
+
+def _invite(server: Shell, host: Shell) -> None:
+    """Invite Ann, who logs in, and Bob, who does not yet."""
+    for name in ("ann", "bob"):
+        printed = server.require(f"mesh user add {name} -calls api -gateway users.example -invitation-ttl 24h")
+        host.save(File(host.name, f"{SAVED}/{name}.invitation", re.search(r"-invitation (\S+)", printed)[1]))
+    host.require(f"{AS_INVITED} mesh context set -http-addr 127.0.0.1:8500")
+    host.require(f"{AS_INVITED} mesh login -invitation $(cat {SAVED}/ann.invitation)")
+
+
+def _learn(server: Shell, host: Shell) -> None:
+    server.require("mesh intention learn cart -for 48h")
+    for service in ("cart", "blog-db"):
+        expect(host, call_from("blog-web", service), service)
+    host.require("systemctl restart mesh")  # an agent reports its pairs when it stops
+    expect(server, "mesh intention suggest cart", "blog-web cart learned ...")
+
+
+def _revoke(server: Shell, host: Shell) -> None:
+    """Save the host's certificates for two callers of `api`, and take the name `till` from it."""
+    server.require("mesh service grant till=host1 && mesh intention create till api")
+    for name in ("till", "web"):
+        fetch = f"curl -s --fail-with-body {AS_HOST} localhost:8500/v1/agent/connect/ca/leaf/{name}"
+        expect(host, fetch)
+        leaf = json.loads(host.require(fetch))
+        host.save(File(host.name, f"{SAVED}/{name}.pem", leaf["CertPEM"] + leaf["PrivateKeyPEM"]))
+    expect(host, call_api_as("till", server), "api")
+    server.require("mesh service revoke till=host1")
+
+
+def call_api_as(name: str, server: Shell) -> str:
+    """Return the command that calls the sidecar of `api` with a saved certificate."""
+    sidecar = json.loads(server.require(f"curl -s {AS_OPERATOR} localhost:8500/v1/agent/service/api-sidecar-proxy"))
+    return f"curl -sSk --no-alpn --cert {SAVED}/{name}.pem https://{server.address}:{sidecar['Port']}"
+
+
+def _save_backups(server: Shell, target: Path) -> None:
+    server.require(f"mkdir {SAVED} && mesh snapshot key >{SAVED}/recovery.key && mesh snapshot key -confirm")
+    server.require(f"mesh snapshot save {target}/installed.snap")
+    server.require("rm /var/lib/mesh/backups/*.snap")  # makes the next scheduled backup due
+    expect(server, f"cp /var/lib/mesh/backups/*.snap {target}/installed.encrypted")
 
 
 def _start_provider(shell: Shell, folder: Path) -> None:
@@ -204,8 +288,8 @@ def _fill_credentials(server: Shell, stolen: Shell) -> None:
     method["AllowedRedirectURIs"] = ["http://localhost:8550/oidc/callback"]
     server.require(f"mesh acl auth-method create -name sso -type oidc -config '{json.dumps(method)}'")
     token = {"Description": "bound", "ServiceIdentities": [{"ServiceName": "pod"}], "Addresses": ["10.78.0.9"]}
-    header = '"X-Consul-Token: $(cat /etc/mesh.d/operator/token)"'
-    server.require(f"curl -s --fail-with-body -X PUT -H {header} -d '{json.dumps(token)}' localhost:8500/v1/acl/token")
+    body = json.dumps(token)
+    server.require(f"curl -s --fail-with-body -X PUT {AS_OPERATOR} -d '{body}' localhost:8500/v1/acl/token")
 
 
 def record(folder: Path, sources: Path, target: Path) -> None:
@@ -230,13 +314,17 @@ def record(folder: Path, sources: Path, target: Path) -> None:
         server.require("mesh apply -prune -f site")
         expect(host, "curl -s localhost:9191", "api")
         expect(host, "curl -s -H 'Host: ingress.example' localhost:8080/old/cart", "web GET /echo/cart")
-        start_container(host, sources)
+        _add_project(host, sources)
+        start_containers(host, sources)
         _add_workloads(server, host)
         _add_user(server, host)
-        server.require(f"mesh snapshot save {target}/installed.snap")
-        for shell in (host, server):
+        _invite(server, host)
+        _learn(server, host)
+        _revoke(server, host)
+        _save_backups(server, target)
+        for shell, further in ((host, f"var/lib/mesh-workloads {PROJECT[1:]}"), (server, "")):
             shell.require("systemctl stop mesh")
-            shell.require(f"tar -C / -cJf {target}/{shell.name}.tar.xz etc/mesh.d var/lib/mesh")
+            shell.require(f"tar -C / -cJf {target}/{shell.name}.tar.xz etc/mesh.d var/lib/mesh {further}")
 
 
 if __name__ == "__main__":

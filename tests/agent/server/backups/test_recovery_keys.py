@@ -9,15 +9,17 @@ from agent.common.config.values import BackupSchedule
 from agent.common.rpc.calls import AgentTlsCall, ArchiveCall, KeyringCall, RecoveryKeyCall, RotateAuthority
 from agent.server.backups.snapshot_archive import read_archive
 from mesh.errors import NotFound, ProtocolError, Refused
+from mesh.model.formats import knows
 from mesh.state.encryption import KEY_PREFIX
 from mesh.state.sealed import sealed_in, unseal
 from tests.support.agents.clusters import until, world
-from tests.tools.record_release import RELEASED
+from tests.tools.record_release import FORMAT_LEVELS, RELEASED
 
 GOSSIP_KEY = b"k" * 32
 READ = RecoveryKeyCall(action="read")
 
 
+@pytest.mark.slow
 async def test_a_secure_clusters_first_backup_is_encrypted_and_its_key_outlasts_other_rotations(tmp_path):
     async with world(expect=1) as cluster:
         schedule = BackupSchedule(path=str(tmp_path))
@@ -60,5 +62,5 @@ async def test_another_cluster_gets_a_key_on_request_and_only_its_servers_receiv
 @pytest.mark.parametrize("path", sorted(RELEASED.glob("*/backup.snap")), ids=lambda path: path.parent.name)
 def test_verify_names_the_flag_that_restores_the_backup_of_each_release(path):
     result = CliRunner().invoke(snapshot, ["verify", str(path), "-recovery-key", KEY_PREFIX + "0" * 64])
-    flag = "pass -keyring" if path.parent.name == "e7d0d2d4" else "-new-keys"
+    flag = "pass -keyring" if knows(FORMAT_LEVELS[path.parent.name], "SealedRows") else "-new-keys"
     assert (result.exit_code, flag in result.output) == (1, True)
