@@ -211,7 +211,7 @@ class Demo:
             nonlocal requests, failures
             await self._call()
             requests += 1
-            failures = (await self._visitor.get(self._url("api-2", "/health"))).json()["failures"]
+            failures = int((await self._visitor.get(self._url("api-2", "/health"))).json()["failures"])
             return failures >= _FAILURES
 
         await self._cluster.wait("requests to reach api-2", has_failed)
