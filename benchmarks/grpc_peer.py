@@ -56,7 +56,7 @@ class FrameReader:
         return frames
 
 
-class _Connection:
+class ServerConnection:
     """The application's end of a connection. As in grpc-go, the first response adds its headers to HPACK's table."""
 
     def __init__(self, sock: socket.socket) -> None:
@@ -83,13 +83,13 @@ def serve(address: str, port: int) -> None:
     """Run the application until the process is ended."""
     listener, poller = socket.create_server((address, port), backlog=1024), select.epoll()
     poller.register(listener, select.EPOLLIN)
-    connections: dict[int, _Connection] = {}
+    connections: dict[int, ServerConnection] = {}
     while True:
         for descriptor, _ in poller.poll():
             try:
                 if descriptor == listener.fileno():
                     sock = listener.accept()[0]
-                    connections[sock.fileno()] = _Connection(sock)
+                    connections[sock.fileno()] = ServerConnection(sock)
                     poller.register(sock, select.EPOLLIN)
                 else:
                     connections[descriptor].serve()

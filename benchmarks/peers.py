@@ -66,10 +66,11 @@ class InstalledAgent(AgentProcess):
     """An agent of the installed program, started by its command from a folder without sources."""
 
     role: tuple[str, ...] = ("-server", "-bootstrap-expect=1")
+    program = ""  # another build of Mesh than the installed one
 
     def command(self) -> list[str]:
         """Defaults, but for addresses: other agents may run here."""
-        return [find_mesh(), "agent", *self.role, f"-node={self.name}",
+        return [self.program or find_mesh(), "agent", *self.role, f"-node={self.name}",
                 f"-bind={self.address}", f"-client={self.address}", f"-data-dir={self.data_dir}"]  # fmt: skip
 
     def start(self, *more: str) -> None:

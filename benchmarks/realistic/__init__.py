@@ -76,7 +76,7 @@ class Comparison(Struct, frozen=True, kw_only=True):
         return met
 
 
-def _token(user: int, **changed: object) -> str:
+def user_token(user: int, **changed: object) -> str:
     claims = {"sub": f"user-{user:08}", "email": f"user{user}@example.com", "scope": "openid profile cart orders"}
     valid = {"at_s": int(time.time()) + 86400, "iss": ISSUER, "aud": AUDIENCE, "role": "customer"}
     return token(**claims | valid | changed).decode()
@@ -97,11 +97,11 @@ def _prepare(peers: tuple[Sidecars, ...], workload: Workload, client: Client, to
     count = min(WARM_UP_REQUESTS_PER_USER * len(tokens), WARM_UP_REQUESTS_MAX)
     warm_up = Load(client, workload.requests(tokens, count, -2), IN_FLIGHT // client.STREAMS)
     invalid = {
-        _token(0, role="guest"): client.DENIED,
+        user_token(0, role="guest"): client.DENIED,
         tokens[0][:-8] + "AAAAAAAA": client.UNAUTHENTICATED,
-        _token(0, iss="https://other.example"): client.UNAUTHENTICATED,
-        _token(0, at_s=int(time.time()) - 86400): client.UNAUTHENTICATED,
-        _token(0, aud="other"): client.DENIED,
+        user_token(0, iss="https://other.example"): client.UNAUTHENTICATED,
+        user_token(0, at_s=int(time.time()) - 86400): client.UNAUTHENTICATED,
+        user_token(0, aud="other"): client.DENIED,
     }
 
     def serves(peer: Sidecars) -> bool:
@@ -155,7 +155,7 @@ def _measure(
 def _compare(workload: Workload, options: argparse.Namespace) -> Iterator[Comparison]:
     require("nginx", "nft")
     client = GrpcClient if workload.protocol == "grpc" else Http1Client
-    tokens, rounds = [_token(user) for user in range(options.users)], options.rounds
+    tokens, rounds = [user_token(user) for user in range(options.users)], options.rounds
 
     def loads(count: int, connections: int) -> list[Load]:
         return [Load(client, workload.requests(tokens, count, count + at), connections) for at in range(rounds)]

@@ -169,11 +169,11 @@ def _start_mesh(setting: Setting, server: Machine, host: Machine, container: Hos
     for at in range(0, len(SERVICES), 10):
         host.require(f"echo {' '.join(SERVICES[at : at + 10])} | xargs -n 1 -P 0 {add}")
     server.allow("web", "*")  # the routes lead to all services
-    server.write_config(*_resources(setting.workload))
+    server.write_config(*resources(setting.workload))
     return containers.resolve(containers.start(host, container, "web"), AUTHORITY)
 
 
-def _resources(workload: Workload) -> list[dict[str, object]]:
+def resources(workload: Workload) -> list[dict[str, object]]:
     routes = [
         {
             "name": f"r{at}",

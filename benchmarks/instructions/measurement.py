@@ -1,0 +1,85 @@
+"""The count of one case on one installation: its agent renders the configuration, and its worker carries the calls."""
+
+import json
+import os
+import subprocess
+import tempfile
+import zlib
+from pathlib import Path
+
+import msgspec
+
+from agent.host.workers.config_files import FOLDER, SETTINGS, file_name
+from benchmarks.instructions.cases import Case, HttpApplication
+from benchmarks.instructions.lockstep import START, Lockstep
+from benchmarks.instructions.profiles import Profile
+from benchmarks.peers import APPLICATION_PORT, MTLS_HOP, TWO_HOPS, InstalledAgent
+from benchmarks.realistic.deployment import COLLECTOR_PORT, resources
+from benchmarks.realistic.workloads import AUTHORITY, SERVICES
+from tests.support.agents.processes import wait_until
+from tests.support.host.loopback import loopback_address
+
+CALLS = 500  # in one second of the worker's clock, so they include its periodic work exactly once
+WARM_UP_CALLS = 2 * CALLS
+FIRST_SIDECAR_PORT = 21000
+
+
+def measure(case: Case, installation: Path) -> Profile:
+    """Return the cost of one call. `installation` is a virtual environment."""
+    with tempfile.TemporaryDirectory() as name, Lockstep(Path(name)) as worker:
+        collector, access_log = loopback_address(), Path(name, "access.log")
+        environment = {"PATH": os.environ["PATH"]}
+        if case.workload:
+            environment |= {
+                "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://{collector}:{COLLECTOR_PORT}",
+                "OTEL_TRACES_SAMPLER_ARG": "1e-9",  # see TRACED_EVERY
+                "OTEL_METRICS_EXPORTER": "none",
+            }
+        settings = {"connect": {"initial_protocol": "auto"}, "proxy_workers": 1}
+        agent = InstalledAgent("host", Path(name), environment=environment, settings=settings)
+        agent.program = str(installation / "bin/mesh")
+        with agent.serving():
+            config = _render(agent, case, access_log)
+        worker.start(installation / "bin/python", environment)
+        worker.listen((collector, COLLECTOR_PORT), HttpApplication)
+        worker.listen((agent.address, APPLICATION_PORT), case.application)
+        worker.configure(config)
+        for done, _ in enumerate(case.client(worker, (agent.address, TWO_HOPS), WARM_UP_CALLS + CALLS), 1):
+            worker.settle(advance_ms=1000 // CALLS)
+            if done == WARM_UP_CALLS:
+                worker.settle(START)
+        sockets = subprocess.check_output(["ss", "-Hti", "src", f"{agent.address}:{FIRST_SIDECAR_PORT}"], text=True)
+        assert "bytes_received" in sockets, "the calls skipped the mTLS hop"
+        assert access_log.read_bytes().count(b"\n") >= WARM_UP_CALLS, "the worker did not log the calls"
+        return worker.profile(CALLS)
+
+
+def _render(agent: InstalledAgent, case: Case, access_log: Path) -> dict[str, object]:
+    """Register the services and the rules, and return the configuration that the agent stores for its workers."""
+    logs = {"Enabled": True, "Type": "file", "Path": str(access_log)}
+    agent.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "AccessLogs": logs, "Config": MTLS_HOP})
+    agent.intend("web", "*", "allow")
+    for resource in resources(case.workload) if case.workload else ():
+        agent.put("/v1/resources", resource)
+    services = SERVICES if case.workload else (AUTHORITY,)
+    for port, service in enumerate(services, FIRST_SIDECAR_PORT):
+        check = {"ttl": "24h", "status": "passing"}
+        sidecar = {"port": port, "check": check, "proxy": {"local_service_address": agent.address}}
+        definition = {"name": service, "port": APPLICATION_PORT, "meta": {"tier": "back"}}
+        agent.put("/v1/agent/service/register", {**definition, "connect": {"sidecar_service": sidecar}})
+    # The caller comes last, because new endpoints alone do not update its file immediately.
+    for service in services:
+        wait_until(lambda path=f"/v1/health/connect/{service}?passing": json.loads(agent.get(path) or "[]"))
+    agent.register("web", APPLICATION_PORT, sidecar_port=FIRST_SIDECAR_PORT - 1, upstreams={AUTHORITY: TWO_HOPS})
+    agent.wait_for_proxies()
+    names = SETTINGS, *(file_name(f"{service}-sidecar-proxy") for service in ("web", *services))
+    paths = [agent.data_dir / FOLDER / "sidecars" / name for name in names]
+    wait_until(lambda: all(map(Path.exists, paths)), why=agent.log.read_text)
+    settings, *proxies = map(_read_stored, paths)
+    return {**settings, "version": 1, "sidecars": [proxy["sidecars"][0] for proxy in proxies]}
+
+
+def _read_stored(path: Path) -> dict:
+    """Decode a file of `ConfigFiles`, which itself rejects those of another release."""
+    record = msgspec.msgpack.decode(zlib.decompress(path.read_bytes()[32:]))
+    return msgspec.msgpack.decode(record["config"])
