@@ -19,6 +19,7 @@ NODE_MAINTENANCE_NAME = "Node Maintenance Mode"
 SERVICE_MAINTENANCE_NAME = "Service Maintenance Mode"
 SIDECAR_LISTENING_NAME = "Connect Sidecar Listening"
 ENVOY_DENIED_NAME = "Envoy Configuration"
+SIDECAR_ALIAS_PREFIX = "Connect Sidecar Aliasing "
 
 
 class CheckDefinition(msgspec.Struct, frozen=True, gc=False):

@@ -10,6 +10,7 @@ from typing import Annotated, Final
 import msgspec
 
 from mesh.model.catalog import Proxy, Service
+from mesh.model.check import SIDECAR_ALIAS_PREFIX, SIDECAR_LISTENING_NAME, ServiceHealth
 from mesh.model.host_workloads import KIND_KEY
 from mesh.model.ports import PORTS_MAX
 from mesh.model.summary import EXTERNAL_SOURCE
@@ -98,3 +99,16 @@ def is_identity_only(sidecar: Service) -> bool:
     if proxy is None or proxy.local_service_port or sidecar.kind != "connect-proxy":
         return False
     return sidecar.meta.get(EXTERNAL_SOURCE) == "kubernetes" or KIND_KEY in sidecar.meta
+
+
+def only_calls(row: ServiceHealth) -> bool:
+    """Return whether this is the sidecar of a service without a port, which is healthy but accepts no calls.
+
+    A missing `local_service_port` does not prove that, because a proxy that is registered separately uses its service's
+    port. Only the sidecar's agent knows, and it then omits the listening check from the two default checks.
+    """
+    proxy = row.service.proxy
+    if proxy is None or proxy.local_service_port:
+        return False
+    names = {check.name for check in row.checks}
+    return SIDECAR_ALIAS_PREFIX + proxy.destination_service_id in names and SIDECAR_LISTENING_NAME not in names

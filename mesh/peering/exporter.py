@@ -18,6 +18,7 @@ from mesh.model.ports import AUTO
 from mesh.model.query import ListMeshGateways, ListServiceHealth
 from mesh.model.remotes import GatewayAddress, InstanceKey, gateway_addresses
 from mesh.model.scopes import service_scopes
+from mesh.model.workload_ports import only_calls
 from mesh.names import SERVICE_NAME_BYTES_MAX, fold
 from mesh.peering.messages import (
     ADDRESSES_MAX,
@@ -238,7 +239,7 @@ def _instance(row: ServiceHealth, *, has_address: bool) -> Instance:
         kind,
         address=(service.address or node.address) if has_address else "",
         port=service.port,
-        status=row.status,
+        status="critical" if only_calls(row) else row.status,
         weights=(service.weights.passing, service.weights.warning),
         tags=service.tags,
         meta={key: value for key, value in service.meta.items() if key != NODE_PORT_KEY},

@@ -7,6 +7,7 @@ from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth
 from mesh.model.kubernetes_services import LOCALITY_KEY
+from mesh.model.workload_ports import only_calls
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.state.filter import Filter
@@ -39,7 +40,7 @@ def is_instance(endpoint: EndpointConfig) -> bool:
 
 def endpoint_of(row: ServiceHealth, address: str, priority: int, *, only_passing: bool) -> EndpointConfig:
     """Return an instance as an endpoint. With `only_passing`, a check that warns makes it unhealthy."""
-    status = row.status
+    status = "critical" if only_calls(row) else row.status
     weights = row.service.weights
     weight = weights.warning if status == "warning" else weights.passing
     return EndpointConfig(

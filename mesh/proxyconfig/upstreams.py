@@ -16,7 +16,7 @@ from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.last_resort import as_last_resort, without_doubtful_checks
 from mesh.model.node_ports import at_node_port
 from mesh.model.ports import AUTO
-from mesh.model.workload_ports import is_identity_only
+from mesh.model.workload_ports import is_identity_only, only_calls
 from mesh.names import fold, service_spiffe_id
 from mesh.prepared_queries import selected_by
 from mesh.proxy.server_names import is_server_name
@@ -396,6 +396,8 @@ class UpstreamRender:
                 for endpoint in remote.endpoints(at_port, priority, self._label, warnings):
                     found.setdefault(endpoint.id, endpoint)
                 continue
+            if rows and all(map(only_calls, rows)):
+                warnings.append(f"upstream {self._name}: {instances.service} accepts no calls; register it with a port")
             identity = self._local_id(instances.service) if any(groups) else ""
             for registered in rows:
                 row = at_node_port(registered, self._here.pod_network)

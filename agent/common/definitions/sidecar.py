@@ -15,7 +15,7 @@ from agent.common.parsing.strict_json import Fields
 from agent.system.net.addresses import LOOPBACK, join_address
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
-from mesh.model.check import SIDECAR_LISTENING_NAME, CheckDefinition
+from mesh.model.check import SIDECAR_ALIAS_PREFIX, SIDECAR_LISTENING_NAME, CheckDefinition
 from mesh.model.ports import with_parent_ports
 from mesh.model.workload_ports import served_workload_ports
 
@@ -102,6 +102,6 @@ def _default_checks(service: Service, parent: Service, loopback: str) -> tuple[C
     address = join_address((loopback if host == LOOPBACK else host, service.port))
     definitions = (
         CheckDefinition(name=SIDECAR_LISTENING_NAME, tcp=address, interval_s=SIDECAR_CHECK_INTERVAL_S),
-        CheckDefinition(name=f"Connect Sidecar Aliasing {parent.service_id}", alias_service=parent.service_id),
+        CheckDefinition(name=SIDECAR_ALIAS_PREFIX + parent.service_id, alias_service=parent.service_id),
     )
     return with_default_ids(definitions, service)

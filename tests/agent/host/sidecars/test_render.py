@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from agent.cluster.state.chain_check import check_chains
+from agent.common.definitions import check_row, service_definition, with_sidecar_port
 from agent.common.definitions.config_entry import SUBSET_FIELDS, checked_config_entry
 from agent.common.definitions.entry_schemas import KIND_CLASSES, Always, KeepZero, Named, schema_of
 from agent.common.parsing.strict_json import MalformedJson
@@ -145,6 +146,24 @@ def test_an_invalid_catalog_row_affects_no_other_row():
         "upstream api: 4 instances are skipped because they have no IP address or no valid port",
     )
     check(WorkerConfig(0, (rendered.config,)))
+
+
+@pytest.mark.parametrize(
+    ("ports", "warnings"), [((0, 80), ()), ((0,), ("upstream api: api accepts no calls; register it with a port",))]
+)
+def test_an_instance_without_a_port_is_healthy_but_gets_no_calls(ports, warnings):
+    def row(port):
+        parent = service_definition(
+            {"Name": "api", "ID": f"api-{port}", "Port": port, "Connect": {"SidecarService": {}}}
+        )
+        sidecar = with_sidecar_port(parent.sidecar, parent.service, 21000)
+        checks = (check_row(check, node="n", service=sidecar.service, status="passing") for check in sidecar.checks)
+        return ServiceHealth(Node("n", "10.0.0.1"), sidecar.service, tuple(checks))
+
+    rendered = render(facts(upstreams={"api": UpstreamInputs(API, {"api": tuple(map(row, ports))})}))
+    endpoints = rendered.config.outbound[0].target.endpoints
+    assert [endpoint.healthy or endpoint.doubtful for endpoint in endpoints] == [bool(port) for port in ports]
+    assert rendered.warnings == warnings
 
 
 def test_instances_whose_checks_warn_are_used_by_their_weight_unless_a_subset_wants_passing_ones():
