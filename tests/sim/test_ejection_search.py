@@ -1,18 +1,43 @@
-"""The default balancer against round robin and least connections, in generated scenarios."""
+"""The default balancer against round robin and least connections, in generated scenarios.
+
+EJECTION_SEEDS=0:10000 runs the long form, as the job `sim` does.
+"""
+
+import os
 
 import pytest
 
 from tests.sim.ejection_search import BEHIND_SHARE_MAX, Fault, Scenario, evaluate, generate, search, shrink
 
-# Open counterexamples. In each, one of two instances is faulty and the other cannot carry all calls.
-KNOWN = (1324, 1744)
+SEEDS = range(*map(int, os.environ.get("EJECTION_SEEDS", "0:120").split(":")))
+# The scenarios among the first 10,000 in which Mesh is worse than both baselines, with its percentage of bad calls.
+LOSSES = {
+    1324: 4.8,  # queueing and silent agent; the baselines have 0.0 and 0.0
+    1744: 93.7,  # queueing and wrong; the baselines have 72.1 and 75.5
+    2465: 19.6,  # cold and shedding; the baselines have 13.1 and 14.3
+    2737: 92.2,  # wrong and wrong; the baselines have 75.4 and 76.2
+    3169: 50.5,  # exhausted and cold; the baselines have 45.1 and 45.3
+    4435: 92.1,  # wrong and shedding; the baselines have 82.2 and 82.2
+    4892: 29.7,  # cold and 404; the baselines have 24.4 and 24.6
+    5393: 14.3,  # slow and shedding; the baselines have 11.6 and 11.6
+    7644: 96.1,  # reset and shedding; the baselines have 91.4 and 91.4
+    9873: 65.6,  # cold and 404; the baselines have 62.2 and 62.2
+}
 
 
-@pytest.mark.parametrize("seeds", [range(120), pytest.param(range(120, 2000), marks=pytest.mark.slow)])
-def test_the_search_finds_no_new_counterexample(seeds):
-    found = search(seeds)
-    assert [shrink(one) for one in found["worse"] if one not in map(generate, KNOWN)] == []
-    assert len(found["behind"]) <= BEHIND_SHARE_MAX * len(seeds)
+@pytest.mark.slow
+def test_the_search_finds_no_new_counterexample():
+    found = search(SEEDS)
+    assert [shrink(scenario) for scenario in found["worse"] if scenario not in map(generate, LOSSES)] == []
+    assert len(found["behind"]) <= BEHIND_SHARE_MAX * len(SEEDS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", LOSSES)
+def test_a_known_loss_gets_no_worse(seed):
+    verdict, costs = evaluate(generate(seed))
+    assert verdict == "worse", "this scenario is no longer lost, so remove it here and from the manual's count"
+    assert costs[0] <= LOSSES[seed], costs
 
 
 @pytest.mark.parametrize(
