@@ -5,12 +5,13 @@ handshake such a port is named by its number. An older sidecar confirms no such 
 connection.
 """
 
+from collections.abc import Sequence
 from typing import Annotated, Final
 
 import msgspec
 
 from mesh.model.catalog import Proxy, Service
-from mesh.model.check import SIDECAR_ALIAS_PREFIX, SIDECAR_LISTENING_NAME, ServiceHealth
+from mesh.model.check import SIDECAR_ALIAS_PREFIX, Check
 from mesh.model.host_workloads import KIND_KEY
 from mesh.model.ports import PORTS_MAX
 from mesh.model.summary import EXTERNAL_SOURCE
@@ -101,14 +102,14 @@ def is_identity_only(sidecar: Service) -> bool:
     return sidecar.meta.get(EXTERNAL_SOURCE) == "kubernetes" or KIND_KEY in sidecar.meta
 
 
-def only_calls(row: ServiceHealth) -> bool:
+def only_calls(sidecar: Service, checks: Sequence[Check]) -> bool:
     """Return whether this is the sidecar of a service without a port, which is healthy but accepts no calls.
 
     A missing `local_service_port` does not prove that, because a proxy that is registered separately uses its service's
     port. Only the sidecar's agent knows, and it then omits the listening check from the two default checks.
     """
-    proxy = row.service.proxy
+    proxy = sidecar.proxy
     if proxy is None or proxy.local_service_port:
         return False
-    names = {check.name for check in row.checks}
-    return SIDECAR_ALIAS_PREFIX + proxy.destination_service_id in names and SIDECAR_LISTENING_NAME not in names
+    is_probed = any(check.service_id and check.type == "tcp" for check in checks)
+    return not is_probed and any(check.name == SIDECAR_ALIAS_PREFIX + proxy.destination_service_id for check in checks)

@@ -239,7 +239,7 @@ def _instance(row: ServiceHealth, *, has_address: bool) -> Instance:
         kind,
         address=(service.address or node.address) if has_address else "",
         port=service.port,
-        status="critical" if only_calls(row) else row.status,
+        status="critical" if only_calls(row.service, row.checks) else row.status,
         weights=(service.weights.passing, service.weights.warning),
         tags=service.tags,
         meta={key: value for key, value in service.meta.items() if key != NODE_PORT_KEY},

@@ -40,7 +40,7 @@ def is_instance(endpoint: EndpointConfig) -> bool:
 
 def endpoint_of(row: ServiceHealth, address: str, priority: int, *, only_passing: bool) -> EndpointConfig:
     """Return an instance as an endpoint. With `only_passing`, a check that warns makes it unhealthy."""
-    status = "critical" if only_calls(row) else row.status
+    status = "critical" if only_calls(row.service, row.checks) else row.status
     weights = row.service.weights
     weight = weights.warning if status == "warning" else weights.passing
     return EndpointConfig(

@@ -396,7 +396,7 @@ class UpstreamRender:
                 for endpoint in remote.endpoints(at_port, priority, self._label, warnings):
                     found.setdefault(endpoint.id, endpoint)
                 continue
-            if rows and all(map(only_calls, rows)):
+            if rows and all(only_calls(row.service, row.checks) for row in rows):
                 warnings.append(f"upstream {self._name}: {instances.service} accepts no calls; register it with a port")
             identity = self._local_id(instances.service) if any(groups) else ""
             for registered in rows:

@@ -80,20 +80,20 @@ def with_sidecar_port(
     service = with_default_addresses(msgspec.structs.replace(sidecar.service, port=port))
     checks = sidecar.checks or _default_checks(service, parent, loopback)
     return ServiceDefinition(
-        service, tuple(check for check in checks if not probes_absent_listener(check, service, parent.service_id))
+        service, tuple(check for check in checks if not probes_absent_listener(check, service, parent))
     )
 
 
-def probes_absent_listener(check: CheckDefinition, sidecar: Service, parent_id: str) -> bool:
+def probes_absent_listener(check: CheckDefinition, sidecar: Service, parent: Service) -> bool:
     """Return whether this is the listening check of a sidecar that has no inbound listener, as its service only calls.
 
     The name identifies the check, because Nomad sends its own copy of Consul's default.
     """
     proxy = sidecar.proxy
-    if check.name != SIDECAR_LISTENING_NAME or proxy is None or not parent_id:
+    if check.name != SIDECAR_LISTENING_NAME or proxy is None or parent.port:
         return False
     has_target = proxy.local_service_port or proxy.local_service_socket_path or served_workload_ports(proxy).names
-    return proxy.destination_service_id == parent_id and not has_target
+    return proxy.destination_service_id == parent.service_id and not has_target
 
 
 def _default_checks(service: Service, parent: Service, loopback: str) -> tuple[CheckDefinition, ...]:

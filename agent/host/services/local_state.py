@@ -40,6 +40,7 @@ from mesh.model.acl import secret_digest
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.check import Check, CheckDefinition, CheckStatus
 from mesh.model.host_workloads import KIND_KEY
+from mesh.model.workload_ports import only_calls
 from mesh.names import fold
 
 SERVICES_MAX = 16384  # per host; each costs memory on every server
@@ -365,7 +366,7 @@ class LocalState:
             for check_key, entry in earlier.items():
                 if check_key in rows:
                     continue
-                if replace_checks or probes_absent_listener(entry.definition, part.service, sidecar_of):
+                if replace_checks or probes_absent_listener(entry.definition, part.service, definition.service):
                     gone.add(check_key)
                 else:
                     remaining = self._services[key].left_to(entry, source, token)
@@ -408,7 +409,7 @@ class LocalState:
         Each is paired with the ID of its parent service, or "". A sidecar that sets no port keeps its current port or
         gets a free one.
         """
-        sidecar = definition.sidecar
+        sidecar = definition.sidecar or self._sidecar_that_starts_listening(definition.service)
         if sidecar is None:
             return [(definition, "")]
         key = fold(sidecar.service.service_id)
@@ -416,6 +417,15 @@ class LocalState:
         port = sidecar.service.port or (known.port if known else 0) or self._sidecar_ports.lowest_free(key)
         placed = with_sidecar_port(sidecar, definition.service, port, loopback=self._loopback)
         return [(definition, ""), (placed, definition.service.service_id)]
+
+    def _sidecar_that_starts_listening(self, parent: Service) -> ServiceDefinition | None:
+        """Return the sidecar that remains from a registration without a port, and now needs both default checks."""
+        key = fold(parent.service_id + SIDECAR_SUFFIX)
+        entry = self._services.get(key)
+        if not parent.port or entry is None or not entry.stored.sidecar_of:
+            return None
+        sidecar, checks = entry.stored.service, [check.row for check in self._checks_with(key).values()]
+        return ServiceDefinition(sidecar, ()) if only_calls(sidecar, checks) else None
 
     async def remove_service(self, service_id: str) -> None:
         """Deregister a service with its checks and its sidecar. Raises NotFound or StorageFailed."""

@@ -35,11 +35,11 @@ def _inherit_ports(services: list[StoredService]) -> None:
 
 def _drop_checks_of_absent_listeners(services: list[StoredService]) -> None:
     """Remove the listening check that releases up to 0.6.0 gave to the sidecar of a service without a port."""
+    by_id = {stored.service.service_id: stored.service for stored in services}
     for index, stored in enumerate(services):
-        kept = (
-            check for check in stored.checks if not probes_absent_listener(check, stored.service, stored.sidecar_of)
-        )
-        services[index] = replace(stored, checks=tuple(kept))
+        if parent := by_id.get(stored.sidecar_of):
+            kept = (check for check in stored.checks if not probes_absent_listener(check, stored.service, parent))
+            services[index] = replace(stored, checks=tuple(kept))
 
 
 def _leave_mesh_gateways_unmanaged(services: list[StoredService]) -> None:

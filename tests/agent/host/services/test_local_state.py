@@ -96,6 +96,13 @@ async def test_the_listening_check_comes_and_goes_with_the_port(tmp_path: Path) 
         assert check_types(state) == check_types(await restored(tmp_path)) == types
 
 
+async def test_a_sidecar_gets_its_listening_check_when_only_its_service_is_registered_with_a_port(tmp_path) -> None:
+    state = await restored(tmp_path)
+    await state.add_service(service_definition({"Name": "job", **SIDECAR}))
+    await state.add_service(service_definition({"Name": "job", "Port": 80}))
+    assert check_types(state) == check_types(await restored(tmp_path)) == ["tcp", "alias"]
+
+
 async def test_a_stored_listening_check_of_a_service_without_a_port_is_not_restored(tmp_path: Path) -> None:
     state = await restored(tmp_path)
     await state.add_service(service_definition({"Name": "job", **SIDECAR}))
