@@ -4,6 +4,7 @@ A permission is tested by using it, because root in a container lacks many, and 
 """
 
 import shutil
+import socket
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.host.deadlines import DEADLINE_S
+from tests.support.host.socket_activity import NETLINK_SOCK_DIAG
 
 _ROOT = Path(__file__).parents[3]
 _FIRST_RELEASE = "0fa52ef"  # an ancestor of all others
@@ -40,4 +42,15 @@ def needs_success(script: str, subject: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(bool(error), reason=f"needs {subject}: {error}")
 
 
+def _needs_socket(subject: str, address: tuple, family: int, protocol: int = 0) -> pytest.MarkDecorator:
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM, protocol) as sock:
+            sock.bind(address)
+    except OSError as error:
+        return pytest.mark.skip(reason=f"needs {subject}: {error}")
+    return pytest.mark.skipif(False, reason="")
+
+
+needs_ipv6 = _needs_socket("IPv6", ("::1", 0), socket.AF_INET6)
+needs_sock_diag = _needs_socket("the kernel's sock_diag", (0, 0), socket.AF_NETLINK, NETLINK_SOCK_DIAG)
 needs_history = needs_success(f"test -e .git; git cat-file -t {_FIRST_RELEASE}", "the whole git history")

@@ -21,7 +21,9 @@ def pytest_configure(config):
         raise pytest.UsageError(str(error)) from None
     if os.environ.get("PYTHONHASHSEED") != seed:
         os.environ["PYTHONHASHSEED"] = seed
-        if not config.getoption("numprocesses", None):  # xdist's workers inherit it; Python reads it only as it starts
+        # Python reads it only as it starts. xdist's workers inherit it, and a caller of `pytest.main` must set it.
+        is_own_program = sys.argv[0].endswith(("/pytest", "/pytest/__main__.py"))
+        if is_own_program and not config.getoption("numprocesses", None):
             config.pluginmanager.getplugin("capturemanager").stop_global_capturing()
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     seeds.install()

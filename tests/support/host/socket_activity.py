@@ -13,10 +13,11 @@ from contextlib import suppress
 from functools import cache
 
 import msgspec
+import pytest
 
 from tests.support.host.deadlines import DEADLINE_S
 
-_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _INET_DIAG_INFO = 4, 20, 1, 2
+NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, _INET_DIAG_INFO = 4, 20, 1, 2
 _TCP_LISTEN = 10
 _REQUEST = struct.Struct("=IHH8x BBBxi 4s16s16s4xq")  # nlmsghdr and inet_diag_req_v2
 _RESPONSE = struct.Struct("=4xH10x xB54xI12x")  # nlmsghdr and inet_diag_msg
@@ -69,8 +70,11 @@ class SocketActivity:
     """A view of the process's sockets. It opens its own descriptors once, because some tests count or exhaust them."""
 
     def __init__(self) -> None:
+        try:
+            self._diagnosis = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG)
+        except OSError as error:  # as under gVisor
+            pytest.skip(f"the simulated clock needs the kernel's sock_diag: {error}")
         self._folder = os.open("/proc/self/fd", os.O_RDONLY)
-        self._diagnosis = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG)
         self._marker = socket.socket(type=socket.SOCK_DGRAM)
         self._marker.bind(("127.0.0.1", 0))
         self._marker.connect(self._marker.getsockname())

@@ -24,6 +24,7 @@ from mesh.model.command import Register
 from mesh.model.query import IndexedResult, ReadMeta
 from mesh.state import queries
 from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs_ipv6
 from tests.support.state.state_backend import MemoryBackend
 
 
@@ -106,7 +107,7 @@ async def test_answers_come_over_udp_and_tcp(backend):
                 assert (answer.id, len(answer.answer)) == (asked.id, count)
 
 
-@pytest.mark.parametrize("host", ["0.0.0.0", "::"])
+@pytest.mark.parametrize("host", ["0.0.0.0", pytest.param("::", marks=needs_ipv6)])
 async def test_the_answer_comes_from_the_queried_address(host):
     async with serving(ServerLike(), host=host) as server:
         for address in ("127.0.0.1", "127.0.0.9", *(["::1"] if host == "::" else [])):

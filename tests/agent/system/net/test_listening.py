@@ -6,6 +6,9 @@ import pytest
 from agent.cli.local.nftables import users_listening
 from agent.system.net import listening
 from agent.system.net.listening import Listener, listeners, without_listener
+from tests.support.host.needs import needs_ipv6, needs_sock_diag
+
+pytestmark = [needs_ipv6, needs_sock_diag]
 
 
 @pytest.fixture
