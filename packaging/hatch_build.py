@@ -26,6 +26,7 @@ import io
 import os
 import shlex
 import shutil
+import site
 import subprocess
 import sys
 import sysconfig
@@ -206,6 +207,8 @@ def _generate_c(modules: list[str], directory: Path) -> list[Any]:
     """Translate modules to C, and return their extensions."""
     from mypyc.build import mypycify
 
+    # Despite pip's isolation, mypy would read the installed libraries, and a reinstallation would get different code.
+    site.getsitepackages, site.ENABLE_USER_SITE = lambda prefixes=None: [], False
     return mypycify(
         # Types are checked elsewhere. Those of other libraries make no code quicker, and take long to read.
         ["--config-file=", "--ignore-missing-imports", f"--cache-dir={directory / 'cache'}", *modules],
