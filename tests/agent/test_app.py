@@ -237,6 +237,7 @@ def test_sigterm_stops_a_server_with_status_0_and_notifies_systemd(agents, tmp_p
     assert "Traceback" not in log
 
 
+@pytest.mark.extended
 @pytest.mark.e2e
 def test_clients_leave_on_an_interrupt_and_over_the_api_even_if_the_caller_goes_away(agents):
     server = agents("s1", *SINGLE)
@@ -268,6 +269,7 @@ def test_a_second_signal_stops_the_agent_immediately(agents):
     assert client.running.wait(DEADLINE_S) in (0, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.e2e
 def test_writes_survive_sigkill_and_restart(agents):
     server = agents("s1", *SINGLE)
@@ -280,6 +282,7 @@ def test_writes_survive_sigkill_and_restart(agents):
     assert server.get("/v1/kv/a?raw") == b"kept"
 
 
+@pytest.mark.extended
 @pytest.mark.e2e
 @pytest.mark.parametrize("is_new", [True, False])
 def test_only_a_new_cluster_gets_the_initial_protocol(agents, is_new):
@@ -346,6 +349,7 @@ async def test_a_reload_applies_the_settings_that_need_no_restart(tmp_path, nurs
         agent.kill()
 
 
+@pytest.mark.extended
 @pytest.mark.e2e
 def test_a_reload_by_process_id_needs_no_token_and_reports_its_failure(tmp_path):
     file = tmp_path / "more.json"

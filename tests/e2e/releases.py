@@ -4,7 +4,10 @@ import pytest
 
 from tests.tools.record_release import RELEASES
 
-_FIRST, *_BETWEEN, _LAST = RELEASES
-each_release = pytest.mark.parametrize(
-    "release", [_FIRST, *(pytest.param(one, marks=pytest.mark.extended) for one in _BETWEEN), _LAST]
-)
+
+def release_param(release: str, value: object = None):
+    """Return a test's parameter for a release, by default its commit. Plain `.ci/run` runs only the last release's."""
+    return pytest.param(value or release, id=release, marks=() if release == RELEASES[-1] else pytest.mark.extended)
+
+
+each_release = pytest.mark.parametrize("release", [release_param(release) for release in RELEASES])

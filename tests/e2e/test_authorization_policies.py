@@ -3,9 +3,13 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.echo_services import world
 from tests.support.agents.proxies import WORKERS
 from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
+
+pytestmark = pytest.mark.extended
 
 PAGE = (Path(__file__).parents[2] / "docs/how-to/authorization-policies.md").read_text()
 (POLICY,) = re.findall(r'```yaml title="api-readers.yaml"\n(.*?)```', PAGE, re.DOTALL)

@@ -25,6 +25,8 @@ from tests.support.agents.processes import HTTP_PORT, RPC_PORT, SERF_PORT, rss_m
 from tests.support.host.loopback import loopback_address
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
+pytestmark = pytest.mark.extended
+
 SIDECAR_CONNECTIONS_MAX = 100
 MEMORY_MIB_MAX = 40.0  # growth over all attacks together
 LINES_MAX = 10  # warnings and errors that one attack, of hundreds of connections, may leave in one log

@@ -24,7 +24,7 @@ from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 
-pytestmark = [needs_namespaces, pytest.mark.slow]
+pytestmark = [pytest.mark.extended, needs_namespaces, pytest.mark.slow]
 
 ROOT = "6f1c2b9e-5d0a-4c53-9a7e-0b8d3f4e2a11"
 NODE_PORT = "10.78.0.2:30830"

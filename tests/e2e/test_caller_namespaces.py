@@ -13,6 +13,8 @@ from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.resources.security_resources import manifest, selector
 
+pytestmark = pytest.mark.extended
+
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
 PORTS = {"prod": 9191, "dev": 9192, "unentitled": 9193}
 

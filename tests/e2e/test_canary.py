@@ -13,6 +13,8 @@ from tests.support.agents.proxies import CALLER, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.peers.http2_peers import GOOD
 
+pytestmark = pytest.mark.extended
+
 PROTOCOLS = {"stock": "grpc", "cache": "tcp", "plain": "", "opaque": "", "detected": "auto", "relayed": "auto"}
 PROTOCOLS |= {"polled": "auto", "stuck": "http"}
 TRAILERS = {"v1": GOOD, "v2": GOOD, "broken": [(b"grpc-status", b"13")], "picky": [(b"grpc-status", b"3")]}

@@ -16,6 +16,8 @@ from tests.support.agents.rewording import REWORDED, Recording, check_verdicts
 from tests.support.credentials.scripted_provider import scripted_provider
 from tests.tools.record_release import checkout
 
+pytestmark = pytest.mark.extended
+
 WITHOUT_CAUSES = "2151a103"  # 0.4.0
 GATEWAY_PORT, TAKEN_PORT, TAKEN_GATEWAY_PORT, WAN_PORT = 8443, 9191, 8444, 8302
 

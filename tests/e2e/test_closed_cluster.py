@@ -29,6 +29,8 @@ from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
 from tests.support.state.declared_routes import PERMISSIONS
 
+pytestmark = pytest.mark.extended
+
 GOSSIP_KEY = "Z29zc2lwLWtleS10aGF0LWlzLWVhc3ktdG8tZmluZCE="
 RECOVERY = "recovery-token-easy-to-find"
 CHECK_SECRET = "Bearer of-a-health-check"

@@ -6,6 +6,8 @@ import threading
 import time
 from pathlib import Path
 
+import pytest
+
 from mesh.model.formats import knows
 from tests.e2e.releases import each_release
 from tests.support.agents.meshed_cluster import TO_API, meshed
@@ -14,7 +16,7 @@ from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import Load, back_off
 from tests.tools.record_release import FORMAT_LEVELS, ROOT, checkout
 
-pytestmark = needs_history
+pytestmark = [pytest.mark.extended, needs_history]
 
 WRITES_PER_S = 200
 CLIENTS = int(os.environ.get("MESH_CLOSING_CLIENTS", "2"))

@@ -14,6 +14,8 @@ from tests.support.agents.processes import READY_S, AgentProcess, cluster_of, wa
 from tests.support.faults.histories import Clients, linearizable
 from tests.tools.faults import OFTEN_COMPACTED, Faults
 
+pytestmark = pytest.mark.extended
+
 POWER_LOSSES = int(os.environ.get("MESH_POWER_LOSSES", "2"))  # the project's bar is twenty; a few prove it daily
 
 

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
 
+pytestmark = pytest.mark.extended
+
 BY_DEFAULT = {"Authorized": True, "Reason": "Default behavior configured by ACLs"}
 FROM_WEB = {"from": [{"source": {"principals": ["cluster.local/ns/default/sa/web"]}}]}
 

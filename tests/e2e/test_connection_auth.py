@@ -2,9 +2,13 @@
 
 import contextlib
 
+import pytest
+
 from tests.e2e.echo_services import world
 from tests.support.agents.proxies import WORKERS
 from tests.support.peers.socket_peers import Peer
+
+pytestmark = pytest.mark.extended
 
 NTLM = (b"NTLM TlRMTVNTUAABAAAA", b"Negotiate YEAGBisGAQUFAk5UTE1TU1AAAQAAAA==", b"ntlm \xff")
 KERBEROS = (b"Negotiate YIIGhgYGKwYBBQUC", b"Basic \xff\r\nAuthorization: negotiate YIIGhgYGKwYBBQUC")

@@ -11,6 +11,8 @@ import pytest
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 
+pytestmark = pytest.mark.extended
+
 DNS_PORT = 8600
 # Frequent probes yield coordinates sooner. The multiplier keeps a slow server from being declared failed by them.
 SETTINGS = {"gossip_wan": {"probe_interval": "1s", "probe_timeout": "800ms", "suspicion_mult": 30}}

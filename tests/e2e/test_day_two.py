@@ -10,6 +10,8 @@ import yaml
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import cluster_of, wait_until
 
+pytestmark = pytest.mark.extended
+
 ROOT = "0b6e1c1e-52c7-4f0a-8f43-6d2a9c7e5b10"
 SETTINGS = {
     "acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "default": ROOT}},

@@ -5,6 +5,7 @@ from contextlib import closing
 from pathlib import Path
 
 import httpx
+import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
@@ -12,6 +13,8 @@ from tests.support.agents.meshed_cluster import API_SIDECAR_PORT, APP_PORT, TO_A
 from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
 from tests.support.host.needs import needs_history
 from tests.tools.record_release import checkout
+
+pytestmark = pytest.mark.extended
 
 ROOT = Path(__file__).parents[2]
 DENY, ALLOW = '-hcl=default_intention_policy = "deny"', '-hcl=default_intention_policy = "allow"'

@@ -15,6 +15,8 @@ import pytest
 from tests.support.agents.processes import READY_S, wait_until
 from tests.support.host.namespaces import hosts, needs_namespaces
 
+pytestmark = pytest.mark.extended
+
 _COMMAND = [sys.executable, "-m", "agent", "demo", "-once"]
 _ROOT = Path(__file__).parents[2]
 _WHOLE_RUN_S = 600

@@ -4,10 +4,14 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from tests.e2e.echo_services import world
 from tests.support.agents.proxies import WORKERS
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.peers.http2_peers import GOOD
+
+pytestmark = pytest.mark.extended
 
 AUTO = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}}
 BY_PATH = {"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPrefix": "/"}}]}

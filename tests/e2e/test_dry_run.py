@@ -11,6 +11,8 @@ from tests.support.agents.meshed_cluster import TO_API, TO_ECHO, Meshed, meshed
 from tests.support.agents.processes import wait_until
 from tests.support.peers.socket_peers import get
 
+pytestmark = pytest.mark.extended
+
 # Gossip must not declare a frozen agent failed, because no response is expected from a failed one.
 SETTINGS = {"gossip_lan": {"suspicion_mult": 64}}
 

@@ -15,7 +15,7 @@ from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.descriptors import exhaust_descriptors
 from tests.support.host.needs import needs
 
-pytestmark = needs("unshare", "mount", as_root=True)
+pytestmark = [pytest.mark.extended, needs("unshare", "mount", as_root=True)]
 
 ROOT = "7f6b7a4e-0000-4000-8000-000000000001"
 SETTINGS = {

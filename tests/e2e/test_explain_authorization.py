@@ -10,6 +10,8 @@ from tests.support.agents.proxies import WORKERS
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.resources.security_resources import DENY_ALL, manifest, selector
 
+pytestmark = pytest.mark.extended
+
 POLICY = selector(app="api") | {
     "action": "DENY",
     "rules": [

@@ -38,7 +38,7 @@ from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.peers.socket_peers import Application, Load, Peer, get
 
 # Workers that outlive their agent are the point here: their process objects are dropped while they run.
-pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
 OUTBOUND, INBOUND, APP = 9191, 21000, 8080
 

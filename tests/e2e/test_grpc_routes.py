@@ -6,6 +6,8 @@ import pytest
 
 from tests.e2e.echo_services import world
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def mesh(tmp_path_factory, proxies):

@@ -14,6 +14,8 @@ from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
 from tests.support.state.declared_routes import PERMISSIONS
 
+pytestmark = pytest.mark.extended
+
 MARKER = "marker"
 HIDDEN_NODE, HIDDEN_SERVICE, PATH = "markernode", "markerservice", "/reset/markerpath"
 FILTERED = "X-Consul-Results-Filtered-By-ACLs"

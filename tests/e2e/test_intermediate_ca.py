@@ -6,6 +6,8 @@ import ssl
 import time
 from contextlib import nullcontext
 
+import pytest
+
 from mesh.ca.leaf import pem_to_der
 from mesh.ca.svid import verify_chain
 from tests.e2e.commands import run_mesh
@@ -14,6 +16,8 @@ from tests.support.agents.processes import wait_until
 from tests.support.agents.proxies import CALLEE, CALLER
 from tests.support.credentials.company_ca import CompanyCa
 from tests.support.peers.socket_peers import Load, Peer, get
+
+pytestmark = pytest.mark.extended
 
 
 def caller_with_copied_key(world, folder):

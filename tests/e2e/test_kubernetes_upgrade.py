@@ -4,11 +4,13 @@ import contextlib
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.needs import needs_history
 from tests.tools.record_release import checkout
 
-pytestmark = needs_history
+pytestmark = [pytest.mark.extended, needs_history]
 
 OWNER = "/v1/owners/kubernetes/east"
 ENTRY = {"Kind": "service-defaults", "Name": "api_shop"}

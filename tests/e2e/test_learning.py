@@ -9,6 +9,8 @@ import yaml
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
+pytestmark = pytest.mark.extended
+
 TOKEN = "5c1d2a9e-7b64-4f0a-9d53-0e8f6a3b1c27"
 ONLY_GET = {"Permissions": [{"Action": "allow", "HTTP": {"Methods": ["GET"]}}]}
 HTTP = {"Kind": "service-defaults", "Name": "db", "Protocol": "http"}

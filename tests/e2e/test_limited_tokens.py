@@ -13,6 +13,8 @@ import pytest
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
+pytestmark = pytest.mark.extended
+
 ROOT = "root"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT}}
 FILTERED = "X-Consul-Results-Filtered-By-ACLs"

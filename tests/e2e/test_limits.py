@@ -16,6 +16,8 @@ from tests.support.host.needs import needs_history
 from tests.support.state.declared_routes import PERMISSIONS, ROUTES
 from tests.tools.record_release import checkout
 
+pytestmark = pytest.mark.extended
+
 ROOT = "7f6b7a4e-0000-4000-8000-000000000001"
 SETTINGS = {"acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT}}}
 SLOW = "a{0,1000}" * 32

@@ -13,7 +13,7 @@ from tests.support.host.needs import needs_history
 from tests.support.sidecars.mesh_pair import Pair
 from tests.tools.record_release import checkout
 
-pytestmark = needs_history
+pytestmark = [pytest.mark.extended, needs_history]
 
 
 @each_release

@@ -14,7 +14,7 @@ from tests.support.host.needs import needs_history
 from tests.support.resources.restrictions import RESTRICTIONS
 from tests.tools.record_release import checkout
 
-pytestmark = needs_history
+pytestmark = [pytest.mark.extended, needs_history]
 
 LIMIT = RESTRICTIONS["proxy-defaults:Config.max_request_body_bytes"]
 NEW_CLUSTER = '-hcl=connect { initial_protocol = "auto" }'

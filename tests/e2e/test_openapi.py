@@ -21,6 +21,8 @@ from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
 from tests.support.state.described_responses import Description
 
+pytestmark = pytest.mark.extended
+
 CHOICES = {  # what a path has a choice of
     "kind": "proxy-defaults", "state": "any", "type": "agent", "template": "builtin/service",
 }  # fmt: skip

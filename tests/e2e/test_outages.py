@@ -13,6 +13,8 @@ from tests.support.gateways.gateway_agent import GatewayMesh, listens
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def world(tmp_path):

@@ -3,12 +3,14 @@
 import contextlib
 from pathlib import Path
 
+import pytest
+
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import Application, get
 from tests.tools.record_release import checkout
 
-pytestmark = needs_history
+pytestmark = [pytest.mark.extended, needs_history]
 
 RELEASE = "d954ec0b"
 PORTS = {"http": 8080, "http-admin": 8081}

@@ -25,7 +25,7 @@ from tests.tools.record_connected import (
 )
 from tests.tools.record_release import RELEASED, SETTINGS
 
-pytestmark = needs_namespaces  # the servers have stored each other's addresses
+pytestmark = [pytest.mark.extended, needs_namespaces]  # the servers have stored each other's addresses
 
 
 class Recorded(NamedTuple):

@@ -12,6 +12,7 @@ import pytest
 from agent.integrations.workloads.projects import REMOVED_PROJECTS
 from mesh.state.encryption import KEY_PREFIX, WRONG_KEY
 from tests.e2e.dated_agent import dated_program
+from tests.e2e.releases import release_param
 from tests.manual.hosts import Shell
 from tests.manual.pages import File
 from tests.support.host.namespaces import needs_namespaces
@@ -41,7 +42,9 @@ WITHOUT_OWNERS = "2151a103"  # it also has no host tokens, containers, units or 
 BEFORE_0_6 = (WITHOUT_OWNERS, "e7d0d2d4")  # without projects, pairs, invitations, revocations or a recovery key
 
 
-@pytest.fixture(scope="module", params=sorted(RELEASED.glob("*/installed.snap")), ids=lambda path: path.parent.name)
+@pytest.fixture(
+    scope="module", params=[release_param(path.parent.name, path) for path in sorted(RELEASED.glob("*/installed.snap"))]
+)
 def backup(request) -> Path:
     return request.param
 

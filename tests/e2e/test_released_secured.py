@@ -15,7 +15,7 @@ from tests.support.peers.socket_peers import Application, get
 from tests.tools.record_release import RELEASED
 from tests.tools.record_secured import MANAGEMENT, READ_AND_WRITE, SERVICE_PORTS, SHOP, UPSTREAM_PORTS, with_token
 
-pytestmark = [needs_namespaces]  # the recorded sidecars listen on fixed ports of 127.0.0.1
+pytestmark = [pytest.mark.extended, needs_namespaces]  # the recorded sidecars listen on fixed ports of 127.0.0.1
 
 # The address of each recorded server. The stored checks of its sidecars connect to it.
 ADDRESSES = {

@@ -15,6 +15,8 @@ from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
 from tests.support.state.declared_routes import PERMISSIONS
 
+pytestmark = pytest.mark.extended
+
 END_S = 60.0  # for a loaded machine; the requests ask to wait for five minutes
 SETTLE_S = 0.5
 MANAGEMENT = {"Policies": [{"Name": "global-management"}]}

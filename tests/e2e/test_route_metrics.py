@@ -3,7 +3,11 @@
 import json
 import threading
 
+import pytest
+
 from tests.e2e.echo_services import world
+
+pytestmark = pytest.mark.extended
 
 
 def test_traffic_and_check_name_the_failing_and_the_slow_route(tmp_path, proxies):

@@ -10,6 +10,8 @@ from mesh.ca import agents
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
+pytestmark = pytest.mark.extended
+
 GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQ=="
 Start = Callable[..., AgentProcess]
 

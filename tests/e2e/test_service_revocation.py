@@ -13,6 +13,8 @@ from tests.support.agents.proxy_fixtures import run_on
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.socket_peers import get
 
+pytestmark = pytest.mark.extended
+
 
 def echoes(sock):
     with suppress(ConnectionError):

@@ -10,6 +10,8 @@ import pytest
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.loopback import free_ports
 
+pytestmark = pytest.mark.extended
+
 MANAGEMENT = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
 PROBE_PORT = 8505
 REGISTER = "/v1/agent/service/register"

@@ -7,6 +7,8 @@ import pytest
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
+pytestmark = pytest.mark.extended
+
 ADMIN = "b1a7f2c0-5d5e-4f0c-9a51-3d1f8f0f7a01"
 FILE = """
 primary_datacenter = "dc1"

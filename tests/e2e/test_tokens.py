@@ -12,6 +12,8 @@ from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
 from tests.support.credentials.issuers import ISSUER, jwk, jwks, token
 from tests.support.credentials.scripted_provider import scripted_provider
 
+pytestmark = pytest.mark.extended
+
 USERS = """\
 apiVersion: security.istio.io/v1
 kind: RequestAuthentication

@@ -18,6 +18,8 @@ import pytest
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import READY_S, AgentProcess, wait_until
 
+pytestmark = pytest.mark.extended
+
 
 class Screen:
     """A terminal with 24 lines and a command in it."""

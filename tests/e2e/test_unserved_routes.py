@@ -8,6 +8,8 @@ from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.gateways.ingresses import ingress, ingress_class, with_tls
 
+pytestmark = pytest.mark.extended
+
 ORPHAN = {
     "apiVersion": "gateway.networking.k8s.io/v1",
     "kind": "HTTPRoute",

@@ -17,7 +17,7 @@ from tests.differential.proxies import routes_to
 from tests.support.host.loopback import free_ports
 from tests.support.host.needs import needs
 
-pytestmark = needs("envoy")
+pytestmark = [pytest.mark.extended, needs("envoy")]
 
 SEEDS = range(*map(int, os.environ.get("DIFFERENTIAL_SEEDS", "0:60").split(":")))
 CONCURRENT = 20

@@ -17,7 +17,7 @@ from tests.support.host.loopback import free_ports
 from tests.support.host.needs import needs
 from tests.support.sidecars.endpoints import Backend
 
-pytestmark = needs("envoy")
+pytestmark = [pytest.mark.extended, needs("envoy")]
 
 LIMIT_S = 20.0
 REQUESTS = 300

@@ -7,6 +7,7 @@ import os
 import random
 import time
 
+import pytest
 from msgspec.structs import replace
 
 from mesh.proxy.outlier import EJECTION_KINDS, OutlierDetector
@@ -14,7 +15,7 @@ from mesh.traffic.policy import OutlierDetection
 from tests.support.envoy.envoy_peer import LIMIT_S, endpoint, envoy, hosts
 from tests.support.host.needs import needs
 
-pytestmark = needs("envoy")
+pytestmark = [pytest.mark.extended, needs("envoy")]
 
 POLICIES = 12
 REQUESTS = 60  # for each policy

@@ -43,7 +43,7 @@ from tests.support.peers.external_servers import ExternalCa, ExternalServer
 from tests.support.peers.proxy_headers import version_1, version_2
 from tests.support.sidecars.mesh_pair import Pair
 
-pytestmark = needs("envoy")
+pytestmark = [pytest.mark.extended, needs("envoy")]
 
 BALANCER, DIRECT, BAD, GOOD, BAD_IPV6 = "127.0.0.8", "127.0.0.9", "198.51.100.7", "203.0.113.1", "2001:db8::7"
 BLOCKS = ["198.51.100.0/24", "2001:db8::/64", DIRECT]

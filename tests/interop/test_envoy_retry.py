@@ -3,13 +3,15 @@
 import os
 import random
 
+import pytest
+
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.proxy.retry import compile_retry, retry_verdict
 from mesh.traffic.policy import RetryPolicy
 from tests.support.envoy.envoy_peer import endpoint, envoy, hosts
 from tests.support.host.needs import needs
 
-pytestmark = needs("envoy")
+pytestmark = [pytest.mark.extended, needs("envoy")]
 
 REQUESTS = 400
 SEED = int(os.environ.get("RETRY_SEED", "1"))

@@ -31,7 +31,7 @@ from mesh.traffic.route import (
 from tests.interop.envoy_actions import both
 from tests.support.host.needs import needs
 
-pytestmark = needs("envoy")
+pytestmark = [pytest.mark.extended, needs("envoy")]
 
 SEEDS = range(*map(int, os.environ.get("PATH_SEEDS", "0:1").split(":")))
 API = (WeightedTarget("api"),)

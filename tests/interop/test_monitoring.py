@@ -20,6 +20,8 @@ from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.host.needs import needs
 from tests.support.peers.socket_peers import Application, Load
 
+pytestmark = pytest.mark.extended
+
 _HERE = Path(__file__).parent
 _MONITORING = _HERE.parents[1] / "examples" / "monitoring"
 _PROMETHEUS = _HERE.parents[1] / ".tools/prometheus/bin/prometheus"  # Debian's lacks Consul service discovery

@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import httpx
+import pytest
 
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import cluster_of, wait_until
@@ -13,7 +14,7 @@ from tests.support.credentials.oidc_provider import client, create_auth_method, 
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
 
-pytestmark = needs_oidc_provider
+pytestmark = [pytest.mark.extended, needs_oidc_provider]
 
 # A code is valid only once, so the login fails if a busy machine causes another election while the leader redeems it.
 SETTINGS = {"performance": {"raft_multiplier": 4}}

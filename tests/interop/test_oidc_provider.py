@@ -14,7 +14,7 @@ from mesh.oidc.client import Attempt, Client, LoginFailed, parse_tokens
 from mesh.oidc.discovery import metadata_in
 from tests.support.credentials.oidc_provider import CLIENT_SECRET, client, needs_oidc_provider, oidc_provider
 
-pytestmark = needs_oidc_provider
+pytestmark = [pytest.mark.extended, needs_oidc_provider]
 
 BACK = "https://app.shop.test/callback"
 METHODS = ("client_secret_basic", "client_secret_post", "none")

@@ -14,7 +14,7 @@ from agent.cli.main import cli
 from agent.system.net import nft as nft_program
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
 
-pytestmark = needs_namespaces
+pytestmark = [pytest.mark.extended, needs_namespaces]
 
 _PORTS = ("-proxy-outbound-port=15001", "-proxy-inbound-port=21000", "-service-port=8080")
 

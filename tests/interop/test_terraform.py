@@ -11,6 +11,8 @@ import pytest
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.credentials.issuers import pem
 
+pytestmark = pytest.mark.extended
+
 _HERE = Path(__file__).parent
 _TERRAFORM = _HERE.parents[1] / ".tools/terraform"
 _TOFU = _TERRAFORM / "bin" / "tofu"

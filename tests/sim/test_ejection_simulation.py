@@ -21,6 +21,7 @@ BARS = {  # the share of calls that may fail or take over a second, and the repo
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @sizes
 @pytest.mark.parametrize("fault", BARS)
@@ -63,6 +64,7 @@ def test_an_instance_has_its_share_within_30_s_of_its_recovery(size, fault):
     assert unevenness(world.run(10.0), size) <= 0.1
 
 
+@pytest.mark.extended
 @sizes
 @pytest.mark.parametrize("minutes", [3, pytest.param(60, marks=pytest.mark.slow)])
 def test_random_errors_eject_nothing_and_leave_the_load_even(size, minutes):

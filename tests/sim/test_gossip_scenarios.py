@@ -25,6 +25,7 @@ SMALL = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", SMALL)
 def test_each_scenario_meets_its_thresholds(number):
     (scenario,) = (scenario for scenario in SCENARIOS if scenario.number == number)

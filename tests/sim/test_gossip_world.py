@@ -71,6 +71,7 @@ def test_crash_is_seen_by_all_within_the_bound(seed):
     assert {subject for _, _, subject in world.deaths()} == {"n5"}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [11, slow(12)])
 def test_ten_percent_loss_fails_no_member(seed):
@@ -136,6 +137,7 @@ def test_blocked_udp_is_noticed_but_tcp_keeps_the_member_alive():
     assert any(world.hosts[name].node.counters["udp-blocked"] for name in others)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [20, slow(21)])
 def test_partition_heals_without_an_operator(seed):

@@ -11,6 +11,7 @@ SEEDS_PER_TEST = 10
 FAST_SEEDS = 20
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "first",
     [

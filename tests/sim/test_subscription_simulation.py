@@ -12,6 +12,7 @@ SEEDS = 30
 SEEDS_PER_TEST = 10
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", range(0, SEEDS, SEEDS_PER_TEST))
 def test_views_show_one_committed_state_and_converge(first: int) -> None:
     seen = sum(map(simulate, range(first, first + SEEDS_PER_TEST)), Counter())

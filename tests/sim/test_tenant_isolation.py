@@ -93,6 +93,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.sources
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_planted_fault_is_found(monkeypatch, fault):

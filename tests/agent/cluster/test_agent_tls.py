@@ -60,6 +60,7 @@ async def require(agent) -> None:
             await trio.sleep(0.05)
 
 
+@pytest.mark.extended
 async def test_requiring_mtls_interrupts_no_agent():
     async with three_servers() as cluster:
         client = await cluster.start_client("c1")

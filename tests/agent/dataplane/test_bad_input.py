@@ -149,6 +149,7 @@ def test_requests_work_when_sent_one_byte_at_a_time(pair):
     assert client.read_message()[1] == b"ok"
 
 
+@pytest.mark.extended
 def test_closed_connections_leave_nothing_behind(pair):
     hops = pair.hops()
     hops.serve()

@@ -108,6 +108,7 @@ async def test_handshakes_double_with_each_turn_while_no_connection_is_released(
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.extended
 @pytest.mark.sources
 @pytest.mark.parametrize("busy", [False, True])
 async def test_a_busy_worker_opens_connections_slowly_while_all_are_served(

@@ -62,6 +62,7 @@ async def served(mesh, count, **options):
     return results
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "fault", "cause"),

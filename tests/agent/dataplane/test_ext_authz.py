@@ -442,6 +442,7 @@ print(policy.verdict("web", RequestHead(b"GET", b"/admin", None, b"api", ())).al
 """
 
 
+@pytest.mark.extended
 @needs_history
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b", "17cc1e85"])

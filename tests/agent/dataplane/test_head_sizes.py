@@ -43,6 +43,7 @@ def ask_http2(hops, size):
     return status, body
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("between", ["never", "upgrade"])
 @pytest.mark.parametrize("ask", [ask_http1, ask_http2])
 @pytest.mark.parametrize("limit", [1, 200, 8192])

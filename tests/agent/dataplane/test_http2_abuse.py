@@ -32,6 +32,7 @@ async def client(world_of, nursery):
     nursery.cancel_scope.cancel()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_a_client_that_cancels_most_requests_is_disconnected_after_the_other_responses(
     autojump_clock, client, nursery

@@ -264,6 +264,7 @@ async def play(stream, data, ending, rng):
     return received
 
 
+@pytest.mark.extended
 @both_transports
 @pytest.mark.parametrize("detects", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)

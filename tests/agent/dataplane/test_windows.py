@@ -101,6 +101,7 @@ async def test_a_large_body_takes_a_few_round_trips(autojump_clock, world_of, nu
     assert trio.current_time() - began < 16 * ROUND_TRIP_S  # 64 with the initial window
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("direction", ["download", "upload"])
 async def test_a_reader_that_slows_down_behind_a_grown_window_is_not_idle(autojump_clock, world_of, nursery, direction):
     world = await distant_world(world_of, nursery, idle_timeout_s=10.0)

@@ -71,6 +71,7 @@ class Edge(gateway_api.Cluster):
         return "\n".join(problems_of(self.compiled.statuses[Source(kind, name, "default")]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_thousand_resources_of_one_team_change_nothing_for_the_hosts_of_another():
     edge, rng = Edge(*careless_team.other_team()), random.Random(1)

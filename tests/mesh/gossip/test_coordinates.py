@@ -58,6 +58,7 @@ def scattered(i: int, j: int) -> float:
     return random.Random(f"{min(i, j)}/{max(i, j)}").gauss(0.100, 0.010)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("truth", "nodes", "mean", "greatest"),

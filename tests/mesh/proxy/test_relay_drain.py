@@ -35,6 +35,7 @@ def test_bytes_that_may_not_be_a_final_response_pass_unchanged(sent, received):
     assert drain.from_server(received) == received
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_goaway_is_sent_once_and_never_inside_a_frame_or_a_header_block(seed):

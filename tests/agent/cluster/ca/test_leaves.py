@@ -263,6 +263,7 @@ async def test_retries_stop_for_a_service_that_is_removed_before_it_has_a_leaf(a
     assert manager.refusal("web") is None
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 async def test_the_csr_limit_holds_while_all_leaves_are_renewed_concurrently(autojump_clock, nursery):
     limit = {"CSRMaxPerSecond": 10}

@@ -24,6 +24,7 @@ from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
 from tests.support.agents.clusters import until
 from tests.support.host.deadlines import DEADLINE_S
+from tests.support.host.needs import needs_ipv6
 from tests.support.state.state_backend import MemoryBackend
 
 LOOPBACK = TcpListen("ports.http", "127.0.0.1", 0)
@@ -86,6 +87,7 @@ async def test_client_with_a_long_pipeline_does_not_hold_up_another():
             client.close()
 
 
+@needs_ipv6
 async def test_every_address_is_served_and_knows_its_client():
     async with serving(LOOPBACK, TcpListen("ports.http", "::1", 0)) as server:
         for host, port in server.addresses:

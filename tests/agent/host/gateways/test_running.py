@@ -201,6 +201,7 @@ def test_routes_and_commands_find_services_under_their_qualified_names(mesh, tmp
     mesh.wait(8091, "/cart", until=503)
 
 
+@pytest.mark.extended
 def test_the_command_counts_the_listeners_of_ingresses(mesh):
     hosts = [f"h{number}.test" for number in range(100)]
     sites = (ingresses.ingress(host[:-5], host=host, ssl_passthrough="true") for host in hosts)

@@ -99,6 +99,7 @@ KEYS = (
 )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(max_examples=300)
 @given(st.dictionaries(st.sampled_from(KEYS), JSON), st.dictionaries(st.sampled_from(KEYS), JSON))

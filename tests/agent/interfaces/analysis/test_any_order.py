@@ -116,6 +116,7 @@ async def test_the_manifests_allow_these_calls(api):
     assert callers("db", 8080) == callers("db", "db-all_shop", 8080) == {"db", "api"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("first", [0, *(pytest.param(one, marks=pytest.mark.slow) for one in range(10, 50, 10))])
 async def test_fifty_orders_give_the_same_decisions(api, first):
     expected = await after(api, AT_ONCE)

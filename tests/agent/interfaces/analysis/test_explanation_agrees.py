@@ -198,6 +198,7 @@ async def check_seed(seed: int, reached: Counter[str]) -> None:
                 raise
 
 
+@pytest.mark.extended
 async def test_sidecars_do_what_explain_predicts(autojump_clock):
     reached: Counter[str] = Counter()
     for seed in SEEDS:

@@ -37,6 +37,7 @@ EXAMPLES = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES, ids=str)
 async def test_an_example_causes_no_finding(api, example):

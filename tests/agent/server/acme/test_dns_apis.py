@@ -25,6 +25,7 @@ def record(dns01):
     return Record(f"{NAME}.", "-own", solver.dns)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("dns01", "policy", "others"),
