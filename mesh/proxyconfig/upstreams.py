@@ -397,7 +397,8 @@ class UpstreamRender:
                     found.setdefault(endpoint.id, endpoint)
                 continue
             if rows and all(only_calls(row.service, row.checks) for row in rows):
-                warnings.append(f"upstream {self._name}: {instances.service} accepts no calls; register it with a port")
+                where = f"{rows[0].service.service_id} on {rows[0].node.node}"
+                warnings.append(f"upstream {self._name}: {where} accepts no calls; register its service with a port")
             identity = self._local_id(instances.service) if any(groups) else ""
             for registered in rows:
                 row = at_node_port(registered, self._here.pod_network)

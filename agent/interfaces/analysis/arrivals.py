@@ -20,7 +20,7 @@ from mesh.model.intention import WILDCARD, Intention
 from mesh.model.owners import registered_owner
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.model.remotes import Origin
-from mesh.model.workload_ports import workload_ports
+from mesh.model.workload_ports import only_calls, workload_ports
 from mesh.names import ServiceRef, fold
 from mesh.proxy.sidecar_config import VIA
 from mesh.proxy_settings import ProxySettings
@@ -141,6 +141,11 @@ class Arrivals:
             if key in by_settings:
                 found[endpoint.id] = by_settings[key]
         return found
+
+    def portless_instances(self, services: Iterable[str]) -> set[str]:
+        """Return the endpoint IDs of the instances that only make calls."""
+        rows = (row for name in services for row in self._located.instances[name])
+        return {endpoint_id(row) for row in rows if only_calls(row.service, row.checks)}
 
     async def at(self, service: str, row: ServiceHealth | None, head: RequestHead, port_name: str = "") -> Arrival:
         """Return the decision of one sidecar. `row` is None if none is registered, or if the token may read none."""

@@ -111,7 +111,7 @@ class Instance(msgspec.Struct, frozen=True, rename="pascal"):
     address: str
     state: str  # healthy, unhealthy, external (of a ServiceEntry), ejected, probation or shut
     hosts: tuple[str, ...] = ()  # whose sidecars avoid the instance
-    reason: str = ""  # for an ejection
+    reason: str = ""  # for an ejection, or that its service has no port
     circuit_breaker: str = ""  # `open` for the state `shut`, `half-open` for `probation`
     priority: int = 0  # above 0 for failover
     protocol: str = ""  # of its sidecar's listener
@@ -475,10 +475,12 @@ async def destinations_of(
             paths += there.paths
             called = {one.imported for one in preferred if one.healthy}
             decided += [pair for pair in there.by_label.items() if pair[0] in (called or {share.target.imported})]
-        instances, sent = (
-            tuple(_instances(share, by_endpoint, reports)),
-            _forwarded_request(share) if arrivals.from_http else None,
+        portless = () if share.target.plain else arrivals.portless_instances(services)
+        instances = tuple(
+            replace(found, reason="its service has no port") if found.instance in portless else found
+            for found in _instances(share, by_endpoint, reports)
         )
+        sent = _forwarded_request(share) if arrivals.from_http else None
         destinations.append(Destination(share.target.name, share.percent, instances, sent))
     return tuple(destinations), decided, tuple(dict.fromkeys(paths))
 

@@ -150,7 +150,11 @@ def test_an_invalid_catalog_row_affects_no_other_row():
 
 
 @pytest.mark.parametrize(
-    ("ports", "warnings"), [((0, 80), ()), ((0,), ("upstream api: api accepts no calls; register it with a port",))]
+    ("ports", "warnings"),
+    [
+        ((0, 80), ()),
+        ((0,), ("upstream api: api-0-sidecar-proxy on n accepts no calls; register its service with a port",)),
+    ],
 )
 def test_an_instance_without_a_port_is_healthy_but_gets_no_calls(ports, warnings):
     def row(port):
