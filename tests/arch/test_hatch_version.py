@@ -1,6 +1,7 @@
 """Every commit has a version of its own, above the ones before, whatever form its sources come in."""
 
 import os
+import re
 import runpy
 import shutil
 import subprocess
@@ -30,6 +31,9 @@ def sources(tmp_path):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, folder / name)
     (folder / "agent/system/built.py").write_text('VERSION = "3.2.0.dev0"')
+    script = folder / "packaging/hatch_version.py"
+    if not (ROOT / ".git").exists():  # `git archive` has filled in the placeholder
+        script.write_text(re.sub(r"(?m)^ARCHIVED = .*", 'ARCHIVED = "$Format:%ct %H %D$"', script.read_text()))
     git(folder, "init")
     git(folder, "add", ".")
     git(folder, "commit", "-m", "one")

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(path for part in ("mesh", "agent") for path in (ROOT / part).rglob("*.py"))
 

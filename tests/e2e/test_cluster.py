@@ -14,8 +14,6 @@ from tests.support.agents.processes import READY_S, AgentProcess, cluster_of, wa
 from tests.support.faults.histories import Clients, linearizable
 from tests.tools.faults import OFTEN_COMPACTED, Faults
 
-pytestmark = pytest.mark.extended
-
 POWER_LOSSES = int(os.environ.get("MESH_POWER_LOSSES", "2"))  # the project's bar is twenty; a few prove it daily
 
 
@@ -63,6 +61,7 @@ class Writer(threading.Thread):
         self.join(READY_S)
 
 
+@pytest.mark.extended
 def test_every_agent_sees_every_node_and_one_leader(cluster):
     def nodes(agent: AgentProcess) -> set[str]:
         return {row["Node"] for row in json.loads(agent.get("/v1/catalog/nodes") or b"[]")}
@@ -76,7 +75,6 @@ def test_every_agent_sees_every_node_and_one_leader(cluster):
     wait_until(lambda: checks() == [("serfHealth", "passing")], why=lambda: str(checks()))
 
 
-@pytest.mark.smoke
 def test_the_next_write_after_the_leaders_death_succeeds(cluster):
     clients = cluster.clients
     with linearizable(cluster.agents, Clients("death")):
@@ -90,6 +88,7 @@ def test_the_next_write_after_the_leaders_death_succeeds(cluster):
         wait_until(lambda: leader.get("/v1/kv/after?raw&stale") == b"x")
 
 
+@pytest.mark.extended
 def test_a_frozen_leader_is_replaced_and_serves_nothing_stale_when_it_resumes(cluster):
     assert cluster.clients[0].request("PUT", "/v1/kv/frozen", b"old")[0] == 200
     with linearizable(cluster.agents, Clients("freeze")), ExitStack() as stack:
@@ -111,12 +110,14 @@ def test_a_frozen_leader_is_replaced_and_serves_nothing_stale_when_it_resumes(cl
         assert [reader.getresponse().read() for reader in readers] == [b"new", b"new"]
 
 
+@pytest.mark.extended
 def test_a_server_with_a_damaged_byte_reports_it_or_recovers(cluster):
     faults = Faults(cluster, Random(3))
     faults.damage()
     faults.check_kept()
 
 
+@pytest.mark.extended
 def test_no_acknowledged_write_is_lost_when_all_servers_lose_power(cluster):
     servers = cluster.servers
     acknowledged: list[str] = []

@@ -21,6 +21,8 @@ from tests.agent.dataplane.scripted_server import Server, ask, response
 from tests.support.gateways.gateway_listeners import PORT, table, under, with_gateway
 from tests.support.peers import http2_peers
 
+pytestmark = pytest.mark.slow
+
 BEGIN, FINISH, KERBEROS = "NTLM TlRMTVNTUAABAAAA", "NTLM TlRMTVNTUAADAAAA", "Negotiate YIIGhgYGKwYBBQUC"
 AUTO = {"detects": True, "target": {"detects": True}}
 
@@ -80,7 +82,6 @@ def direct(world, name, port=8080):
     return replace(target, name=name, plain=True, endpoints=(EndpointConfig(name, world.address, port),))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("port", [9191, PORT], ids=["sidecar", "gateway"])
 @pytest.mark.parametrize(
     "settings",

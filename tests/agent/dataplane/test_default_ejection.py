@@ -17,6 +17,8 @@ from tests.support.resources.field_table import manifest
 from tests.support.sidecars.managed_sidecars import settle
 from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
 
+pytestmark = pytest.mark.slow
+
 UPGRADE = {"connectionPool": {"http": {"h2UpgradePolicy": "UPGRADE"}}}
 
 
@@ -63,7 +65,6 @@ async def served(mesh, count, **options):
 
 
 @pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "fault", "cause"),
     [
@@ -126,7 +127,6 @@ async def test_a_session_stays_with_an_instance_that_pauses(autojump_clock):
         assert (await mesh.request(headers={"cookie": first.headers["set-cookie"].partition(";")[0]})).app == first.app
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["auto", "tcp"])
 async def test_an_instance_whose_application_is_down_is_ejected(autojump_clock, protocol):
     async with calling(defaults(protocol)) as mesh:

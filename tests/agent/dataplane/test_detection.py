@@ -27,6 +27,8 @@ from tests.agent.dataplane.detecting_scene import (
 from tests.agent.dataplane.own_sidecars import until_end
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = b"\0\0\0\4\0\0\0\0\0"
 GREETING = b"220 ready\r\n"
 
@@ -175,7 +177,6 @@ async def test_a_failure_is_a_response_for_http_and_a_close_for_others(autojump_
             assert (await client.receive_some()).startswith(b"HTTP/1.1 %d" % status)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("policy", HTTP_POLICIES.values(), ids=HTTP_POLICIES)
 @pytest.mark.parametrize(
     "first",

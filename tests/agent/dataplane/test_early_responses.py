@@ -25,6 +25,8 @@ from tests.agent.dataplane.own_sidecars import until_end
 from tests.support.gateways.gateway_listeners import browser, table
 from tests.support.peers.external_servers import ExternalCa
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 POST = b"POST / HTTP/1.1\r\nHost: shop.example\r\nContent-Length: %d\r\n\r\n"
 STEP_S = 0.5
@@ -162,7 +164,6 @@ async def test_a_stream_that_keeps_sending_is_reset_after_a_timeout(autojump_clo
     assert (client.codes(RST_STREAM), client.goaways, open_streams(client)) == ([NO_ERROR], [], 0)
 
 
-@pytest.mark.slow
 async def test_a_stream_is_reset_above_the_limit_of_discarded_bytes(autojump_clock, client):
     stream = await upload(client)
     client.frames.send_body(stream, bytes(DISCARD_BYTES_MAX + MIB))
@@ -186,7 +187,6 @@ UPLOAD = b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: %d\r\n\r\n"
 EXPECTING = UPLOAD.replace(b"Host", b"Expect: 100-continue\r\nHost")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("status", [b"202 Accepted", b"413 Too Large", b"200 OK\r\nConnection: close"])
 @pytest.mark.parametrize("declared", [(), (HTTP,)], ids=["auto", "http"])
 async def test_an_application_that_responds_first_still_gets_the_whole_upload(

@@ -36,6 +36,8 @@ from tests.support.resources.security_resources import stored
 from tests.support.sidecars.manifest_mesh import CLOSE, Application, manifest_mesh
 from tests.tools.record_release import run_in_release
 
+pytestmark = pytest.mark.slow
+
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 AUDIT = {"Kind": "service-defaults", "Name": "api", "Meta": {"mesh-intentions": "audit"}}
 
@@ -444,7 +446,6 @@ print(policy.verdict("web", RequestHead(b"GET", b"/admin", None, b"api", ())).al
 
 @pytest.mark.extended
 @needs_history
-@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b", "17cc1e85"])
 @pytest.mark.parametrize("more", [(), (AUDIT,)], ids=["enforced", "audit"])
 async def test_a_worker_of_an_earlier_release_denies(autojump_clock, release, more):
@@ -462,7 +463,6 @@ print(json.dumps(document_of(ConfigEntry("resource", "a/b/c", json.load(sys.stdi
 
 
 @needs_history
-@pytest.mark.slow
 @pytest.mark.parametrize("release", ["d954ec0b", "17cc1e85"])
 def test_an_agent_of_an_earlier_release_reads_resources_that_fail_the_checked_requests(release):
     def as_read(resource):

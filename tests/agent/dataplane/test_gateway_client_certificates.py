@@ -17,6 +17,8 @@ from tests.support.credentials import certificates
 from tests.support.gateways.gateway_listeners import Edge, browser, status
 from tests.support.peers.external_servers import ExternalCa
 
+pytestmark = pytest.mark.slow
+
 CA, OTHER_CA = ExternalCa(), ExternalCa("other CA")
 SHOP = CA.issue("shop.example")
 ALICE, BOB = CA.issue("alice.example", "spiffe://partners/alice"), CA.issue("bob.example")
@@ -174,7 +176,6 @@ def test_an_expired_revocation_list_rejects_the_clients_of_its_ca_until_a_newer_
     assert results == [[False, True], [True, True]]
 
 
-@pytest.mark.slow
 def test_a_tcp_connection_ends_when_its_client_certificate_expires(pair):
     edge = Edge(pair, protocol="tcp")
     edge.apply(verifying(edge))

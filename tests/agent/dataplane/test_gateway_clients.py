@@ -12,6 +12,8 @@ from tests.support.gateways.gateway_listeners import Edge, status
 from tests.support.peers.external_servers import ExternalCa
 from tests.support.peers.proxy_headers import version_1, version_2
 
+pytestmark = pytest.mark.slow
+
 BALANCER, STRANGER = "127.0.0.9", "127.0.0.10"
 BEHIND_BALANCER = EdgePolicy(trusted_proxies=(f"{BALANCER}/32",), proxy_protocol=True)
 REQUEST = b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n"

@@ -20,6 +20,8 @@ from tests.support.peers import http2_peers
 from tests.support.peers.external_servers import ExternalCa
 from tests.support.peers.socket_peers import Application
 
+pytestmark = pytest.mark.slow
+
 API = Forward((WeightedTarget("api"),))
 PROXY, STRANGER = "127.0.0.8", "127.0.0.9"
 TEXT = b"".join(b"line %d of the text\n" % number for number in range(20_000))

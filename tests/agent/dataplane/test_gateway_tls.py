@@ -23,6 +23,8 @@ from tests.support.gateways.gateway_listeners import Edge, browser, status
 from tests.support.peers import http2_peers
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
 
+pytestmark = pytest.mark.slow
+
 CA = ExternalCa()
 SHOP, BLOG, WILD = (CA.issue(name) for name in ("shop.example", "blog.example", "*.apps.example"))
 TLS_12 = ssl.TLSVersion.TLSv1_2

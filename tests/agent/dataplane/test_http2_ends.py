@@ -15,6 +15,8 @@ from mesh.traffic.policy import RetryPolicy
 from tests.agent.dataplane.own_sidecars import stop_monitors
 from tests.support.peers.http2_peers import GRPC, OK, App, connect, served
 
+pytestmark = pytest.mark.slow
+
 SPOKEN = {"target": {"http2": "always"}, "local_http2": True}
 
 
@@ -153,7 +155,6 @@ async def test_connections_survive_the_timeout_of_their_only_call(autojump_clock
     assert web.target.metrics.connections == 1
 
 
-@pytest.mark.slow
 async def test_a_call_with_occasional_messages_stays_open_and_an_idle_one_times_out(autojump_clock, world_of):
     """Where nobody has set a timeout, as routes have one of 15 s until the answer begins."""
     world = world_of(target={"http2": "always", "request_timeout_s": 15.0, "until_head": True}, local_http2=True)

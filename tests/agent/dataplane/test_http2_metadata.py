@@ -14,6 +14,8 @@ from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.traffic.policy import RetryPolicy
 from tests.support.peers.http2_peers import GRPC
 
+pytestmark = pytest.mark.slow
+
 RETRY = RetryPolicy(("unavailable",), retries=3, backoff_base_s=0.001, backoff_max_s=0.002)
 SUCCESS = (b"grpc-status", b"0")
 UNAVAILABLE = (b"grpc-status", b"14")

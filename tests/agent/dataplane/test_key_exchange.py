@@ -13,6 +13,8 @@ from mesh.proxy.sidecar_config import EndpointConfig
 from tests.support.host.loopback import free_ports
 from tests.support.sidecars.mesh_pair import Pair
 
+pytestmark = pytest.mark.slow
+
 P256, P384 = 23, 24
 SLOW_HOST = """\
 openssl_conf = host

@@ -29,7 +29,7 @@ from tests.agent.dataplane.own_sidecars import AUTHORITY
 from tests.support.agents.workers import WorkerProcess
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
 
-pytestmark = pytest.mark.usefixtures("sockets")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sockets")]
 
 HEAD_END = b"\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -292,7 +292,6 @@ def test_a_mesh_gateway_passes_a_multiplexed_connection(pair):
     assert is_shared(pair, hops)
 
 
-@pytest.mark.slow
 def test_a_callee_that_dies_fails_the_requests_in_flight_and_frees_their_places(pair, tmp_path):
     hops = pair.hops(target={"limits": LimitsConfig(connections_max=3)})
     web, api = hops.apply().sidecars
@@ -307,7 +306,6 @@ def test_a_callee_that_dies_fails_the_requests_in_flight_and_frees_their_places(
     assert is_shared(pair, hops)
 
 
-@pytest.mark.slow
 def test_a_callee_that_dies_loses_no_get_on_new_connections(pair, tmp_path):
     hops = pair.hops()
     web, api = hops.apply().sidecars

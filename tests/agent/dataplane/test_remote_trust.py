@@ -11,6 +11,8 @@ from mesh.authz.peers import with_peers
 from mesh.proxy.sidecar_config import TrustBundle
 from tests.support.agents.workers import Authority
 
+pytestmark = pytest.mark.slow
+
 WEST = Authority("22222222-2222-3333-4444-555555555555")
 PARTNER = Authority("33333333-2222-3333-4444-555555555555")
 BUNDLES = (

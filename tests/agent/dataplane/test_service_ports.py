@@ -16,6 +16,8 @@ from tests.support.resources.shaped_documents import TEXTS
 from tests.support.sidecars.port_mesh import CLOSED, REQUEST, client_hello, exchange, port_mesh
 from tests.support.state.state_backend import MemoryBackend
 
+pytestmark = pytest.mark.slow
+
 PORTS = {"http": 8080, "http-admin": 8081, "db": 8082}
 PARENT = {"group": "", "kind": "Service", "name": "api"}
 
@@ -234,7 +236,6 @@ async def test_a_config_entry_never_moves_a_call_to_another_port(autojump_clock)
         assert await results(mesh, "api:http", "api:db", "api:http-admin") == ["next/http", "next/db", "503"]
 
 
-@pytest.mark.slow
 async def test_port_level_settings_replace_the_other_settings_for_their_port(autojump_clock):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"http": 8080, "http-admin": 8081}, "a", meta={"version": "v1"})
@@ -291,7 +292,6 @@ async def test_connections_are_split_by_weight_between_subsets_and_services(auto
         assert await mesh.call("api") == CLOSED
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("field", ["tcp", "tls"])
 async def test_a_connection_rule_matches_ports_and_callers(autojump_clock, field):
     async with port_mesh() as mesh:
@@ -342,7 +342,6 @@ async def test_tls_is_routed_by_the_most_specific_server_name_and_passed_through
         assert await by_name() == ["exact", "narrow", "wide", "api/https", "api/https"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["TCPRoute", "TLSRoute"])
 async def test_a_tcp_or_tls_route_attaches_to_one_port_or_to_its_own_namespace(autojump_clock, kind):
     async with port_mesh() as mesh:

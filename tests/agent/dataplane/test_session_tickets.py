@@ -19,6 +19,8 @@ from tests.support.gateways.gateway_listeners import Edge, browser, status
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.external_servers import ExternalCa
 
+pytestmark = pytest.mark.slow
+
 CA = ExternalCa()
 SHOP, RENEWED, ALICE = (CA.issue(name) for name in ("shop.example", "shop.example", "alice.example"))
 TLS = TerminatedTls((SHOP,))
@@ -80,7 +82,6 @@ async def test_a_session_resumes_with_each_of_four_workers(tmp_path, nursery):
         await supervisor.stop(drain=True)
 
 
-@pytest.mark.slow
 @VERSIONS
 def test_a_session_resumes_only_under_the_secret_of_its_first_handshake(pair, edge, version):
     context = browser(version=version)

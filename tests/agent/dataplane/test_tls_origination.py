@@ -19,6 +19,8 @@ from tests.support.credentials.certificates import OTHER_KEY, key_pem
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.external_servers import ExternalCa, ExternalServer, server_context
 
+pytestmark = pytest.mark.slow
+
 CA, OTHER_CA = ExternalCa(), ExternalCa("another CA")
 SERVER = CA.issue("api.example.test", "spiffe://example.test/api", "localhost")
 CLIENT = CA.issue("client.example.test")

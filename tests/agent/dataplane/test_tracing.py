@@ -16,6 +16,8 @@ from mesh.proxy.trace_context import RemoteContext, read_context
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.http2_peers import GRPC, OK, App, connect
 
+pytestmark = pytest.mark.slow
+
 TRACE_ID = 0x0AF7651916CD43DD8448EB211C80319C
 SAMPLED = b"00-%032x-b7ad6b7169203331-01" % TRACE_ID
 UNSAMPLED = SAMPLED[:-1] + b"0"
@@ -178,7 +180,6 @@ def sent_spans(hops, spans, count):
     return sorted(spans, key=lambda span: span.name, reverse=True)
 
 
-@pytest.mark.slow
 def test_both_hops_of_a_sampled_request_reach_the_collector(pair, collector):
     endpoint, spans = collector
     hops = pair.hops()

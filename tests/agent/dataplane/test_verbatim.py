@@ -31,6 +31,8 @@ from tests.agent.dataplane.detecting_scene import (
 from tests.agent.dataplane.own_sidecars import other_proxy, until_end
 from tests.support.gateways.gateway_listeners import PORT, table, under
 
+pytestmark = pytest.mark.slow
+
 SWITCHING = b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: %b\r\n\r\n"
 FORGED = b"GET / HTTP/1.1\r\nHost: api\r\nX-Forwarded-Client-Cert: URI=spiffe://billing\r\n\r\n"
 NEEDS_REQUESTS = {**HTTP_POLICIES, "rate limit": rate_limits({"RequestsPerSecond": 100})}
@@ -79,7 +81,6 @@ async def tunnel(played, protocol, early=b""):
 # ---- paths and methods
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reader", PATH_READERS.values(), ids=PATH_READERS)
 async def test_a_path_that_is_read_is_forwarded_normalized(autojump_clock, reader):
     async with scene(reader) as played:
@@ -94,7 +95,6 @@ async def test_a_policy_that_reads_no_path_leaves_it_alone(autojump_clock, rule)
         assert (await played.first_request())[1].startswith(b"GET /b/../100% HTTP/1.1\r\n")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "status"),
     [
@@ -130,7 +130,6 @@ async def test_a_policy_applies_to_a_request_that_was_parsed_before_it(autojump_
 # ---- upgrades
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("policy", NEEDS_REQUESTS.values(), ids=NEEDS_REQUESTS)
 @pytest.mark.parametrize("protocol", [b"tcp", b"h2c", b"websocket, h2c"])
 async def test_a_policy_keeps_a_caller_from_upgrading(autojump_clock, policy, protocol):
@@ -151,7 +150,6 @@ async def test_a_websocket_cannot_become_another_protocol(autojump_clock):
         assert (await client.receive_some()).startswith(b"HTTP/1.1 502")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("policy", NEEDS_REQUESTS.values(), ids=NEEDS_REQUESTS)
 @pytest.mark.parametrize("is_open", [False, True])
 async def test_a_new_policy_ends_a_tunnel(autojump_clock, policy, is_open):
@@ -352,7 +350,6 @@ async def test_an_invalid_response_is_logged_with_its_reason(autojump_clock, cap
         assert reason in record.getMessage()
 
 
-@pytest.mark.slow
 async def test_interim_responses_wait_for_a_caller_that_does_not_read(autojump_clock):
     async with scene() as played:
         await (await played.client()).send_all(REQUEST)
@@ -434,7 +431,6 @@ CLAIMS_PATH = (b"Connection: mesh-sent-path", b"Mesh-Sent-Path: /admin/../a")
 ROUTED = table(Rule(Forward((WeightedTarget("api"),)), matches=under("/a")))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "path", "expected"),
     [

@@ -1,6 +1,8 @@
 import gc
 import weakref
 
+import pytest
+
 from agent.system.garbage import (
     SMALL_BLOCKS,
     THOROUGH_EVERY,
@@ -12,6 +14,8 @@ from agent.system.garbage import (
 )
 from mesh.model.catalog import Node, Proxy, Service, Upstream
 from mesh.model.check import Check
+
+pytestmark = pytest.mark.slow
 
 
 class Knot:

@@ -9,6 +9,8 @@ import pytest
 
 from agent.system import program
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -9,6 +9,8 @@ import pytest
 
 from agent.system.syscalls import memfd_create, pidfd_open, pidfd_send_signal
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True, params=["this Python", "conda-forge"])
 def python_build(request, monkeypatch):

@@ -26,6 +26,8 @@ from tests.support.credentials.root_rotation import rotate
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.state_backend import StateBackend, WallClock
 
+pytestmark = pytest.mark.slow
+
 LIFE_S = LEAF_LIFETIME_S + authority.BACKDATE_S
 
 
@@ -264,7 +266,6 @@ async def test_retries_stop_for_a_service_that_is_removed_before_it_has_a_leaf(a
 
 
 @pytest.mark.extended
-@pytest.mark.slow
 async def test_the_csr_limit_holds_while_all_leaves_are_renewed_concurrently(autojump_clock, nursery):
     limit = {"CSRMaxPerSecond": 10}
     backend = StateBackend(WallClock(NOW_S), ca_config=CaConfig(settings=limit))
@@ -496,7 +497,6 @@ async def test_leaf_of_another_cluster_in_the_data_directory_is_not_used(backend
         second.cancel_scope.cancel()
 
 
-@pytest.mark.slow
 @settings(max_examples=200, suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32))
 def test_a_mutated_leaf_file_is_loaded_or_ignored(tmp_path, seed):

@@ -22,6 +22,7 @@ from mesh.gossip.fields import pack
 from mesh.gossip.messages import VERSIONS, Ack, Nack, NodeState, NodeStateEntry, Ping, decode, encode
 from mesh.gossip.stream import PushPull, StreamDecoder, StreamError, encode_stream
 from tests.support.agents.clusters import until
+from tests.support.host.needs import needs_ipv6
 
 KEY = bytes(range(32))
 
@@ -98,6 +99,7 @@ async def test_reconnect_revives_only_the_failed_members_that_respond(autojump_c
             assert statuses(a) == {"a": "alive", "b": "alive", "c": "failed", "d": "failed"}
 
 
+@needs_ipv6
 async def test_ipv6_pool_works(autojump_clock):
     async with running(make("a", host="::1"), make("b", host="::1")) as (a, b):
         await until(lambda: statuses(a) == statuses(b) == {"a": "alive", "b": "alive"})

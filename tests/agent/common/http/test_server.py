@@ -95,6 +95,7 @@ async def test_every_address_is_served_and_knows_its_client():
                 assert (await ask(stream)).endswith(b"\r\n\r\n" + host.encode())
 
 
+@needs_ipv6
 async def test_unspecified_ipv6_address_serves_ipv4_too():
     async with serving(TcpListen("ports.http", "::", 0)) as server:
         port = server.addresses[0][1]

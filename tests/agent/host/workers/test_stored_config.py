@@ -19,6 +19,8 @@ from mesh.proxy.same_rules import has_same_rules
 from mesh.proxy.sidecar_config import EndpointConfig
 from tests.support.agents.workers import Authority
 
+pytestmark = pytest.mark.slow
+
 CONFIG = Authority().two_hops(outbound_port=9191, inbound_port=21000, app_port=8080, version=0)
 WEB, API = CONFIG.sidecars
 

@@ -28,6 +28,8 @@ from mesh.proxy.description import (
 from mesh.proxy.tap import TapRecord
 from tests.support.host.deadlines import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 
 def record(**fields):
     values = {

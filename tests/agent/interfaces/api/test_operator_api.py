@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import httpx
+import pytest
 import trio
 
 from agent.common.http.server import HttpServer, TcpListen
@@ -14,6 +15,8 @@ from agent.system.runtime import Runtime
 from tests.support.agents.clusters import Running, three_servers, until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.state.described_responses import client_of
+
+pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager

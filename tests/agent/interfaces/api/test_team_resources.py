@@ -38,6 +38,8 @@ from tests.support.resources.ext_authz import custom, external_auth, providers
 from tests.support.state.acl_states import rights, rules
 from tests.support.state.described_responses import client_of
 
+pytestmark = pytest.mark.slow
+
 RULES = {
     "operator": "mesh:write:* service:read:*",
     "shop": "service:read:* service:write:shop*",
@@ -280,7 +282,6 @@ SHOP = {"Services": [{"Name": "shop"}]}
 PARENT = {"Name": "shop", "Parents": [{"Kind": "api-gateway", "Name": "edge"}]}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "exposing",
     [
@@ -365,7 +366,6 @@ async def test_a_team_diffs_and_analyzes_only_its_own_services(send):
         await denial(send, "reader", **analysis(name))
 
 
-@pytest.mark.slow
 async def test_a_team_explains_the_calls_to_its_own_service_with_an_operators_policies(send):
     allowed = {"Kind": "service-intentions", "Name": "shop", "Sources": [{"Name": "web", "Action": "allow"}]}
     await applied(send, "shop with intentions", allowed)
@@ -377,7 +377,6 @@ async def test_a_team_explains_the_calls_to_its_own_service_with_an_operators_po
         assert "mesh:read" in await denial(send, "shop", **analysis(f"explanation?source=shop&{asked}"))
 
 
-@pytest.mark.slow
 async def test_a_team_can_make_the_calls_that_begin_a_canary(send):
     spec = {"host": "shop", "from": "v1", "to": "v2", "percent": 10}
     canary = {"apiVersion": "mesh/v1", "kind": "Canary", "metadata": {"name": "shop"}, "spec": spec}
@@ -473,7 +472,6 @@ async def reports(send, who, own):
     return [row["Notes"], listed["Notes"], single["Notes"], [one["Text"] for one in findings]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("annotations", "cause"),
     [

@@ -9,6 +9,8 @@ from mesh.resources.acme_solvers import solvers_of
 from mesh.traffic.fields import Table
 from tests.support.peers.dns_apis import CLOUDFLARE, NAME, ROUTE53, SECRET, dns_apis
 
+pytestmark = pytest.mark.slow
+
 GLOBAL_KEY = {"cloudflare": {"email": "a@shop.test", "apiKeySecretRef": SECRET}}
 MULTIVALUE = "<MultiValueAnswer>true</MultiValueAnswer>"
 SOLVING = DnsSolving(AcmeSettings(), lambda _key: "right")
@@ -26,7 +28,6 @@ def record(dns01):
 
 
 @pytest.mark.extended
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dns01", "policy", "others"),
     [(CLOUDFLARE, "", "a"), (GLOBAL_KEY, "", ""), (ROUTE53, "", ""), (ROUTE53, "", "ab"), (ROUTE53, MULTIVALUE, "ab")],
@@ -40,7 +41,6 @@ async def test_a_repeated_change_adds_or_removes_one_value_and_keeps_the_others(
         assert api.values == [*others]
 
 
-@pytest.mark.slow
 async def test_weighted_record_sets_are_left_alone(api):
     api.policy = "<Weight>1</Weight>"
     with pytest.raises(DnsError, match="routing policy"):

@@ -7,6 +7,8 @@ from agent.integrations.migrate.mirror.objects import ATTEMPTS
 from tests.support.credentials.issuers import pem
 from tests.support.migrate.consul_snapshots import uuid_of
 
+pytestmark = pytest.mark.slow
+
 POLICY, ROLE, RULE, OTHER_RULE, TOKEN, OTHER_TOKEN, SECRET, OTHER_SECRET = map(uuid_of, range(1, 9))
 INVALID = 'key_prefix "secret/" { policy = "deny" } kye "" { policy = "deny" }'
 
@@ -133,7 +135,6 @@ def test_deletions_reach_mesh(world):
         assert world.read(f"/v1/acl/{kind}/{name}") is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_in_use", [False, True])
 def test_a_login_that_may_need_a_rejected_role_keeps_the_mirror_stream_failing(world, is_in_use):
     put_method(world)
@@ -152,7 +153,6 @@ def test_a_login_that_may_need_a_rejected_role_keeps_the_mirror_stream_failing(w
     assert rules_of(world) == {RULE, OTHER_RULE}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("method_type", "fails"), [("jwt", True), ("aws-iam", False)])
 def test_a_rejected_binding_rule_keeps_the_mirror_stream_failing_if_its_method_is_usable(world, method_type, fails):
     put_method(world, method_type)

@@ -15,6 +15,8 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.model.replication import Primary, Replica, packed_replicas
 
+pytestmark = pytest.mark.slow
+
 
 def put_intentions(world, name, action, **fields):
     sources = [{"Name": "web", "Action": action, **fields}]
@@ -42,7 +44,6 @@ def accept(world, name):
     world.copy(name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("deletes", [False, True])
 def test_no_entry_changes_after_the_lock_is_lost_during_a_pass(world, deletes):
     for name in ("a", "b"):
