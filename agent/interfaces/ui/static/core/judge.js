@@ -6,6 +6,7 @@
 /** @typedef {Golden & {Source: string, Destination: string, Outcome?: string}} Call `Outcome`: of the connections to an external host */
 /** @typedef {{Name: string, Kind: string, Protocol: string, Instances: number, Passing: number, Warning: number, Critical: number, Tags: string[], InMesh: boolean, Since: string | null, Why: string, FailingCheck: string, FailingNode: string, Versions: {Name: string, Instances: number, Critical: number}[]}} Service */
 
+const SERF_HEALTH_NAME = "Serf Health Status"; // a check's name, which Consul's API fixes
 const FAILURES_MIN = 5; // fewer failures may be noise
 const WARNING_SHARE = 0.01;
 const FAILING_SHARE = 0.05;
@@ -68,7 +69,7 @@ export function ofHealth(service) {
 
 /** Return the first server that is down, or "". The catalog lists the servers as the service `consul`. @param {Service | undefined} service */
 export function downServer(service) {
-  return service?.Name === "consul" && service.FailingCheck === "Serf Health Status" ? service.FailingNode : "";
+  return service?.Name === "consul" && service.FailingCheck === SERF_HEALTH_NAME ? service.FailingNode : "";
 }
 
 /** Return true for the name of a person or a job, or of a group of them. @param {string} name */
