@@ -60,6 +60,7 @@ class HostInputs(msgspec.Struct, frozen=True):
     ipv6: bool = False
     has_agents_before_0_5: bool = False  # in the datacenter
     node: str = ""
+    is_cut_off: bool = False  # no server is reachable, so the health of other hosts' instances may be outdated
 
 
 def _no_keys(_source: KeySource) -> str:
