@@ -1,11 +1,12 @@
 """The agent's entry point, which builds, starts and stops all components of one agent."""
 
 import logging
+import math
 import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,7 +15,7 @@ import trio
 
 from agent.cluster.client import ClientCluster
 from agent.cluster.gossip.copies import CopyDetector
-from agent.cluster.gossip.join import Joining, lan_joining, wan_joining
+from agent.cluster.gossip.join import Joining, knows_peers, lan_joining, wan_joining
 from agent.cluster.gossip.servers import ENVOY_TAG
 from agent.cluster.gossip.user_events import UserEvents
 from agent.cluster.joining import joined_by_token
@@ -22,7 +23,7 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.read_cache import ReadCache
 from agent.common.config import AgentConfig, needs_restart, node_id, prepare_data_dir
 from agent.common.config.interfaces import interface_addresses
-from agent.common.config.moved_address import is_lost, record_interface, with_current_address
+from agent.common.config.moved_address import is_lost, record_interface, recorded_interface, with_current_address
 from agent.common.config.values import Telemetry
 from agent.common.http.server import HttpServer
 from agent.common.http.setup import http_settings, listen_addresses
@@ -49,6 +50,7 @@ from agent.system.compile_advice import GAIN, compile_advice
 from agent.system.file_changes import follow_files
 from agent.system.logs.lines import AgentLog, agent_log, change_level
 from agent.system.net.addresses import join_address
+from agent.system.net.binding import expecting_address
 from agent.system.net.spare_descriptors import AGENT_SPARES, hold_spares
 from agent.system.process import (
     locked_data_dir,
@@ -74,6 +76,7 @@ STOP_DEADLINE_S = 9.0  # hard limit from the first signal to exit
 HTTP_DRAIN_S = 3.0  # for requests in flight; blocking queries end immediately
 WORKER_DRAIN_S = 3.0  # limits only the agent's wait; the workers keep draining afterwards
 ADDRESS_LOOK_S = 5.0  # interval between checks that the host still has the agent's address
+REJOIN_WAIT_S = 1.0  # the longest that a restarted member delays its readiness in order to rejoin first
 
 
 StopSignals = Callable[[Callable[[], None]], AbstractContextManager[AsyncIterator[signal.Signals]]]
@@ -131,7 +134,7 @@ async def _run_with_restarts(
     load_again: Callable[[], AgentConfig] | None,
     signals: StopSignals,
 ) -> int:
-    """Run the agent, and start it again in this process when its address or its primary datacenter changes."""
+    """Run the agent, and start it again in this process for a new address or primary, or after a suspension."""
     loaded = config
 
     def load() -> AgentConfig:
@@ -150,7 +153,8 @@ async def _run_with_restarts(
             _LOG.warning(text, current.primary_datacenter)
         agent = Agent(current, runtime, output, node_id=own_id, load_again=load)
         agent.current_address = partial(_current_address, config)
-        status = await agent.run(signals)
+        with expecting_address(current.bind_address) if recorded_interface(config) else nullcontext():
+            status = await agent.run(signals)
         if not agent.restarts:
             return status
         config = loaded = config if agent.has_failed_reload else loaded
@@ -244,6 +248,7 @@ class Agent:
         self._rejoins = False  # keep the peer list after a graceful leave, to rejoin at the next start
         self._is_leaving = False
         self._is_serving = False
+        self._ready_alone_at = math.inf
         self._starting = trio.CancelScope()
         self._nursery: trio.Nursery | None = None  # set while the agent is a cluster member
         self._scope = trio.CancelScope()  # cancels the whole agent; replaced in `run`
@@ -293,7 +298,7 @@ class Agent:
         self._cluster = await self._make_cluster(config)
         joining = lan_joining(config, self._cluster.gossip)
         self._cluster.look_first(lambda: joining.may_find_others)
-        if isinstance(self._cluster, ClientCluster):
+        if isinstance(self._cluster, ClientCluster) and not self._cluster.suspension:
             self._cluster.backend.is_alone = lambda: joining.is_alone
         self._joining = [joining]
         if self._cluster.wan is not None:
@@ -365,9 +370,13 @@ class Agent:
         return Running(self._cluster, self._joining[0], self._host) if self._is_serving else None
 
     async def _report_start(self) -> None:
-        """Notify systemd that the agent is ready, once it is serving and has joined its cluster."""
+        """Notify systemd that the agent is ready, once it is serving. A new member must have joined first."""
+
+        def has_joined() -> bool:
+            return self._joining[0].is_done or trio.current_time() >= self._ready_alone_at
+
         with self._starting:
-            await report_start(lambda: self._is_serving and self._joining[0].is_done and self._cluster.is_in_place())
+            await report_start(lambda: self._is_serving and has_joined() and self._cluster.is_in_place())
 
     def _publish_owners(self) -> None:
         """Let other agents know of an Envoy that has taken a proxy over, which the catalog does not show."""
@@ -398,9 +407,12 @@ class Agent:
             nursery.start_soon(serve_reloads, self.reload)
             nursery.start_soon(self._stop_if_copy, copies)
             nursery.start_soon(self._restart_after, self._address_change)
-            if not isinstance(self._cluster, ClientCluster):
-                nursery.start_soon(self._restart_after, self._cluster.primary_change)
-            for joining in self._joining:
+            cluster = self._cluster
+            change = cluster.restart_needed if isinstance(cluster, ClientCluster) else cluster.primary_change
+            nursery.start_soon(self._restart_after, change)
+            if cluster.port.trust.roots or knows_peers(config.data_dir):
+                self._ready_alone_at = trio.current_time() + REJOIN_WAIT_S
+            for joining in () if cluster.suspension else self._joining:
                 await joining.start(nursery)
             is_over = self._stop_requested.is_set
             _log_notices(config)
@@ -439,7 +451,10 @@ class Agent:
     async def _make_cluster(self, config: AgentConfig) -> "ServerCluster | ClientCluster":
         if config.server:
             from agent.server.opening import open_server
+            from agent.server.suspended import SuspendedServer, must_suspend
 
+            if must_suspend(config):
+                return SuspendedServer(config, self._runtime, self.metrics, node_id=self._node_id)
             return await open_server(config, self._runtime, self.metrics, node_id=self._node_id)
         return ClientCluster(config, self._runtime, self.metrics, node_id=self._node_id)
 
@@ -458,6 +473,8 @@ class Agent:
             file_token=lambda: cluster.tokens.config_file_service_registration or cluster.tokens.default,
             acls_enforced=lambda: cluster.acl.mode == "deny",
             is_rejected=cluster.is_rejected,
+            has_leader=cluster.has_leader,
+            host_token=cluster.host_token,
         )
         cluster.subscribe(host.handle_event)
         cluster.settle = host.propagation.settle
@@ -532,11 +549,18 @@ class Agent:
             self._stop_requested.set()
 
     async def _address_change(self) -> str:
-        own = self._config.bind_address
+        """Wait until another address has replaced the agent's. Meanwhile, log when it goes missing and returns."""
+        own, was_lost = self._config.bind_address, False
         while True:
-            await trio.sleep_until(tick_after(ADDRESS_LOOK_S))
-            if is_lost(own) and (new := self.current_address()) != own and not is_lost(new):
+            if (lost := is_lost(own)) and (new := self.current_address()) != own and not is_lost(new):
                 return f"this host's address has changed from {own} to {new}"
+            if lost and not was_lost:
+                text = "this host does not have its cluster address %s, so only calls within the host work until %s"
+                _LOG.warning(text, own, "it returns. If it has changed for good, run `mesh join -address NEW`")
+            elif was_lost and not lost:
+                _LOG.info("this host has its cluster address %s again", own)
+            was_lost = lost
+            await trio.sleep_until(tick_after(ADDRESS_LOOK_S))
 
     async def _handle_stop_signals(self, signals: AsyncIterator[signal.Signals]) -> None:
         """Handle stop signals: shut down cleanly on the first, and immediately on the second."""

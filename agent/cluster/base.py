@@ -34,6 +34,7 @@ from agent.cluster.state.guard import AuthorizerLookup, Guard
 from agent.cluster.state.open_requests import OpenRequests
 from agent.cluster.state.overload import OverloadProtection
 from agent.common.config import AgentConfig
+from agent.common.config.moved_address import is_lost
 from agent.common.config.values import RpcTls
 from agent.common.rpc import RpcPool
 from agent.common.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
@@ -74,6 +75,10 @@ class Cluster:
     judge: AuthorizerLookup
     open_requests: OpenRequests
     guard: Guard
+    _own_certificate: AgentCertificate
+    suspension = ""
+    """The reason why this server takes no part in its cluster for now (see `agent.server.suspended`)."""
+    _gossip_class = GossipDriver
 
     def __init__(
         self, config: AgentConfig, runtime: Runtime, metrics: Metrics, *, node_id: str, gossip: GossipConfig
@@ -159,6 +164,8 @@ class Cluster:
             "has_gossip_key": str(bool(self.gossip_keys())).lower(),
             "name_taken": str(self._name_conflicts.is_name_taken).lower(),
             "rejected": str(self.is_rejected()).lower(),
+            "missing_address": self._config.bind_address if is_lost(self._config.bind_address) else "",
+            "suspension": self.suspension,
         }
 
     def _own_certificate_dates(self) -> dict[str, str]:
@@ -212,8 +219,19 @@ class Cluster:
             self.port.change(given=load_configured_tls(files))
 
     def is_rejected(self) -> bool:
-        """Return whether the servers reject this agent, for example because it was revoked or replaced."""
-        return self._pool.is_rejected
+        """Return whether the servers reject this agent because it was revoked or replaced. Expiry does not count."""
+        return self._pool.is_rejected or self._own_certificate.is_withdrawn
+
+    def has_leader(self) -> bool:
+        """Return whether this agent receives the cluster's current state, as far as it knows."""
+        return self.servers.preferred() is not None
+
+    def is_cut_off(self) -> bool:
+        """Return whether gossip lacks the members that this agent needs, so that it should dial those it knew."""
+        if not self._config.server:
+            return self.servers.preferred() is None
+        others = (member for member in self.gossip.members() if member.name != self._config.node_name)
+        return not (self.has_leader() and any(member.status == "alive" for member in others))
 
     def gossip_keys(self) -> tuple[bytes, ...]:
         """Return the gossip keys, primary first, or () if gossip is unencrypted."""
@@ -244,7 +262,7 @@ class Cluster:
     def _make_gossip(self, tags: dict[str, str]) -> GossipDriver:
         config = self._config
         port = config.ports.serf_lan
-        gossip = GossipDriver(
+        gossip = self._gossip_class(
             name=config.node_name,
             bind=(config.gossip_bind("lan"), port),
             advertise=(config.advertise_address, port),

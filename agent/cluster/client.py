@@ -61,7 +61,7 @@ class ClientCluster(Cluster):
         self._own_certificate = self._certificate(RemoteTrust(self.servers, self._pool, node_id))
         self._pinning = ClusterPinning(self.servers, config.data_dir)
         self._rate = CallRate(config.limits.rpc_rate, config.limits.rpc_max_burst)
-        subscriptions = SubscriptionClient(
+        subscriptions = self._subscriptions = SubscriptionClient(
             self.servers,
             self.port,
             runtime.random_source("subscriptions"),
@@ -89,7 +89,7 @@ class ClientCluster(Cluster):
         self._resolver = ClientResolver(
             self.backend,
             runtime.random_source("acl"),
-            data_dir=config.data_dir,
+            data_dir=str(config.identity_folder or ""),
             down_policy=config.acl.down_policy,
         )
         self._set_up_acls(self._resolver, Store())
@@ -145,8 +145,12 @@ class ClientCluster(Cluster):
         return super().size() if self._link is None else self._link.member_count
 
     def is_rejected(self) -> bool:
-        """Return whether the servers reject this agent, for example because it was revoked or replaced."""
+        """Return whether the servers reject this agent because it was revoked or replaced. Expiry does not count."""
         return super().is_rejected() or (self._link is not None and self._link.pool.is_rejected)
+
+    def has_leader(self) -> bool:
+        """Return whether this agent receives the cluster's current state, as far as it knows."""
+        return super().has_leader() and (self._subscriptions.is_current or not self._subscriptions.is_offered)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run all components until cancelled. Raises ConfigError if a port cannot be bound."""
@@ -155,8 +159,7 @@ class ClientCluster(Cluster):
             await nursery.start(self.gossip.run)
             await nursery.start(self.backend.run)
             nursery.start_soon(self._views.run)
-            await nursery.start(self._resolver.run)
-            nursery.start_soon(self.open_requests.run)
+            await self._start_acls(nursery)
             nursery.start_soon(self.overload.run)
             if self._link is None:
                 nursery.start_soon(self._send_coordinates, self.backend)
@@ -164,8 +167,16 @@ class ClientCluster(Cluster):
             nursery.start_soon(self._name_conflicts.run)
             nursery.start_soon(self._pinning.run)
             nursery.start_soon(self._own_certificate.run)
-            nursery.start_soon(self.host_token.run, self.backend.ask, self.runtime.random_source("host-token"))
             task_status.started()
+
+    async def _start_acls(self, nursery: trio.Nursery) -> None:
+        await nursery.start(self._resolver.run)
+        nursery.start_soon(self.open_requests.run)
+        nursery.start_soon(self.host_token.run, self.backend.ask, self.runtime.random_source("host-token"))
+
+    async def restart_needed(self) -> str:
+        """Wait until the agent must restart, and return the reason. A client never must."""
+        await trio.sleep_forever()
 
     def is_in_place(self) -> bool:
         """Return True: a client agent never delays its readiness, whereas a server waits until it is a Raft voter."""

@@ -102,7 +102,10 @@ class RemoteTrust:
         Return None if there are none by the deadline `until`.
         """
         while trio.current_time() < until:
-            await self.ready()
+            with trio.move_on_at(until) as waiting:
+                await self.ready()
+            if waiting.cancelled_caught:
+                break
             trust = await self._call_servers(
                 TrustCall(known.index, known.cluster_id, HOLD_S_MAX), RPC_TIMEOUT_S + HOLD_S_MAX
             )

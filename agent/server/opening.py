@@ -13,10 +13,13 @@ from agent.server.raft.recovery import recover_quorum, require_own_folder
 from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
 from agent.server.server import ServerCluster
 from agent.system.net.addresses import join_address
+from agent.system.net.binding import listen_tcp
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError
 from mesh.gossip.config import GossipConfig
 from mesh.raft.config import RaftConfig
+
+_BACKLOG = 65_535  # the kernel lowers it to net.core.somaxconn
 
 
 async def open_server(
@@ -32,7 +35,7 @@ async def open_server(
 
     Raises ConfigError, naming the address or path, if the port or the Raft directory cannot be used.
     """
-    listeners = await _listen(config.bind_address, config.ports.server)
+    listeners = _listen(config.bind_address, config.ports.server)
     try:
         cluster_id, store = _open_folder(config, node_id)
         return ServerCluster(
@@ -71,12 +74,11 @@ def _open_folder(config: AgentConfig, node_id: str) -> tuple[str, RaftStore]:
     return cluster_id, store
 
 
-async def _listen(host: str, port: int) -> list[trio.SocketListener]:
+def _listen(host: str, port: int) -> list[trio.SocketListener]:
     try:
-        return await trio.open_tcp_listeners(port, host=host)
+        return [trio.SocketListener(trio.socket.from_stdlib_socket(listen_tcp(host, port, _BACKLOG)))]
     except OSError as error:
-        # Trio combines the errors of several sockets into one without an errno; the cause has it.
-        number = error.errno or getattr(error.__cause__, "errno", None)
+        number = error.errno
         reason = os.strerror(number) if number else str(error)
         if number == errno.EADDRINUSE:
             reason = "the port is in use; stop the process that uses it, or set -server-port"

@@ -12,14 +12,16 @@ from pathlib import Path
 
 import trio
 
+from agent.system.disk_space import DISK_FULL_ERRORS
 from mesh.errors import ConfigError
 
 _LOG = logging.getLogger("mesh.agent")
 
 LOCK_FILE = "agent.lock"
 DESCRIPTORS_MAX = 65_536
-_START_ROUNDS_S = 0.1, 5.0  # first and longest interval between readiness checks
-_START_EXTENSION_S = 60  # startup timeout extension per check; generous, for overloaded hosts
+_START_CHECK_S = 0.1  # interval between readiness checks
+_START_ROUND_S = 5.0
+_START_EXTENSION_S = 60  # startup timeout extension per round; generous, for overloaded hosts
 
 
 @contextmanager
@@ -46,9 +48,12 @@ def locked_data_dir(data_dir: str) -> Iterator[None]:
                 f"data_dir {data_dir}: another agent (process {holder}) is running with it; stop that one first or "
                 "give this one a data_dir of its own"
             ) from None
-        os.ftruncate(descriptor, 0)
         # Include the host name: on a shared volume, the holder may be on another host or in another container.
-        os.pwrite(descriptor, f"{os.getpid()} on {socket.gethostname()}\n".encode(), 0)
+        own = f"{os.getpid()} on {socket.gethostname()}\n".encode()
+        try:
+            os.ftruncate(descriptor, os.pwrite(descriptor, own, 0))  # in place, which a full disk usually allows
+        except OSError as error:
+            _LOG.warning("cannot write this agent's process ID to %s: %s", path, error.strerror)
         yield
     finally:
         os.close(descriptor)
@@ -63,7 +68,10 @@ def pid_file(path: str) -> Iterator[None]:
     try:
         Path(path).write_text(f"{os.getpid()}\n")
     except OSError as error:
-        raise ConfigError(f"pid_file {path}: cannot write it: {error.strerror}") from error
+        text = f"pid_file {path}: cannot write it: {error.strerror}"
+        if error.errno not in DISK_FULL_ERRORS:
+            raise ConfigError(text) from error
+        _LOG.warning("%s", text)
     try:
         yield
     finally:
@@ -103,11 +111,12 @@ async def report_start(is_ready: Callable[[], bool]) -> None:
     """Extend systemd's startup timeout until `is_ready` returns True, then report readiness."""
     if "NOTIFY_SOCKET" not in os.environ:
         return
-    round_s, longest_s = _START_ROUNDS_S
+    extend_at = trio.current_time()
     while not is_ready():
-        notify_systemd(f"EXTEND_TIMEOUT_USEC={_START_EXTENSION_S * 1_000_000}")
-        await trio.sleep(round_s)
-        round_s = min(2 * round_s, longest_s)
+        if trio.current_time() >= extend_at:
+            notify_systemd(f"EXTEND_TIMEOUT_USEC={_START_EXTENSION_S * 1_000_000}")
+            extend_at = trio.current_time() + _START_ROUND_S
+        await trio.sleep(_START_CHECK_S)
     notify_systemd("READY=1")
 
 

@@ -23,4 +23,4 @@ if [ -d /run/systemd/system ]; then
     systemctl --quiet disable --now mesh || true
     systemctl kill mesh 2>/dev/null || true # the workers, which outlive their agent
 fi
-rm -rf /run/mesh-workloads /var/lib/mesh-workloads /usr/lib/mesh/current /usr/lib/mesh/version-*
+rm -rf /run/mesh-workers /run/mesh-workloads /var/lib/mesh-workloads /usr/lib/mesh/current /usr/lib/mesh/version-*

@@ -15,6 +15,7 @@ from typing import Protocol
 import msgspec
 import trio
 
+from agent.common.parsing.error_texts import is_membership_withdrawn
 from agent.common.rpc.calls import JoinCall, JoinResponse
 from agent.common.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import Backoff
@@ -150,6 +151,8 @@ class AgentCertificate:
         self._rng = rng
         self._gossip_keys = gossip_keys
         self._notify = tell
+        self.is_withdrawn = False
+        """True if a renewal was denied because this node is revoked or replaced."""
         self._has_update = trio.Event()
 
     async def run(self) -> None:
@@ -166,6 +169,7 @@ class AgentCertificate:
             try:
                 if self._needs_certificate():
                     await self._certify()
+                    self.is_withdrawn = False
                     self._notify()
                 self._has_update.set()
                 trust = await self._source.next(self._port.trust, trio.current_time() + LOOK_S)
@@ -174,6 +178,7 @@ class AgentCertificate:
                 backoff.reset()
             except MeshError as error:
                 pause_s = backoff.fail()
+                self.is_withdrawn |= is_membership_withdrawn(str(error))
                 if self._needs_certificate():
                     self._on_failure()
                 level = logging.ERROR if isinstance(error, Refused) and backoff.failures in (1, 10) else logging.DEBUG
@@ -197,6 +202,7 @@ class AgentCertificate:
         csr_der = agents.request(key, self._node)
         self._port.renew_contexts()
         await self._source.ready()
+        self._port.renew_contexts()  # the wait may have outlasted the certificate
         authority = self._source.authority()
         if authority is not None:
             trust = await self._source.next(self._port.trust, trio.current_time()) or self._port.trust
@@ -258,12 +264,16 @@ class AgentCertificate:
         while True:
             await self._has_update.wait()
             self._has_update = trio.Event()
-            await self._save()
+            level = logging.WARNING
+            while not await self._save(level):
+                level = logging.DEBUG
+                await trio.sleep(RETRY_S_MAX)
 
-    async def _save(self) -> None:
+    async def _save(self, level: int) -> bool:
+        """Return False if the write fails, and log that at `level`."""
         port = self._port
         if self._folder is None or not port.shown.is_certified or port.given.shown is not None:
-            return
+            return True
         wanted = SavedIdentity(
             port.shown.key_pem,
             port.shown.chain_pem,
@@ -274,13 +284,11 @@ class AgentCertificate:
             self._saved.is_linked,
         )
         if wanted == self._saved:
-            return
+            return True
         try:
             await trio.to_thread.run_sync(save_identity, self._folder, wanted)
             self._saved = wanted
         except OSError as error:
-            _LOG.warning(
-                "cannot save this agent's certificate to %s, so the agent must request a new one after a restart: %s",
-                self._folder / FILE,
-                error,
-            )
+            _LOG.log(level, "cannot save this agent's certificate to %s; retrying: %s", self._folder / FILE, error)
+            return False
+        return True

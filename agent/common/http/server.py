@@ -40,6 +40,7 @@ from agent.system.gate import HANDSHAKES
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.batch_listener import ACCEPT_PAUSE_S as ACCEPT_PAUSE_S
 from agent.system.net.batch_listener import BatchListener
+from agent.system.net.binding import bind
 from agent.system.net.spare_descriptors import KEPT_BY_API, refill_spares
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError, InvalidRequest
@@ -379,7 +380,7 @@ def _listen_tcp(listen: TcpListen) -> BatchListener:
         if family == socket.AF_INET6:
             # As in Go, `::` also accepts IPv4. Any other IPv6 address does not.
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(listen.host != "::"))
-        sock.bind((listen.host, listen.port))
+        bind(sock, listen.host, listen.port)
         sock.listen(BACKLOG)
     except (OSError, OverflowError) as error:
         sock.close()

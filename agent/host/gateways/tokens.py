@@ -8,6 +8,7 @@ from typing import Final
 
 import trio
 
+from agent.cluster.acl.host_token import HostToken
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.open_requests import OpenRequests
 from agent.common.rpc.calls import DeleteGatewayTokenCall, GatewayTokenCall
@@ -29,9 +30,15 @@ class GatewayTokens:
     """The keeper of the gateways' tokens. `changes` is notified when the result of `is_lost` changes."""
 
     def __init__(
-        self, state: LocalState, backend: Datacenter, requests: OpenRequests | None, acls_enforced: Callable[[], bool]
+        self,
+        state: LocalState,
+        backend: Datacenter,
+        requests: OpenRequests | None,
+        acls_enforced: Callable[[], bool],
+        host_token: HostToken | None = None,
     ) -> None:
         self._state = state
+        self._host_token = host_token
         self._backend = backend
         self._requests = requests
         self._acls_enforced = acls_enforced

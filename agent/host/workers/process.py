@@ -1,7 +1,8 @@
 """Starting worker processes, and finding those that a previous agent left running.
 
 Each worker has its own control socket in `<data_dir>/workers/`, so a new one can start while the old one drains. The
-workers of a gateway have theirs in a folder of `<data_dir>/gateway-workers/`.
+workers of a gateway have theirs in a folder of `<data_dir>/gateway-workers/`. While that disk is full, new sockets go
+to the runtime directory that systemd provides.
 """
 
 import contextlib
@@ -23,6 +24,7 @@ import trio
 from agent.host.workers.control_client import ControlClient, connect
 from agent.system import program
 from agent.system.cgroups import GROUPS, OWN_GROUPS, own_groups, read_setting
+from agent.system.disk_space import DISK_FULL_ERRORS, is_disk_full
 from agent.system.sandbox.client import grants_socket
 from agent.system.variables import without_credentials
 from mesh.errors import ConfigError, Unreachable
@@ -37,6 +39,8 @@ SOCKETS_MAX = 64
 WORKERS_MAX = 8  # cap on the default; each uses about 12 MiB of its own, and 8 handle 100,000 requests/s
 GROUPS_FOLDER = "gateway-workers"
 _SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108
+_SOCKETS_BYTES = 64 * 1024  # disk space for the directories and inodes of new sockets
+_RUNTIME_FOLDER = "mesh-workers"  # of mesh.service; the agent may have inherited the variable from another unit
 
 
 def default_workers() -> int:
@@ -55,34 +59,27 @@ class WorkerDirectory:
         self._group = None if data_dir is None or not group else (data_dir / GROUPS_FOLDER / group).absolute()
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
         self._last = 0
+        self._spare = _spare_directory(data_dir, group)
         try:
             if data_dir is None:
                 self._temporary = tempfile.TemporaryDirectory(prefix="mesh-worker-")
                 self.path = Path(self._temporary.name)
             elif self._group is not None:
-                self._group.mkdir(mode=0o700, parents=True, exist_ok=True)  # for `stored_groups`, whatever `path` is
                 self.path = _socket_directory(self._group)
+                self._group.mkdir(mode=0o700, parents=True, exist_ok=True)  # for `stored_groups`, whatever `path` is
             else:
                 self.path = _socket_directory((data_dir / "workers").absolute())
-            self._make()
+            _make_private(self.path)
         except OSError as error:
-            raise ConfigError(f"data_dir: cannot create the directory for worker sockets: {error}") from error
+            if self._spare is None or error.errno not in DISK_FULL_ERRORS:
+                raise ConfigError(f"data_dir: cannot create the directory for worker sockets: {error}") from error
         self.data_dir = data_dir
         self.log_path = None if data_dir is None else data_dir / "worker.log"
-
-    def _make(self) -> None:
-        """Create the directory if it is missing. Raises OSError, or ConfigError if another user owns it."""
-        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        status = self.path.lstat()
-        if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid():
-            raise ConfigError(f"{self.path} must be a directory owned by this user; remove it and start again")
-        if status.st_mode & 0o077:
-            self.path.chmod(0o700)  # Kubernetes (fsGroup), backup tools or operators may have widened the mode
 
     def sockets(self) -> tuple[Path, ...]:
         """Return the control sockets, newest worker first. Sockets owned by other users are ignored."""
         numbered: list[tuple[int, Path]] = []
-        for path in self.path.glob("*.sock"):
+        for path in (*self.path.glob("*.sock"), *(self._spare.glob("*.sock") if self._spare else ())):
             with contextlib.suppress(FileNotFoundError):  # a worker deletes its socket when it exits
                 if path.stem.isdigit() and path.lstat().st_uid == os.getuid():
                     numbered.append((int(path.stem), path))
@@ -93,10 +90,13 @@ class WorkerDirectory:
 
         Raises OSError or ConfigError if the socket directory is unusable.
         """
-        self._make()
+        folder = self.path
+        if self._spare and self.data_dir and is_disk_full(self.data_dir, _SOCKETS_BYTES):
+            folder = self._spare
+        _make_private(folder)
         newest = self.sockets()
         self._last = max(self._last, int(newest[0].stem) if newest else 0) + 1
-        return self.path / f"{self._last}.sock"
+        return folder / f"{self._last}.sock"
 
     def forget(self, path: Path) -> None:
         """Delete the sockets of a worker that has exited."""
@@ -111,7 +111,7 @@ class WorkerDirectory:
     def discard(self) -> None:
         """Delete the directory of a gateway whose workers are draining, so that no later agent looks for them."""
         if self._group is not None:
-            for path in (self.path, self._group):
+            for path in filter(None, (self.path, self._group, self._spare)):
                 shutil.rmtree(path, ignore_errors=True)
 
     def open_log(self) -> int | None:
@@ -144,7 +144,24 @@ class WorkerDirectory:
 
 def stored_groups(data_dir: Path | None) -> list[str]:
     """Return the groups of gateway workers that an earlier agent may have left running."""
-    return [] if data_dir is None else sorted(path.name for path in (data_dir / GROUPS_FOLDER).glob("*/"))
+    folders = filter(None, (data_dir and data_dir / GROUPS_FOLDER, _spare_directory(data_dir, "")))
+    return sorted({path.name for folder in folders for path in folder.glob("*/")})
+
+
+def _spare_directory(data_dir: Path | None, group: str) -> Path | None:
+    """Return a group's directory in the unit's RuntimeDirectory, which is in memory, or None if there is none."""
+    runtime = Path(os.environ.get("RUNTIME_DIRECTORY", ""))
+    return runtime / group if data_dir is not None and runtime.name == _RUNTIME_FOLDER else None
+
+
+def _make_private(folder: Path) -> None:
+    """Create a directory if it is missing. Raises OSError, or ConfigError if another user owns it."""
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    status = folder.lstat()
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.getuid():
+        raise ConfigError(f"{folder} must be a directory owned by this user; remove it and start again")
+    if status.st_mode & 0o077:
+        folder.chmod(0o700)  # Kubernetes (fsGroup), backup tools or operators may have widened the mode
 
 
 def _socket_directory(path: Path) -> Path:

@@ -136,6 +136,8 @@ class Probes:
     async def _check_joined(self, running: Running, _name: str) -> str:
         if self._is_stopping():
             return "the agent is stopping"
+        if running.cluster.suspension:
+            return running.cluster.suspension
         return "" if running.joining.is_done else "not joined: no other agent has responded yet; see the log"
 
     async def _check_leader(self, running: Running, _name: str) -> str:

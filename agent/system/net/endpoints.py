@@ -7,6 +7,7 @@ import socket
 import trio
 
 from agent.system.net.addresses import Address, join_address, split_address
+from agent.system.net.binding import bind
 from mesh.errors import ConfigError, Unreachable
 
 # The kernel buffers datagrams while the event loop is busy.
@@ -53,7 +54,7 @@ def _bound_socket(host: str, port: int, kind: socket.SocketKind) -> socket.socke
         else:
             created.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         created.settimeout(0)
-        created.bind((host, port))
+        bind(created, host, port)
     except BaseException:
         created.close()
         raise

@@ -5,7 +5,6 @@ therefore shared, and a connection goes to the handlers that listen on its local
 """
 
 import contextlib
-import socket
 from collections.abc import Awaitable, Callable, Collection
 from ipaddress import ip_address
 from typing import Final
@@ -13,6 +12,7 @@ from typing import Final
 import trio
 
 from agent.system.net.batch_listener import BatchListener
+from agent.system.net.binding import listen_tcp
 
 BACKLOG: Final = 1024
 
@@ -47,10 +47,7 @@ class SharedPort:
         for host in self._listeners.keys() - hosts:
             self._listeners.pop(host).close()
         for host in sorted(hosts - self._listeners.keys()):
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            listener = self._listeners[host] = BatchListener(
-                socket.create_server((host, port), family=family, backlog=BACKLOG)
-            )
+            listener = self._listeners[host] = BatchListener(listen_tcp(host, port, BACKLOG))
             port = listener.socket.getsockname()[1]
         self.number = port if hosts else 0
 

@@ -71,6 +71,7 @@ class ClientBackend(RemoteBackend):
         self._rng = rng
         self._held = RetryQueue()
         self._metrics = metrics
+        self.no_servers_text = "No known Consul servers"  # Consul's text, which its clients match
         self.is_alone: Callable[[], bool] = lambda: False
         """Callback that is true if the agent has no peers and is not trying to join. Calls then fail immediately."""
 
@@ -156,7 +157,7 @@ class ClientBackend(RemoteBackend):
             error: MeshError
             try:
                 if server is None:
-                    raise Unreachable("No known Consul servers", code=Code.NO_SERVERS)
+                    raise Unreachable(self.no_servers_text, code=Code.NO_SERVERS)
                 return await self._pool.call(server.address, body, timeout_s=timeout_s, is_blocking=is_blocking)
             except OutcomeUnknown as unknown:
                 if not unknown.is_relayed:  # otherwise all agents would change servers whenever the leader dies

@@ -3,10 +3,11 @@
 from ipaddress import ip_interface
 
 import pytest
+from msgspec.structs import replace
 
 from agent.common.config import AgentConfig
 from agent.common.config.interfaces import InterfaceAddress
-from agent.common.config.moved_address import record_interface, with_current_address
+from agent.common.config.moved_address import record_interface, recorded_interface, with_current_address
 
 
 def host(*addresses):
@@ -38,3 +39,14 @@ def test_only_the_one_new_address_of_the_interface_replaces_bind_addr(tmp_path, 
     moved = with_current_address(config, host(*now))
     assert (moved.bind_address, moved.advertise_address) == (expected, expected)
     assert moved.advertise_address_wan == "198.51.100.1"
+
+
+def test_a_host_that_has_moved_keeps_its_last_address_while_the_interface_is_down(tmp_path):
+    config = AgentConfig(node_name="a", data_dir=str(tmp_path), bind_address="10.0.0.1")
+    down = host("eth0 192.0.2.1")
+    for address in ("10.0.0.1", "10.0.0.9", "10.0.0.8", "10.0.0.1"):
+        record_interface(config, host(f"wg0 {address}"))
+        record_interface(config, down)
+        assert with_current_address(config, down).bind_address == address
+        assert recorded_interface(config) == "wg0"
+    assert not recorded_interface(replace(config, bind_address="10.0.0.11"))
