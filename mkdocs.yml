@@ -93,6 +93,7 @@ nav:
           - how-to/team-routes.md
           - how-to/agent-tls.md
           - how-to/certificate-rotation.md
+          - how-to/server-outages.md
           - how-to/audit-log.md
       - Observability:
           - how-to/troubleshooting.md

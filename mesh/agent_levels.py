@@ -16,8 +16,9 @@ LEVEL_0_3: Final = 7  # subscriptions, gateways, replication, and authorization 
 LEVEL_0_4: Final = 8  # protocol detection, external authorization, Ingresses, and limits for bodies and TLS
 LEVEL_0_5: Final = 9  # cluster defaults; the first level that agents advertise
 LEVEL_0_6: Final = 10  # confirms that a write is in effect
+LEVEL_0_7: Final = 11  # runs from its own disk, and renews extended leaves in time
 
-AGENT_LEVEL: Final = LEVEL_0_6
+AGENT_LEVEL: Final = LEVEL_0_7
 """The level of this version. Raise it once in each release that adds a field to the worker's configuration."""
 
 RELEASES: Final = {
@@ -27,6 +28,7 @@ RELEASES: Final = {
     LEVEL_0_4: "0.4.0",
     LEVEL_0_5: "0.5.0",
     LEVEL_0_6: "0.6.0",
+    LEVEL_0_7: "0.7.0",
 }
 
 
@@ -59,6 +61,7 @@ class Restricts(msgspec.Struct, frozen=True, kw_only=True):
 HARMLESS_0_4: Final = Harmless(since=LEVEL_0_4)
 HARMLESS_0_5: Final = Harmless(since=LEVEL_0_5)
 HARMLESS_0_6: Final = Harmless(since=LEVEL_0_6)
+HARMLESS_0_7: Final = Harmless(since=LEVEL_0_7)
 STORED_AS_DENIAL: Final = FailsClosed(since=LEVEL_0_4, how="it reads a denial: `mesh.filters.ext_authz.stored`")
 ONLY_FOR_INGRESSES: Final = FailsClosed(since=LEVEL_0_4, how="its gateways serve no Ingress")
 

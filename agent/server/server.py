@@ -69,8 +69,8 @@ from agent.server.backups.server_backups import ServerBackups
 from agent.server.bootstrap import Bootstrapper
 from agent.server.ca.agent_authority import AgentAuthority
 from agent.server.ca.join_check import JoinChecker, shared_settings
+from agent.server.ca.leaf_terms import LeafTerms, leaf_terms
 from agent.server.ca.node_names import is_revoked, require_name_holder
-from agent.server.ca.revocations import marks_for
 from agent.server.departure import REMOVAL_DEADLINE_S as REMOVAL_DEADLINE_S
 from agent.server.departure import REMOVAL_POLL_S as REMOVAL_POLL_S
 from agent.server.departure import RPC_DRAIN_S as RPC_DRAIN_S
@@ -477,6 +477,10 @@ class ServerCluster(Cluster):
         # indexes for the same log, and mix the two.
         return tags | ({CLUSTER_TAG: cluster_id} if cluster_id else {})
 
+    def has_leader(self) -> bool:
+        """Return whether this server knows a leader and has applied its log."""
+        return self.leadership.leader_id is not None and self.raft.is_caught_up
+
     def _make_backend(self) -> ServerBackend:
         config = self._config
         backend = ServerBackend(
@@ -492,6 +496,7 @@ class ServerCluster(Cluster):
             guard=self.guard,
             open_requests=self.open_requests,
             wan_addresses=config.translate_wan_addrs,
+            node=config.node_name,
         )
         self._tokens.serve(backend)
         self.leadership.subscribe(self._tokens.owners.note_election)
@@ -534,10 +539,12 @@ class ServerCluster(Cluster):
             names = leaf_dns_names(service, self.store.config.of_kind, config.datacenter, zones) if service else ()
             if service and runs_mesh_gateway(self.store.catalog.services, call.asker.agent, service, has_users_port):
                 names += (API_SERVER_NAME,)
+            terms = LeafTerms()
             if requested:  # before any wait, so that a revocation during the wait covers this certificate
-                self._tokens.owners.note_certificate(requested)
-                names += marks_for(self.store, config.datacenter, requested, call)
-            return await duties.authority.sign(call.csr_der, call.namespace, call.service_account, names)
+                terms = leaf_terms(self.store, config.datacenter, requested, call)
+                self._tokens.owners.note_certificate(requested, terms.node, terms.names)
+            subject = call.namespace, call.service_account
+            return await duties.authority.sign(call.csr_der, *subject, names + terms.marks, extends=terms.extends)
 
         async def settings(_: ServerSettingsCall) -> ServerSettings:
             return ServerSettings(self.node_id, config.own_intention_policy)

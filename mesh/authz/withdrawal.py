@@ -6,7 +6,7 @@ import msgspec
 
 from mesh.authz.policy_rules import PolicyRule
 from mesh.authz.rules import SourceRule, deciding_intentions
-from mesh.model.intention import WILDCARD, wildcard_for
+from mesh.model.intention import WILDCARD, split_source, wildcard_for
 from mesh.model.permission import Permission
 
 _ALLOW_ALL = (Permission("allow"),)
@@ -39,6 +39,10 @@ def withdraws_access(before: Access, after: Access) -> bool:
 
 def may_admit(access: Access, name: str) -> bool:
     """Return whether a service or a service account may have open calls. In doubt, the result is True."""
+    if (peer := split_source(name)[0]) and not _policy_rules(access, "allow"):  # any of the peer's services
+        deciding = deciding_intentions(access.rules)
+        sources = (source for source in deciding if split_source(source)[0] == peer)
+        return any(_permissions(access, deciding, source) != _DENY_ALL for source in sources)
     if "/" in name or _policy_rules(access, "allow"):
         return True
     return _permissions(access, deciding_intentions(access.rules), name) != _DENY_ALL

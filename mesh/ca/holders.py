@@ -1,9 +1,11 @@
-"""Revocation of the certificates that one host holds for one name.
+"""Revocation of the certificates that one host holds, for one name or for all.
 
-The CA stores no serial numbers. Instead, a certificate has a mark for its service, and another for its service account:
-the DNS name `EPOCH.HOLDER.holder.invalid`, which Envoy can match too. `HOLDER` is a hash of the datacenter, the node
-and the name. `EPOCH` is that of the holder's latest revocation, or 0. A revocation rejects all earlier epochs, so a
-host that is granted the name again gets valid certificates.
+The CA stores no serial numbers. Instead, a certificate has marks for its service, its service account and its host.
+A mark is the DNS name `EPOCH.HOLDER.holder.invalid`, which Envoy can match too. `HOLDER` has hashes of the cluster, the
+node and the name. `EPOCH` is that of the holder's latest revocation, or 0. A revocation rejects all earlier epochs, so
+a host that is granted the name again gets valid certificates.
+
+Proxies only compare holders, so those of 0.6.0 also enforce the revocations of hosts and of peers.
 """
 
 import hashlib
@@ -12,12 +14,14 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
+import msgspec
 from cryptography import x509
 
 from mesh.model.ca import BACKDATE_S, CaRoot, Revocation
 from mesh.names import fold
 
 REVOCATIONS_MAX: Final = 512  # of a datacenter at any time; each proxy's configuration has all of them
+WHOLE_HOST: Final = "/host"  # in place of a name; with a slash, it concerns every listener of an Envoy
 _SUFFIX: Final = ".holder.invalid"
 # Searching the whole certificate is safe: a host that puts this text in its public key only adds a reason to reject it.
 _MARK: Final = re.compile(rb"([0-9]{10})\.([0-9a-f]{32})" + re.escape(_SUFFIX.encode()))
@@ -27,8 +31,23 @@ def _digest(text: str, length: int) -> str:
     return hashlib.sha256(fold(text).encode()).hexdigest()[:length]
 
 
+class Holders(msgspec.Struct, frozen=True, kw_only=True):
+    """The holders of one cluster. Their common prefix keeps a peer's revocations away from other clusters."""
+
+    datacenter: str
+    trust_domain: str
+
+    @property
+    def prefix(self) -> str:
+        return _digest(self.datacenter, 8) + _digest(self.trust_domain, 10)
+
+    def of(self, node: str, name: str) -> str:
+        """Return the ID of a node as the holder of a service's name, of a service account or of WHOLE_HOST."""
+        return self.prefix + _digest(f"{node} {name}", 14)
+
+
 def holder_of(datacenter: str, node: str, name: str) -> str:
-    """Return the ID of a node as the holder of a service's name or of a service account."""
+    """Return a holder's legacy ID, for the certificates that 0.6.0 signed and for those without marks."""
     return _digest(datacenter, 8) + _digest(f"{node} {name}", 24)
 
 
@@ -36,6 +55,11 @@ def of_datacenter(datacenter: str, revocations: Iterable[Revocation]) -> tuple[R
     """Return the revocations that a datacenter may make: those of its own hosts."""
     prefix = _digest(datacenter, 8)
     return tuple(one for one in revocations if one.holder.startswith(prefix))[:REVOCATIONS_MAX]
+
+
+def is_well_formed(revocation: Revocation) -> bool:
+    """Return whether a revocation from another cluster describes a possible mark."""
+    return _MARK.fullmatch(mark(revocation.holder, revocation.epoch).encode()) is not None
 
 
 def mark(holder: str, epoch: int) -> str:

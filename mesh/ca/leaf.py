@@ -11,7 +11,7 @@ from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import read_subject
 from mesh.ca.svid import load_certificate, verify_chain, verify_svid
 from mesh.errors import InvalidIdentity
-from mesh.model.ca import IssuedLeaf
+from mesh.model.ca import CaRoots, IssuedLeaf
 from mesh.names import SpiffeId, parse_spiffe_id
 
 # A leaf is renewed at a random point in this part of its lifetime, or immediately after it. The jitter spreads out
@@ -37,12 +37,24 @@ def create_csr(private_key: ec.EllipticCurvePrivateKey, identity: SpiffeId) -> b
     return csr.public_bytes(serialization.Encoding.DER)
 
 
+def regular_life_s(issued: IssuedLeaf) -> float:
+    """Return a leaf's lifetime without the extension for outages, which must not delay its renewal."""
+    return issued.valid_before_s - issued.valid_after_s - issued.extension_s
+
+
+def is_outdated(issued: IssuedLeaf, roots: CaRoots) -> bool:
+    """Return whether the CA's active root or its outage tolerance has changed since it signed a leaf."""
+    return issued.root_id != roots.active_root_id or any(
+        root.outage_s != issued.outage_s for root in roots.roots if root.root_id == issued.root_id
+    )
+
+
 def renewal_window_s(issued: IssuedLeaf, outage_s: float) -> tuple[float, float]:
-    """Return the Unix times between which to renew a leaf certificate: at 60 % and 90 % of its lifetime.
+    """Return the Unix times between which to renew a leaf certificate: at 60 % and 90 % of its regular lifetime.
 
     Both are earlier if necessary, so that the certificate is still valid for `outage_s` or for half of its lifetime.
     """
-    life_s = issued.valid_before_s - issued.valid_after_s
+    life_s = regular_life_s(issued)
     age_s = min(RENEW_UNTIL * life_s, max(life_s - outage_s, life_s / 2))
     return issued.valid_after_s + age_s * RENEW_FROM / RENEW_UNTIL, issued.valid_after_s + age_s
 

@@ -182,7 +182,8 @@ def cross_signed(new: CaRoot, old: CaRoot, *, serial_number: int, now_s: float) 
 def _trusted_until_s(root: CaRoot, rotated_out_s: float) -> float:
     if root.is_pending:
         return root.not_after_s
-    return min(rotated_out_s + TRUSTED_LEAF_LIVES * root.leaf_s_max, root.not_after_s)
+    regular_s = root.leaf_s_max - root.outage_s
+    return min(rotated_out_s + TRUSTED_LEAF_LIVES * regular_s + root.outage_s, root.not_after_s)
 
 
 def with_new_root(roots: Sequence[CaRoot], new: CaRoot, *, now_s: float) -> tuple[CaRoot, ...]:
@@ -196,8 +197,10 @@ def with_new_root(roots: Sequence[CaRoot], new: CaRoot, *, now_s: float) -> tupl
         for root in _roots_below_limit(roots, now_s)
         if root.root_id != new.root_id
     )
-    revoked = tuple(one for root in roots if root.root_id == new.root_id for one in root.revoked)
-    return (*former, replace(new, revoked=revoked) if revoked else new)
+    for root in roots:
+        if root.root_id == new.root_id and not root.is_pending:  # an operator's root returns, and has signed before
+            new = replace(new, revoked=root.revoked, leaf_s_max=max(root.leaf_s_max, new.leaf_s_max))
+    return (*former, new)
 
 
 def with_pending_root(roots: Sequence[CaRoot], pending: CaRoot, *, now_s: float) -> tuple[CaRoot, ...]:
@@ -220,10 +223,18 @@ def _roots_below_limit(roots: Sequence[CaRoot], now_s: float) -> Sequence[CaRoot
 def without_expired_roots(roots: Sequence[CaRoot], *, now_s: float) -> tuple[CaRoot, ...]:
     """Return the CA roots without the inactive ones that no longer need to be trusted.
 
-    An inactive root is removed two leaf lifetimes after it was replaced, or when it expires. Intermediate certificates
-    that lead only to a removed root are also removed.
+    An inactive root is removed two leaf lifetimes and its outage tolerance after it was replaced, or when it expires.
+    Intermediate certificates that lead only to a removed root are also removed. Its revocations move to the active
+    root, because they may concern the longer leaves of an earlier root.
     """
-    return _only([root for root in roots if root.active or now_s <= _trusted_until_s(root, root.rotated_out_s)], roots)
+    gone = [root for root in roots if not root.active and now_s > _trusted_until_s(root, root.rotated_out_s)]
+    moved = tuple(entry for root in gone for entry in root.revoked if now_s < entry.until_s)
+    overflow_s = max((root.overflow_until_s for root in gone), default=0.0)
+
+    def inherit(root: CaRoot) -> CaRoot:
+        return replace(root, revoked=root.revoked + moved, overflow_until_s=max(root.overflow_until_s, overflow_s))
+
+    return _only([inherit(root) if root.active else root for root in roots if root not in gone], roots)
 
 
 def without_old_roots(roots: Sequence[CaRoot]) -> tuple[CaRoot, ...]:

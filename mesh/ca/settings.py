@@ -7,7 +7,7 @@ from typing import Literal, cast
 import msgspec
 
 from mesh.errors import Refused
-from mesh.model.ca import LEAF_LIFETIME_S, OWN_KEY, ROOT_LIFETIME_S, CaSetting
+from mesh.model.ca import LEAF_LIFETIME_S, OUTAGE_TOLERANCE, OWN_KEY, ROOT_LIFETIME_S, CaSetting
 from mesh.model.duration import format_duration, parse_duration_ns
 
 KeyType = Literal["ec", "rsa"]
@@ -33,6 +33,7 @@ NAMES = (
     "CSRMaxPerSecond",
     "CSRMaxConcurrent",
     "RotationPeriod",  # old clients still send it; Consul ignores it, too
+    OUTAGE_TOLERANCE,
 )
 _NAMES_BY_SPELLING = {name.lower(): name for name in NAMES}
 
@@ -53,6 +54,12 @@ class CaSettings(msgspec.Struct, frozen=True, kw_only=True):
     csr_concurrent: int = 0  # unused: the leader signs one CSR at a time
     private_key_pem: str = ""
     root_cert_pem: str = ""
+    outage_s: float = 0.0
+
+    @property
+    def longest_s(self) -> float:
+        """The lifetime of a leaf that is extended for outages."""
+        return self.leaf_s + self.outage_s
 
     def __repr__(self) -> str:
         """Return a summary that omits the private key."""
@@ -92,6 +99,7 @@ def read_settings(settings: Mapping[str, CaSetting]) -> CaSettings:
         csr_concurrent=int(_number(settings, "CSRMaxConcurrent", 0)),
         private_key_pem=str(settings.get("PrivateKey", "")),
         root_cert_pem=str(settings.get("RootCert", "")),
+        outage_s=_seconds(settings, OUTAGE_TOLERANCE, 0.0),
     )
     _check(read)
     return read
@@ -115,6 +123,11 @@ def _check(settings: CaSettings) -> None:
     if intermediate_s < 3 * leaf_s:
         least = format_duration(3 * leaf_s)
         raise Refused(f"Intermediate Cert TTL must be greater or equal than 3 * LeafCertTTL (>={least}).")
+    if not (settings.outage_s == 0 or _LEAF_S_MIN <= settings.outage_s <= _LEAF_S_MAX):
+        raise Refused(f'{OUTAGE_TOLERANCE} must be 0, or a duration from "1h" to "8760h" (365 days)')
+    if root_s < 3 * settings.longest_s:
+        least = format_duration(3 * settings.longest_s)
+        raise Refused(f"with this {OUTAGE_TOLERANCE}, RootCertTTL must be at least {least}")
     if settings.key_type not in _KEY_BITS:
         raise Refused("private key type must be either 'ec' or 'rsa'")
     if settings.key_bits not in _KEY_BITS[settings.key_type]:

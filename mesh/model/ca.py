@@ -2,18 +2,19 @@
 
 import msgspec
 
-LEAF_LIFETIME_S = 72 * 3600.0  # Consul's LeafCertTTL; also limits how long sidecars work without servers
+LEAF_LIFETIME_S = 72 * 3600.0  # Consul's LeafCertTTL
 ROOT_LIFETIME_S = 10 * 365 * 24 * 3600.0  # Consul's RootCertTTL
 BACKDATE_S = 60.0  # a leaf is valid from a minute before it was issued, to allow for clock skew
 OWN_KEY = "hidden"  # shown in place of an operator's private key; sending it back keeps that key
+OUTAGE_TOLERANCE = "OutageTolerance"  # the setting for how long calls between hosts work without a server
 
 CaSetting = str | int | float
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True):
-    """A host's loss of the service or service account `name`. Its certificates expire by the Unix time `until_s`.
+    """A host's loss of the service or service account `name`, or of all names.
 
-    See `mesh.ca.holders`.
+    Its certificates expire by the Unix time `until_s`. See `mesh.ca.holders`.
     """
 
     holder: str
@@ -41,12 +42,15 @@ class CaRoot(msgspec.Struct, frozen=True):
     create_index: int = 0
     modify_index: int = 0
     rotated_out_s: float = 0.0  # Unix seconds; 0 for the active root
-    leaf_s_max: float = LEAF_LIFETIME_S  # the longest lifetime of any leaf that this root has signed
+    leaf_s_max: float = LEAF_LIFETIME_S  # the longest lifetime of any unexpired leaf that this root has signed
     issuer_chain_pem: tuple[str, ...] = ()  # an external CA's certificate for this key, and its issuers but the root
     is_pending: bool = False  # trusted, but not signing yet; see `mesh.ca.intermediate`
     revoked: tuple[Revocation, ...] = ()  # those that were made while this root was active
     unmarked_until_s: float | None = None  # when its leaves from releases before 0.6.0 expire; None if not known yet
     overflow_until_s: float = 0.0  # when the leaves expire whose revocations exceeded the limit
+    outage_s: float = 0.0  # the OutageTolerance with which it signs; see `mesh.ca.lifetimes`
+    longer_until_s: float = 0.0  # when the leaves expire that it signed before their lifetime was reduced
+    legacy_until_s: float | None = None  # like `unmarked_until_s`, for its leaves from releases before 0.7.0
 
     def __repr__(self) -> str:
         """Return a representation without the private key, which must not appear in logs or assertion messages."""
@@ -90,3 +94,5 @@ class IssuedLeaf(msgspec.Struct, frozen=True):
     root_id: str
     create_index: int = 0
     modify_index: int = 0
+    outage_s: float = 0.0  # the CA's OutageTolerance at the time, even if this leaf did not qualify for it
+    extension_s: float = 0.0  # the part of the lifetime that is reserved for an outage

@@ -139,6 +139,11 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "PairRows",
     "PairsExpire",
     "PairsRecord",
+    "CaRoot.outage_s",
+    "CaRoot.longer_until_s",
+    "RemoteCluster.outage_s",
+    "RemoteCluster.checks_revocations",
+    "CaRoot.legacy_until_s",  # with it, leaves have the marks of `mesh.ca.holders.Holders`
 )
 
 LEVEL: Final = len(ADDITIONS)

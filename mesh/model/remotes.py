@@ -61,7 +61,9 @@ class RemoteCluster(msgspec.Struct, frozen=True):
     peering_addresses: tuple[str, ...] = ()
     exported: tuple[str, ...] = ()
     cause: str = ""
-    revoked: tuple[Revocation, ...] = ()  # only of a datacenter
+    revoked: tuple[Revocation, ...] = ()
+    outage_s: float = 0.0  # a datacenter's OutageTolerance
+    checks_revocations: bool = False  # a peer passes this cluster's revocations to its proxies
 
 
 class ImportedService(msgspec.Struct, frozen=True):

@@ -36,6 +36,7 @@ from mesh.peering.messages import (
     Synced,
     Update,
 )
+from mesh.peering.revocations import exported_revocations
 from mesh.peering.validation import SERVICE_ID_CHARS_MAX, is_too_large
 from mesh.resources.names import service_namespace
 from mesh.state import queries
@@ -152,7 +153,9 @@ class Exporter:
         pems = tuple(root.root_cert_pem for root in roots)
         while len(pems) > 1 and sum(map(len, pems)) > BUNDLE_BYTES_MAX:
             pems = pems[:-1]
-        self._cluster = ClusterUpdate(pems, wan_gateways(store), public_addresses(store, self._servers))
+        self._cluster = ClusterUpdate(
+            pems, wan_gateways(store), public_addresses(store, self._servers), exported_revocations(store)
+        )
         if former is not None and bool(former.gateways) != bool(self._cluster.gateways):
             self._outdated.update(dict.fromkeys(self._sent))
         return None if self._cluster == former else self._cluster

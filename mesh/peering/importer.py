@@ -38,6 +38,7 @@ from mesh.peering.messages import (
     ServicesUpdate,
     Synced,
 )
+from mesh.peering.revocations import with_revocations
 from mesh.peering.validation import (
     address_problem,
     checked_roots,
@@ -107,6 +108,7 @@ class Importer:
             return None
         gateways = tuple(sorted(one for one, problem in of_gateways.items() if not problem))
         cluster = replace(command.cluster, roots_pem=roots, gateways=gateways)
+        cluster = with_revocations(self._store, cluster, update.revoked)
         is_same = (command.peering, cluster) == (peering, self._store.remotes.clusters.get(self._origin))
         return None if is_same else replace(command, cluster=cluster)
 

@@ -109,11 +109,15 @@ class ServiceChange(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class ClusterUpdate(msgspec.Struct, frozen=True, tag="cluster"):
-    """The sender's CA roots, its mesh gateways, and the `host:port` addresses that lead to its peering port."""
+    """The sender's CA roots, its mesh gateways, and the `host:port` addresses that lead to its peering port.
+
+    `revoked` has the lowest valid epoch of each revoked holder. It is None if the sender ignores revocations itself.
+    """
 
     roots_pem: tuple[str, ...]
     gateways: tuple[GatewayAddress, ...] = ()
     addresses: tuple[str, ...] = ()
+    revoked: dict[str, int] | None = None
 
 
 class ServicesUpdate(msgspec.Struct, frozen=True, tag="services"):

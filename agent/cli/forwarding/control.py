@@ -40,10 +40,13 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     gateway_server_name: str
 
 
-class _Destination(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+class Destination(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A `ForwardDestination` of the API. Agents before 0.7.0 send no revocations."""
+
     instances: tuple[Instance, ...]
     roots: tuple[str, ...]
     unix_time: float
+    revoked: dict[str, int] = {}
 
 
 class Denied(CallFailed):
@@ -63,6 +66,7 @@ class ControlPlane:
         self.api = api
         self.name = self.service = service
         self._stored_token = self._stored("token") if api.sends_token(self._stored("token")) else ""
+        self.latest = Destination(instances=(), roots=(), unix_time=0.0)  # of any service
         self._roots: tuple[str, ...] = ()
         self._renews_at_s = 0.0  # in the cluster's time, because a laptop's monotonic clock stops while it sleeps
         self._resolved_at_s = time.time()
@@ -74,7 +78,10 @@ class ControlPlane:
         path = f"/v1/forward/{'upstream' if self.service else 'service'}/{segment(upstream.service)}"
         try:
             response = self.api.attempt("GET", path, {"subset": upstream.subset} if upstream.subset else None)
-            found = msgspec.json.decode(response.content, type=_Destination)
+            found = msgspec.json.decode(response.content, type=Destination)
+            if self.service and found.revoked != self.latest.revoked:  # the agent may have replaced the certificate
+                self._renews_at_s = 0.0
+            self.latest = found
             if found.roots != self._roots or found.unix_time >= self._renews_at_s:
                 self._renew(found.roots)
                 self._renews_at_s = found.unix_time + RENEW_S

@@ -10,10 +10,11 @@ from typing import Final
 import trio
 
 from agent.cli.common.client import clock_problem
-from agent.cli.forwarding.control import ControlPlane, Instance, Upstream
+from agent.cli.forwarding.control import ControlPlane, Destination, Instance, Upstream
 from agent.system.net.addresses import join_address
 from agent.system.net.tls_stream import TlsStream
-from mesh.ca.svid import read_svid
+from mesh.ca.holders import is_revoked
+from mesh.ca.svid import load_certificate, read_svid
 from mesh.errors import InvalidIdentity, Unreachable
 from mesh.names import parse_spiffe_id
 from mesh.proxy.port_selection import alpn_protocols
@@ -50,6 +51,18 @@ class SidecarStream(TlsStream):
             self._tls.unwrap()
         await self._flush()
 
+    def distrust_reason(self, latest: Destination) -> str:
+        """Return why the sidecar's certificate is no longer accepted, or "". Its regular expiry ends no connection."""
+        verified = self.client_certificate()  # the peer's, on either side
+        assert verified is not None, "the handshake has verified a chain"
+        leaf, root = verified
+        if is_revoked(leaf, latest.revoked):
+            return "its certificate was revoked"
+        is_trusted = root in map(ssl.PEM_cert_to_DER_cert, latest.roots)
+        if not is_trusted and latest.unix_time < load_certificate(leaf).not_valid_after_utc.timestamp():
+            return "the root of its certificate was retired"
+        return ""
+
     @property
     def protocol(self) -> str | None:
         """The ALPN protocol that the sidecar selected."""
@@ -76,6 +89,8 @@ async def dial(control: ControlPlane, upstream: Upstream, instance: Instance) ->
         found = read_svid(stream.server_certificate(), trust_domain=expected.trust_domain, role="server").spiffe_id
         if found != expected:
             raise InvalidIdentity(f"it is {found}, not {expected}")
+        if distrust := stream.distrust_reason(control.latest):
+            raise InvalidIdentity(distrust)
         if protocols and stream.protocol not in protocols:
             raise Unreachable(f"{upstream.service} at {where} has no port named {upstream.port_name}")
         is_ready = True

@@ -61,6 +61,7 @@ class _Forwarder:
         self.has_lost_connection = False
         self._is_stale = trio.Event()
         self.listeners: list[trio.SocketListener] = []
+        self._relays: dict[SidecarStream, trio.CancelScope] = {}
         self._open = 0
         self.idle = trio.Event()
         self.idle.set()
@@ -97,9 +98,17 @@ class _Forwarder:
                     self._failure = None
                 except CallFailed as error:
                     self._failure = error
+                self._close_distrusted()
             if self._failure is not None:
                 raise self._failure
         self._avoided = {one: end for one, end in self._avoided.items() if end > trio.current_time()}
+
+    def _close_distrusted(self) -> None:
+        """Reset the connections to revoked instances, whose own sidecars may not do so."""
+        for sidecar, scope in self._relays.items():
+            if reason := sidecar.distrust_reason(self._control.latest):
+                self._problems.report(self, f"closed a connection to {self._upstream.service}: {reason}")
+                scope.cancel()
 
     async def probe(self) -> None:
         """Raise Unreachable unless a sidecar accepts a connection soon."""
@@ -168,11 +177,7 @@ class _Forwarder:
             except Unreachable:  # the instances may be outdated
                 await self.resolve()
                 sidecar, _ = await self._connect()
-            if await relay(client, sidecar):
-                self._problems.clear(self)
-            else:
-                self.has_lost_connection = True
-                self._is_stale.set()
+            await self._relay(client, sidecar)
         except (Unreachable, CallFailed) as error:
             self._is_stale.set()
             self._problems.report(self, str(error))
@@ -181,6 +186,17 @@ class _Forwarder:
             self._open -= 1
             if not self._open:
                 self.idle.set()
+
+    async def _relay(self, client: trio.SocketStream, sidecar: SidecarStream) -> None:
+        with trio.CancelScope() as self._relays[sidecar]:
+            try:
+                if await relay(client, sidecar):
+                    self._problems.clear(self)
+                else:
+                    self.has_lost_connection = True
+                    self._is_stale.set()
+            finally:
+                del self._relays[sidecar]
 
     async def follow(self) -> None:
         """Keep the instances and the certificate current, and return when the login has ended."""

@@ -7,7 +7,7 @@ import click
 
 from agent.cli.common.client import Api
 from agent.cli.common.output import printable
-from mesh.agent_levels import LEVEL_0_6
+from mesh.agent_levels import LEVEL_0_6, LEVEL_0_7
 from mesh.names import fold
 
 _STATUS: Final = "/v1/operator/tls"
@@ -34,14 +34,23 @@ def warn_of_revoked_in_use(api: Api, nodes: Collection[str]) -> None:
         _warn(f"{one.text}; {one.advice}" for one in check_revoked_in_use(grants))
 
 
+def warn_of_outage_limits(api: Api) -> None:
+    """Print the agents and peers that ignore revocations, and the hosts whose certificates stay short."""
+    unknown = ["cannot list the agents and peers that ignore revocations; repeat this on a server"]
+    _warn(cast(dict[str, Any], api.aside(_STATUS) or {}).get("OutageWarnings", unknown))
+
+
 def revocation_warnings(nodes: Iterable[str], members: Sequence[dict[str, Any]]) -> Iterator[str]:
     """Yield the limits of a revocation that follow from the members' roles and versions."""
     from agent.cluster.gossip.servers import SERVER_ROLE, is_below
     from agent.interfaces.analysis.checks.finding import list_names
 
     servers = {fold(one["Name"]) for one in members if (one["Tags"] or {}).get("role") == SERVER_ROLE}
+    marks_servers = not any(
+        fold(member["Name"]) in servers and is_below(LEVEL_0_7, member["Tags"]) for member in members
+    )
     for node in nodes:
-        if fold(node) in servers:
+        if fold(node) in servers and not marks_servers:
             yield f"{node} is a server, so other sidecars accept the certificates that it holds until they expire"
     # The workers of a failed agent may still run.
     older = [one["Name"] for one in members if one["Status"] in (1, 4) and is_below(LEVEL_0_6, one["Tags"])]

@@ -65,7 +65,8 @@ def import_chain(*, files: tuple[BinaryIO, ...], force: bool, wait_s: int, **_: 
 def retire(*, force: bool, wait_s: int, **_: object) -> None:
     """Stop trusting the service CA's old roots, as soon as all proxies have certificates from the active one.
 
-    Use it after a rotation, if an old key or certificate has leaked. Otherwise old roots are removed after six days.
+    Use it after a rotation, if an old key or certificate has leaked. Otherwise old roots are removed after six days
+    plus the outage tolerance.
     """
     retire_roots(connect(), force=force, wait_s=wait_s)
 

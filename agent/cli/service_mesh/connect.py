@@ -13,8 +13,10 @@ from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.common.value_file import read_value
 from agent.cli.forwarding.commands import proxy
 from agent.cli.local.redirect_traffic import redirect_traffic
+from agent.cli.security.revocations import warn_of_outage_limits
 from agent.cli.service_mesh.ca_roots import csr, import_chain, retire
 from agent.cli.service_mesh.envoy import envoy
+from agent.cli.service_mesh.outage_tolerance import CONFIGURATION, has_outage_tolerance, outage_tolerance
 
 
 @click.group(cls=GoGroup)
@@ -35,8 +37,7 @@ def ca() -> None:
 ca.add_command(csr)
 ca.add_command(import_chain)
 ca.add_command(retire)
-
-_CONFIGURATION = "/v1/connect/ca/configuration"
+ca.add_command(outage_tolerance)
 
 
 @ca.command("get-config")
@@ -44,7 +45,7 @@ _CONFIGURATION = "/v1/connect/ca/configuration"
 @json_only_flag
 def get_config(**_: object) -> None:
     """Print the service CA's configuration as JSON."""
-    print_json(client.connect().get(_CONFIGURATION))
+    print_json(client.connect().get(CONFIGURATION))
 
 
 @ca.command("set-config")
@@ -64,8 +65,10 @@ def set_config(*, config_file: str, force_without_cross_signing: bool, **_: obje
         api.fail(f"{config_file} must hold a JSON object with Provider and Config, as get-config prints it")
     if force_without_cross_signing:
         wanted["ForceWithoutCrossSigning"] = True
-    api.put(_CONFIGURATION, body=wanted)
+    api.put(CONFIGURATION, body=wanted)
     click.echo("Configuration updated!")
+    if has_outage_tolerance(api):
+        warn_of_outage_limits(api)
 
 
 @connect.command()

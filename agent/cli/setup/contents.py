@@ -13,6 +13,7 @@ Settings = dict[str, Any]
 AGENT_FILE: Final = CONFIG_DIR / "agent.json"
 FIRST_START_FILE: Final = CONFIG_DIR / "first-start.json"  # settings for one start only, with a secret
 LETS_ENCRYPT: Final = sites.LETS_ENCRYPT_URL
+NEW_CA: Final = {"ca_config": {"outage_tolerance": "336h"}}  # 14 days
 _GATEWAY_API: Final = "gateway.networking.k8s.io/v1"
 _CERT_MANAGER: Final = "cert-manager.io/v1"
 
@@ -49,7 +50,7 @@ def bootstrap_settings(management_token: str) -> Settings:
         "bootstrap": True,
         "bootstrap_secure": True,
         "acl": {"tokens": {"initial_management": management_token}},
-        "connect": {"initial_protocol": "auto"},
+        "connect": {"initial_protocol": "auto", **NEW_CA},
     }
 
 

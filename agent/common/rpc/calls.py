@@ -201,6 +201,8 @@ class SignLeafCall(LeaderCall[IssuedLeaf], frozen=True, tag="sign_leaf", omit_de
     namespace: str = ""
     service_account: str = ""
     with_dns_names: bool = False  # the names in the config entry of the gateway that the CSR is for
+    renews_early: bool = False  # the agent knows `IssuedLeaf.extension_s`
+    server: str = ""  # the node name of a server that asks for itself; ignored from other agents
 
 
 class SignUserCall(LeaderCall[IssuedLeaf], frozen=True, kw_only=True, tag="sign_user"):
@@ -988,6 +990,7 @@ class AgentTlsReport(msgspec.Struct, frozen=True, kw_only=True):
     # The limits of the revocations of service certificates.
     revocation_gaps: tuple[str, ...] = ()
     revoked_in_use: tuple[str, ...] = ()
+    outage_warnings: tuple[str, ...] = ()
 
     def __repr__(self) -> str:  # omits the token
         return f"AgentTlsReport(required={self.required}, members={self.members})"

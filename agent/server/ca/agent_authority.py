@@ -49,9 +49,10 @@ from agent.common.rpc.calls import (
     ShowAgentTls,
 )
 from agent.common.rpc.port_tls import PortTls
+from agent.server.ca.leaf_terms import outage_warnings
 from agent.server.ca.name_owners import NameOwners
 from agent.server.ca.node_names import NAMES_MAX, displaced_message, is_revoked, name_conflict, name_in_use
-from agent.server.ca.revocations import granted_again, revocation_gaps
+from agent.server.ca.revocations import granted_again, legacy_gaps, revocation_gaps
 from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
@@ -304,6 +305,8 @@ class AgentAuthority:
             await self._spend(call, pin)
         if self._owners and not may_replace and (former is None or former.pin != pin):
             await self._owners().clear(call.node)  # a name that has become free is no way to a former host's services
+            if former is None:
+                self._owners().note_new_agent(call.node)
         await self._set_key(AgentKey(call.node, pin, self._runtime.unix_time_s() + agents.LEAF_LIFE_S))
         if problem := name_problem():  # the previous holder returned while the entry was being committed
             if former is not None:
@@ -585,7 +588,7 @@ class AgentAuthority:
         if tokens := (*tokens_of_node(self._store.acl, node), *tokens_of_host(self._store.acl, node)):
             await self._apply(AclDelete("token", tokens))
         if self._owners:
-            await self._owners().clear(node)
+            await self._owners().clear(node, is_revoked=True)
 
     async def _mark_compromised(self, node: str) -> None:
         """Record the key that signed a revoked node's service certificates, and the gossip key that it has."""
@@ -616,8 +619,14 @@ class AgentAuthority:
         # A new token is listed even if its TTL has already passed.
         unexpired = _unexpired_tokens(state.join_tokens, next(created_at_s, self._runtime.unix_time_s()))
         older = (one.name for one in self._members() if is_below(LEVEL_0_6, one.tags))
+        now_s, members = self._runtime.unix_time_s(), tuple(map(_describe_member, self._members()))
+        uncertified = (member.node for member in members if member.status == "alive" and member.speaks != "certified")
         return AgentTlsReport(
-            revocation_gaps=tuple(revocation_gaps(self._store.roots.rows, self._runtime.unix_time_s())),
+            revocation_gaps=(
+                *revocation_gaps(self._store.roots.rows, now_s),
+                *legacy_gaps(self._store, self._datacenter, now_s),
+            ),
+            outage_warnings=tuple(outage_warnings(self._store, self._members(), uncertified, self._others())),
             revoked_in_use=tuple(granted_again(self._store, self._datacenter, older)),
             signed_by_active_ca=tuple(node for node, key in state.compromised.items() if key in active),
             signed_by_old_ca=tuple(node for node, key in state.compromised.items() if key in old),
@@ -628,7 +637,7 @@ class AgentAuthority:
             clients_by_token=state.clients_by_token,
             host_tokens=state.host_tokens,
             gossip_encrypted=bool(self._keys()),
-            members=(*map(_describe_member, self._members()), *map(self._remote_member, self._others())),
+            members=(*members, *map(self._remote_member, self._others())),
             tokens=tuple(_without_secret(token) for token in unexpired if token.uses_left),
             revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},
             datacenters=tuple(sorted(state.datacenters)),

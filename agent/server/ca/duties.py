@@ -13,11 +13,13 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
-from agent.server.ca.revocations import with_unmarked_expiry, without_expired
+from agent.server.ca.revocations import HOST_MARKS, with_unmarked_expiry, without_expired
 from agent.system.runtime import Runtime
 from mesh.ca import authority
 from mesh.ca.authority import SigningKey
 from mesh.ca.intermediate import REQUEST_LIFETIME_S, has_chain, read_subject_name, root_under, signing_request
+from mesh.ca.key_pairs import timestamp
+from mesh.ca.lifetimes import signing_with, with_reduced_bound
 from mesh.ca.rotation import (
     TRUSTED_LEAF_LIVES,
     adopt_root,
@@ -33,8 +35,9 @@ from mesh.ca.rotation import (
 from mesh.ca.settings import CaSettings, read_settings, without_key
 from mesh.errors import LimitExceeded, MeshError, NoLeader, PermissionDenied, Refused
 from mesh.model.acl import AclToken
-from mesh.model.ca import OWN_KEY, CaConfig, CaRoot, IssuedLeaf
+from mesh.model.ca import OUTAGE_TOLERANCE, OWN_KEY, CaConfig, CaRoot, IssuedLeaf
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult, Rejected
+from mesh.model.formats import knows
 from mesh.proxy.sync_status import NodeProxies, proxies_lacking_root, proxies_trusting_other_roots
 from mesh.state.store import Store
 
@@ -146,6 +149,9 @@ class CertificateAuthority:
             if wanted.provider != current.provider:
                 text = f'unknown CA provider "{wanted.provider[:64]}"; there is only "{current.provider}"'
                 raise Refused(f"could not initialize provider: {text}")
+            if OUTAGE_TOLERANCE in current.settings:  # tools for Consul omit it, and must not turn it off
+                kept = {OUTAGE_TOLERANCE: current.settings[OUTAGE_TOLERANCE]}
+                wanted = replace(wanted, settings=kept | wanted.settings)
             try:
                 settings = read_settings(wanted.settings)
                 keeps = keeps_root(active, settings, has_own_key=bool(current.settings.get("PrivateKey")))
@@ -158,11 +164,24 @@ class CertificateAuthority:
                 raise Refused("ModifyIndex did not match existing")
             config = replace(wanted, settings=shown)
             if keeps:
-                rows, changed_at = self._state.roots.rows, self._state.roots.changed_at
-                await self._write(_signing_for(rows, settings.leaf_s), config, changed_at)
+                self._require_time_left(active, settings)
+                table = self._state.roots
+                rows = tuple(signing_with(root, settings) if root.active else root for root in table.rows)
+                await self._write(rows, config, table.changed_at)
                 _LOG.info("updated the CA configuration; the root is unchanged")
             else:
                 await self._rotate(active, settings, config)
+
+    def _require_time_left(self, active: CaRoot, settings: CaSettings) -> None:
+        """Raise Refused if the outage tolerance is raised beyond the root's expiry, which ends every leaf."""
+        if (
+            settings.outage_s > active.outage_s
+            and active.not_after_s < self._runtime.unix_time_s() + settings.longest_s
+        ):
+            raise Refused(
+                f"the service CA's certificate expires at {timestamp(active.not_after_s)}, too soon for this "
+                f"{OUTAGE_TOLERANCE}. First {self._replacement_advice(active)}"
+            )
 
     async def renew(self, *, self_signed: bool = False) -> None:
         """Rotate to a new, cross-signed root certificate, keeping the current CA configuration.
@@ -222,7 +241,7 @@ class CertificateAuthority:
                 if has_chain(active, chain_pem):
                     return {}
                 raise Refused("no signing request is pending; create one with `mesh connect ca csr`")
-            leaf_s = self._settings().leaf_s
+            leaf_s = self._settings().longest_s
             root = root_under(chain_pem, requested, serial_number=self._root_serial(), leaf_s=leaf_s, now_s=now_s)
             if root is not requested:
                 await self._write(with_pending_root(table.rows, root, now_s=now_s), None, table.changed_at)
@@ -237,7 +256,7 @@ class CertificateAuthority:
                     return waiting
             settings = {name: value for name, value in table.config.settings.items() if name not in _OWN_ROOT}
             config = replace(table.config, settings=settings)
-            root = replace(root, active=True, is_pending=False, leaf_s_max=leaf_s)
+            root = signing_with(replace(root, active=True, is_pending=False, leaf_s_max=leaf_s), self._settings())
             await self._write(with_new_root(table.rows, root, now_s=self._runtime.unix_time_s()), config, changed_at)
             _LOG.info("the service CA has a new root %s, under an intermediate certificate", root.root_id)
             return {}
@@ -293,6 +312,8 @@ class CertificateAuthority:
     async def _maintain_roots(self) -> None:
         rows, now_s = self._state.roots.rows, self._runtime.unix_time_s()
         kept = without_expired(without_expired_roots(rows, now_s=now_s), now_s)
+        if knows(self._state.formats, HOST_MARKS):
+            kept = tuple(with_reduced_bound(root, self._settings(), now_s) for root in kept)
         if with_unmarked_expiry(self._state, kept, now_s) != rows:
             await self._write(kept, None, self._state.roots.changed_at)
         if len(kept) < len(rows):
@@ -302,14 +323,14 @@ class CertificateAuthority:
             return
         left_s = active.not_after_s - now_s
         if active.issuer_chain_pem:
-            if left_s < OWN_ROOT_WARNING_S:
+            if left_s < OWN_ROOT_WARNING_S + settings.outage_s:
                 text = "the service CA's intermediate certificate expires in %.0f days: %s"
                 _LOG.warning(text, left_s / 86400, _NEW_INTERMEDIATE)
         elif settings.root_cert_pem:
-            if left_s < OWN_ROOT_WARNING_S:
+            if left_s < OWN_ROOT_WARNING_S + settings.outage_s:
                 text = "the operator's CA root expires in %.0f days: replace it with `mesh connect ca set-config`"
                 _LOG.warning(text, left_s / 86400)
-        elif left_s < TRUSTED_LEAF_LIVES * settings.leaf_s:
+        elif left_s < TRUSTED_LEAF_LIVES * settings.leaf_s + settings.outage_s:
             await self._rotate(active, settings, None)
 
     async def _rotate(self, active: CaRoot, settings: CaSettings, config: CaConfig | None) -> None:
@@ -341,7 +362,9 @@ class CertificateAuthority:
         key = await self._new_key(settings)
         now_s = self._runtime.unix_time_s()
         if settings.root_cert_pem:
-            root = adopt_root(settings.root_cert_pem, key, cluster_id=cluster_id, leaf_s=settings.leaf_s, now_s=now_s)
+            root = adopt_root(
+                settings.root_cert_pem, key, cluster_id=cluster_id, leaf_s=settings.longest_s, now_s=now_s
+            )
         else:
             root = authority.create_root(
                 key,
@@ -350,7 +373,7 @@ class CertificateAuthority:
                 not_before_s=now_s - authority.BACKDATE_S,
                 not_after_s=now_s + settings.root_s,
             )
-        return replace(root, leaf_s_max=settings.leaf_s)
+        return replace(root, leaf_s_max=settings.longest_s, outage_s=settings.outage_s)
 
     async def _new_key(self, settings: CaSettings) -> SigningKey:
         active = self._state.signing_root()
@@ -364,28 +387,38 @@ class CertificateAuthority:
         return await trio.to_thread.run_sync(rsa.generate_private_key, 65537, settings.key_bits, abandon_on_cancel=True)
 
     async def sign(
-        self, csr_der: bytes, namespace: str = "", service_account: str = "", dns_names: tuple[str, ...] = ()
+        self,
+        csr_der: bytes,
+        namespace: str = "",
+        service_account: str = "",
+        dns_names: tuple[str, ...] = (),
+        *,
+        extends: bool = False,
     ) -> IssuedLeaf:
         """Sign a leaf certificate for a service or agent of this datacenter, backdated by one minute.
 
         The certificate states `namespace`, `service_account` and `dns_names`, which the caller must have authorized.
+        With `extends`, its lifetime includes the outage tolerance.
+
         Raises Refused for an invalid CSR (see `mesh.ca.authority.sign_csr`), LimitExceeded above the configured rate,
         and NoLeader while there is no root.
         """
         root, key = await self._signer()
         settings, now_s = self._settings(), self._runtime.unix_time_s()
-        return authority.sign_csr(
+        issued = authority.sign_csr(
             root,
             key,
             csr_der,
             datacenter=self._datacenter,
             serial_number=self._random_bits(),
             not_before_s=now_s - authority.BACKDATE_S,
-            not_after_s=now_s + settings.leaf_s,
+            not_after_s=now_s + settings.leaf_s + (root.outage_s if extends else 0.0),
             namespace=namespace,
             service_account=service_account,
             dns_names=dns_names,
         )
+        extension_s = max(0.0, issued.valid_before_s - int(now_s + settings.leaf_s))  # the root may expire first
+        return replace(issued, outage_s=root.outage_s, extension_s=extension_s)
 
     async def sign_user(self, csr_der: bytes, token: AclToken | None) -> IssuedLeaf:
         """Sign a certificate for the user of an ACL token. Raise PermissionDenied if it has none, or like `sign`."""
@@ -431,14 +464,6 @@ class CertificateAuthority:
 
 def _not_ready() -> NoLeader:
     return NoLeader("the certificate authority is not ready yet: its root is being created")
-
-
-def _signing_for(roots: tuple[CaRoot, ...], leaf_s: float) -> tuple[CaRoot, ...]:
-    """Return `roots` with the active root's `leaf_s_max` raised to at least `leaf_s` seconds.
-
-    That field records the longest lifetime of the leaf certificates that the root may have signed.
-    """
-    return tuple(replace(root, leaf_s_max=max(root.leaf_s_max, leaf_s)) if root.active else root for root in roots)
 
 
 def _reason(result: CommandResult) -> str:

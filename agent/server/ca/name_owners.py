@@ -10,14 +10,18 @@ import trio
 from msgspec.structs import replace
 
 from agent.common.rpc.calls import AdoptNamesCall, ClaimNamesCall, GrantNamesCall, NameUseCall, ReleaseNamesCall
+from agent.server.ca.revocations import is_identity
 from mesh.acl import owners
 from mesh.acl.free_names import owner_reason, service_reason
 from mesh.acl.gateway_tokens import gateway_tokens
-from mesh.acl.host_tokens import confined_tokens, host_tokens, tokens_of_host
+from mesh.acl.host_tokens import confined_tokens, host_tokens, is_pod, tokens_of_host
 from mesh.acl.owners import FORMER, NAMES_MAX, SITE, checked_names, covers, name_of, owned, owner_row, with_names
+from mesh.ca.holders import WHOLE_HOST
+from mesh.ca.signed_names import SignedNames
 from mesh.errors import LimitExceeded, MeshError, PermissionDenied, Refused
 from mesh.gateways.site_access import host_name_reason, running_names
 from mesh.model.acl import AclOwner, HostScope
+from mesh.model.ca import BACKDATE_S
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Deregister, Rejected
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
@@ -52,6 +56,7 @@ class NameOwners:
         self._lock = trio.Lock()
         # The names that were claimed under this leader and have no key yet, with their hosts.
         self._unused: dict[str, str] = {}
+        self._signed = SignedNames(trio.current_time())
 
     @asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
@@ -121,9 +126,15 @@ class NameOwners:
                 await self._store_row(former)
             return tuple(name for name in names if name in owner_row(self._store.acl, row.node).claimed)
 
-    def note_certificate(self, service: str) -> None:
-        """Make the claim on a service final, because a certificate is being signed for it."""
+    def note_certificate(self, service: str, node: str, names: Iterable[str]) -> None:
+        """Record that a certificate with a node's names is being signed. That makes the claim on its service final."""
         self._unused.pop(fold(service).removesuffix(SIDECAR_SUFFIX), None)
+        self._signed.add(node, names, trio.current_time())
+
+    def note_new_agent(self, node: str) -> None:
+        """Record that a node gets its first agent certificate. After a restore, it may have been a member before."""
+        if not self._store.restore_id and ("owner", fold(node)) not in self._store.acl.rows:
+            self._signed.add_host(node, trio.current_time())
 
     def note_private_key(self, node: str) -> None:
         """Make a host's claims on host names final, because one of its proxies has received a private key."""
@@ -132,6 +143,7 @@ class NameOwners:
     def note_election(self) -> None:
         """Make all claims final, because another leader may issue keys for them."""
         self._unused.clear()
+        self._signed.restart(trio.current_time())
 
     def _host_of(self, call: ClaimNamesCall | ReleaseNamesCall) -> HostScope:
         token = self._store.acl.token_of(call.asker.token) if call.asker.token else None
@@ -241,11 +253,14 @@ class NameOwners:
             async with self._turn():
                 await self._grant(owner_row(self._store.acl, node), patterns)
 
-    async def clear(self, node: str) -> None:
-        """Take all names from a node, because it was revoked or another machine takes its name."""
-        if ("owner", fold(node)) in self._store.acl.rows or self._lock.locked():
+    async def clear(self, node: str, *, is_revoked: bool = False) -> None:
+        """Take all names and certificates from a node, because it `is_revoked` or another machine takes its name."""
+        is_revoked_host = is_revoked and not is_pod(node)  # every pod that ends is revoked
+        if is_revoked_host or ("owner", fold(node)) in self._store.acl.rows or self._lock.locked():
             async with self._turn():
-                await self._reduce(owner_row(self._store.acl, node), AclOwner(node=fold(node)))
+                row = owner_row(self._store.acl, node)
+                is_whole_host = is_revoked_host or (bool(owned(row)) and not is_pod(node))
+                await self._reduce(row, AclOwner(node=fold(node)), is_whole_host=is_whole_host)
 
     async def _grant(self, row: AclOwner, names: Iterable[str]) -> None:
         row = with_names(row, granted=names)
@@ -253,7 +268,7 @@ class NameOwners:
             raise LimitExceeded(f"{row.node} would have over {NAMES_MAX} grants; use a prefix such as shop*")
         await self._store_row(row)
 
-    async def _reduce(self, row: AclOwner, rest: AclOwner) -> str:
+    async def _reduce(self, row: AclOwner, rest: AclOwner, *, is_whole_host: bool = False) -> str:
         """Replace a row by a part of it, and remove the tokens, instances and certificates of the lost names.
 
         An agent gets certificates for the instances on its node, so these must go. That comes before the row, so that
@@ -262,6 +277,8 @@ class NameOwners:
         """
         lost = owned(row) - owned(rest)
         await self._store_row(with_names(owner_row(self._store.acl, FORMER), claimed=lost))
+        if is_whole_host:
+            lost.add(WHOLE_HOST)
         await self._evict(row.node, lost)
         await self._store_row(rest)
         if not (reason := await self._evict(row.node, lost)):
@@ -285,7 +302,9 @@ class NameOwners:
         for instance in [catalog.services[node, key] for key in catalog.service_keys_on(node)]:
             if not names.isdisjoint((name_of(instance), fold(instance.service).removesuffix("-sidecar-proxy"))):
                 await self._commit(Deregister(node, instance.service_id))
-        identities = {name for name in names if not name.startswith(SITE)} - {PORT_GRANT}
+        life_s = max((root.leaf_s_max for root in self._store.roots.rows), default=0.0) + BACKDATE_S
+        may_hold = partial(self._signed.may_hold, node, life_s=life_s, now=trio.current_time())
+        identities = {name for name in names if name == WHOLE_HOST or (is_identity(name) and may_hold(name))}
         return await self._revoke(node, identities) if identities else ""
 
     async def _store_row(self, row: AclOwner) -> None:

@@ -5,39 +5,41 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.common.rpc.calls import SignLeafCall
-from mesh.acl.owners import owned, owner_row
-from mesh.ca.authority import BACKDATE_S
-from mesh.ca.holders import REVOCATIONS_MAX, allows_marks, epochs_of, holder_of, mark, revocations_of
+from mesh.acl.host_tokens import host_tokens
+from mesh.acl.owners import SITE, owned, owner_row
+from mesh.ca.authority import BACKDATE_S, trust_domain
+from mesh.ca.holders import REVOCATIONS_MAX, WHOLE_HOST, Holders, allows_marks, epochs_of, holder_of, revocations_of
 from mesh.ca.key_pairs import timestamp
 from mesh.errors import Refused
 from mesh.model.ca import CaRoot, Revocation
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult
 from mesh.model.formats import knows
-from mesh.model.workload_identity import UNVERIFIED, acl_name
-from mesh.names import ServiceRef, is_node_name
+from mesh.model.users import PORT_GRANT
 from mesh.state.store import Store
 
+HOST_MARKS: Final = "CaRoot.legacy_until_s"  # the format with which all servers use `Holders`
 ATTEMPTS: Final = 5  # of compare-and-set
 _CONSTRAINED: Final = "your CA's name constraints do not permit holder.invalid"
 
 
-def _can_mark(root: CaRoot) -> bool:
-    return allows_marks(root.root_cert_pem, *root.issuer_chain_pem)
+def can_mark(roots: Iterable[CaRoot]) -> bool:
+    """Return whether the leaves of all roots can have marks."""
+    return all(allows_marks(root.root_cert_pem, *root.issuer_chain_pem) for root in roots)
 
 
-def marks_for(store: Store, datacenter: str, service: str, call: SignLeafCall) -> tuple[str, ...]:
-    """Return the marks of a new certificate. A host's token identifies that host, whichever agent forwards it."""
-    token = store.acl.token_of(call.asker.token) if call.asker.token else None
-    scope = None if token is None else token.host or token.gateway
-    node = call.asker.agent if scope is None else scope.node
-    if not is_node_name(node) or not all(map(_can_mark, store.roots.rows)):
-        return ()
-    names = [service]
-    if call.namespace not in ("", UNVERIFIED):
-        names.append(acl_name(ServiceRef(service, call.namespace, service_account=call.service_account)))
-    epochs = epochs_of(revocations_of(store.roots.rows))
-    return tuple(mark(holder, epochs.get(holder, 0)) for holder in (holder_of(datacenter, node, one) for one in names))
+def holders_of(store: Store, datacenter: str) -> Holders:
+    """Return the holders of this datacenter."""
+    return Holders(datacenter=datacenter, trust_domain=trust_domain(store.roots.cluster_id))
+
+
+def revocations_of_node(store: Store, datacenter: str, node: str, roots: Iterable[CaRoot]) -> list[Revocation]:
+    """Return the revocations of one node that are stored with these roots."""
+    holders = holders_of(store, datacenter)
+    return [
+        entry
+        for entry in revocations_of(roots)
+        if entry.holder in (holders.of(node, entry.name), holder_of(datacenter, node, entry.name))
+    ]
 
 
 def without_expired(roots: tuple[CaRoot, ...], now_s: float, replaced: Collection[str] = ()) -> tuple[CaRoot, ...]:
@@ -49,15 +51,22 @@ def without_expired(roots: tuple[CaRoot, ...], now_s: float, replaced: Collectio
 
 
 def with_unmarked_expiry(store: Store, roots: tuple[CaRoot, ...], now_s: float) -> tuple[CaRoot, ...]:
-    """Record when each root's leaves without a mark expire, once no server signs such leaves. A new root has none."""
-    if not knows(store.formats, "CaRoot.unmarked_until_s"):
-        return roots
-    used = {root.root_id for root in store.roots.rows if not root.is_pending}
+    """Record when each root's leaves without the current marks expire, once no server signs such leaves."""
+    used = {root.root_id: root.leaf_s_max for root in store.roots.rows if not root.is_pending}
 
-    def expiry_s(root: CaRoot) -> float:
-        return (root.rotated_out_s or now_s) + root.leaf_s_max if root.root_id in used else 0.0
+    def with_expiry(root: CaRoot) -> CaRoot:
+        expiry_s = (root.rotated_out_s or now_s) + used[root.root_id] if root.root_id in used else 0.0
+        if root.unmarked_until_s is None and knows(store.formats, "CaRoot.unmarked_until_s"):
+            root = replace(root, unmarked_until_s=expiry_s)
+        if root.legacy_until_s is None and knows(store.formats, HOST_MARKS):
+            root = replace(root, legacy_until_s=expiry_s)
+        return root
 
-    return tuple(replace(one, unmarked_until_s=expiry_s(one)) if one.unmarked_until_s is None else one for one in roots)
+    return tuple(map(with_expiry, roots))
+
+
+def _has_legacy_leaves(roots: Iterable[CaRoot], now_s: float) -> bool:
+    return any(root.legacy_until_s is None or now_s < root.legacy_until_s for root in roots)
 
 
 def revocation_gaps(roots: tuple[CaRoot, ...], now_s: float) -> Iterator[str]:
@@ -71,16 +80,49 @@ def revocation_gaps(roots: tuple[CaRoot, ...], now_s: float) -> Iterator[str]:
         return
     if (until_s := max(root.unmarked_until_s or 0.0 for root in roots)) > now_s:
         yield f"a revoked host's certificates from a release before 0.6.0 may be valid until {timestamp(until_s)}"
-    if not all(map(_can_mark, roots)):
+    if not can_mark(roots):
         yield f"a revoked host's certificates stay valid until they expire, because {_CONSTRAINED}"
+
+
+def legacy_gaps(store: Store, datacenter: str, now_s: float) -> Iterator[str]:
+    """Yield the limits of the stored revocations while certificates that 0.6.0 signed may be valid."""
+    roots = store.roots.rows
+    if not revocations_of(roots) or not _has_legacy_leaves(roots, now_s):
+        return
+    until_s = max(root.legacy_until_s or 0.0 for root in roots)
+    rest = f"from a release before 0.7.0 until {timestamp(until_s) if until_s else 'they expire'}"
+    for node in sorted({scope.node for _, scope in host_tokens(store.acl) if scope.is_server}):
+        if revocations_of_node(store, datacenter, node, roots):
+            yield f"{node} is a server, so proxies accept its revoked certificates {rest}"
+    if any(origin.peer for origin in store.remotes.clusters):
+        yield f"peers accept revoked certificates {rest}"
 
 
 def granted_again(store: Store, datacenter: str, nodes: Iterable[str]) -> Iterator[str]:
     """Yield NAME=NODE for each name that one of the nodes owns again since a revocation under the active root."""
-    revoked = epochs_of(revocations_of(root for root in store.roots.rows if root.active))
-    for node in nodes if revoked else ():
-        names = sorted(owned(owner_row(store.acl, node)))
-        yield from (f"{name}={node}" for name in names if holder_of(datacenter, node, name) in revoked)
+    active = [root for root in store.roots.rows if root.active]
+    for node in nodes:
+        if names := sorted(filter(is_identity, owned(owner_row(store.acl, node)))):
+            revoked = {entry.name for entry in revocations_of_node(store, datacenter, node, active)}
+            yield from (f"{name}={node}" for name in names if name in revoked or WHOLE_HOST in revoked)
+
+
+def is_identity(name: str) -> bool:
+    """Return whether a host's name can be in a service certificate."""
+    return not name.startswith(SITE) and name != PORT_GRANT
+
+
+def _holders_to_revoke(
+    store: Store, datacenter: str, node: str, names: Collection[str], now_s: float
+) -> dict[str, str]:
+    """Return the name of each holder that needs an entry, the most important first."""
+    found: dict[str, str] = {}
+    if knows(store.formats, HOST_MARKS) and any(can_mark((root,)) for root in store.roots.rows):
+        holders = holders_of(store, datacenter)
+        found = {holders.of(node, name): name for name in ([WHOLE_HOST] if WHOLE_HOST in names else sorted(names))}
+    if _has_legacy_leaves(store.roots.rows, now_s) or not can_mark(store.roots.rows):
+        found |= {holder_of(datacenter, node, name): name for name in sorted(names) if name != WHOLE_HOST}
+    return found
 
 
 async def revoke_certificates(
@@ -91,25 +133,29 @@ async def revoke_certificates(
     node: str,
     names: Collection[str],
 ) -> str:
-    """Revoke a node's certificates for these names. Return why sidecars will still accept them, or ""."""
+    """Revoke a node's certificates for these names, or all with WHOLE_HOST. Return why some stay valid, or ""."""
     if not knows(store.formats, "CaRoot.unmarked_until_s"):
         return "a server is older than 0.6.0"
-    holders = {holder_of(datacenter, node, name): name for name in sorted(names)}
     for _ in range(ATTEMPTS):
         table, now_s = store.roots, unix_time_s()
-        if not table.rows:
+        if not table.rows or not (holders := _holders_to_revoke(store, datacenter, node, names, now_s)):
             return ""
         epochs, kept = epochs_of(revocations_of(table.rows)), without_expired(table.rows, now_s, holders)
+        if WHOLE_HOST in holders.values() and len(revocations_of(kept)) + len(holders) > REVOCATIONS_MAX:
+            current = holders_of(store, datacenter)  # the host's entry covers those of its names
+            kept = without_expired(kept, now_s, {current.of(node, entry.name) for entry in revocations_of(kept)})
         until_s = now_s + max(root.leaf_s_max for root in kept) + BACKDATE_S
+        room = max(0, REVOCATIONS_MAX - len(revocations_of(kept)))
+        stored_first = sorted(holders.items(), key=lambda item: item[0] not in epochs)
         added = tuple(
             Revocation(holder=holder, name=name, epoch=max(int(now_s), epochs.get(holder, 0) + 1), until_s=until_s)
-            for holder, name in holders.items()
+            for holder, name in stored_first[:room]
         )
         roots = tuple(replace(root, revoked=root.revoked + added) if root.active else root for root in kept)
-        reason = "" if all(map(_can_mark, roots)) else _CONSTRAINED
-        if len(revocations_of(roots)) > REVOCATIONS_MAX:
+        reason = "" if can_mark(roots) else _CONSTRAINED
+        if len(holders) > room:
             reason = f"the limit of {REVOCATIONS_MAX} revocations is reached"
-            roots = tuple(replace(root, overflow_until_s=until_s) if root.active else root for root in table.rows)
+            roots = tuple(replace(root, overflow_until_s=until_s) if root.active else root for root in roots)
         roots = with_unmarked_expiry(store, roots, now_s)
         result = await apply(CaRootsSet(table.cluster_id, roots, cas_index=table.changed_at))
         if isinstance(result, Applied) and result.ok:

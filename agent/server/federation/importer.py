@@ -29,6 +29,8 @@ class Importer:
         self._links: dict[str, tuple[Link, trio.CancelScope]] = {}
         self._early: set[tuple[str, str]] = set()  # the last report's services in datacenters without a link
         self._seen: set[str] = set()
+        self._left: set[str] = set()  # unlike a silent datacenter, these are deleted immediately
+        self._absent_since: dict[str, float] = {}  # the stored datacenters that gossip does not know
         self._is_running = False
         self._changed = trio.Event()
 
@@ -36,7 +38,9 @@ class Importer:
         """Check whether a datacenter has joined or left, and whether its servers may still be asked."""
         for link, _ in self._links.values():
             link.check_servers()
-        self._seen.update(self._datacenters())
+        present = set(self._datacenters())
+        self._seen |= present
+        self._left = {name for name in self._seen - present if name in self._left or self._federation.servers(name)}
         self._changed.set()
 
     async def want(self, call: WantImportsCall) -> None:
@@ -49,8 +53,9 @@ class Importer:
                 self._links[datacenter][0].want(service)
 
     async def remove(self, datacenter: str) -> bool:
-        """Delete a datacenter that has no server left, without waiting 72 hours. Return whether it was stored."""
+        """Delete a datacenter that has no server left, without waiting. Return whether it was stored."""
         self._seen.add(datacenter)
+        self._left.add(datacenter)
         if datacenter in self._links:
             self._links.pop(datacenter)[1].cancel()  # it would store the trust bundle again
         if Origin(datacenter) not in self._federation.store.remotes.clusters:
@@ -60,23 +65,32 @@ class Importer:
 
     async def run(self) -> None:
         """Start and stop links until cancelled. A datacenter that leaves is deleted, and is no longer trusted."""
-        forget_at = trio.current_time() + UNSEEN_S
+        self._absent_since.clear()
         try:
             async with trio.open_nursery() as nursery:
                 while True:
                     self._changed = trio.Event()
                     if knows(self._federation.store.formats, IMPORTS_FORMAT):
                         self._is_running = True
-                        await self._reconcile(nursery, keeps_unseen=trio.current_time() < forget_at)
+                        await self._reconcile(nursery)
                     with trio.move_on_after(LOOK_S):
                         await self._changed.wait()
         finally:
             self._is_running = False
             self._links.clear()
 
-    async def _reconcile(self, nursery: trio.Nursery, *, keeps_unseen: bool) -> None:
+    def _retention_s(self, datacenter: str) -> float:
+        """Return how long a silent datacenter stays trusted: its hosts keep calling without their servers."""
+        store = self._federation.store
+        own_s = store.roots.active().outage_s if store.roots.rows else 0.0
+        outage_s = max(own_s, store.remotes.clusters[Origin(datacenter)].outage_s)
+        return outage_s + (0.0 if datacenter in self._seen else UNSEEN_S)
+
+    async def _reconcile(self, nursery: trio.Nursery) -> None:
         stored = {origin.datacenter for origin in self._federation.store.remotes.clusters if origin.datacenter}
-        wanted = {*self._datacenters(), *(stored - self._seen if keeps_unseen else ())}
+        wanted, now = set(self._datacenters()), trio.current_time()
+        self._absent_since = {name: self._absent_since.get(name, now) for name in stored - wanted - self._left}
+        wanted |= {name for name, since in self._absent_since.items() if now - since < self._retention_s(name)}
         for name in sorted(wanted - self._links.keys()):
             link, scope = self._links[name] = Link(name, self._federation), trio.CancelScope()
             for service in (service for datacenter, service in self._early if datacenter == name):

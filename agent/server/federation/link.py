@@ -177,7 +177,12 @@ class Link:
             pems = tuple(root.root_cert_pem for root in roots.roots)
             can_store = knows(self._federation.store.formats, "RemoteCluster.revoked")
             revoked = of_datacenter(self._origin.datacenter, revocations_of(roots.roots)) if can_store else ()
-            self._change(replace(self._cluster, trust_domain=roots.trust_domain, roots_pem=pems, revoked=revoked))
+            cluster = replace(self._cluster, trust_domain=roots.trust_domain, roots_pem=pems, revoked=revoked)
+            if knows(self._federation.store.formats, "RemoteCluster.outage_s"):
+                cluster = replace(
+                    cluster, outage_s=max((root.outage_s for root in roots.roots if root.active), default=0.0)
+                )
+            self._change(cluster)
 
     def _take_gateways(self, rows: tuple[ServiceHealth, ...]) -> None:
         self._change(replace(self._cluster, gateways=gateway_addresses(rows, wan=True)))

@@ -135,6 +135,7 @@ class ServerBackend(RpcBackend):
         metrics: Metrics,
         guard: Guard,
         wan_addresses: bool,
+        node: str = "",
         open_requests: OpenRequests | None = None,
         overload: OverloadProtection | None = None,
     ) -> None:
@@ -144,6 +145,7 @@ class ServerBackend(RpcBackend):
         datacenters contain WAN addresses. `open_requests` tracks the blocking queries that other agents forward, so
         that a query ends when its ACL token is revoked. `overload` admits the reads of other agents' callers.
         """
+        self._node = node
         self._overload = overload
         self._open_requests = open_requests
         self._principal = OWN
@@ -196,6 +198,8 @@ class ServerBackend(RpcBackend):
         """Send an RPC call to the datacenter's servers and return its result."""
         if self._principal is not OWN:
             call = call.said_by(self._principal)
+        if isinstance(call, SignLeafCall):
+            call = replace(call, server=self._node)
         handler = self._handlers[type(call)]
         here = cast(Callable[[], Awaitable[QueryResultT]], partial(self._handle_locally, handler.by, call))
         if not isinstance(call, LeaderCall) or call.suits_any_server or handler.has(call):

@@ -52,7 +52,7 @@ class RpcBackend(ABC):
         self, csr_der: bytes, namespace: str = "", service_account: str = "", *, with_dns_names: bool = False
     ) -> IssuedLeaf:
         """Have the leader sign the CSR of a leaf certificate."""
-        return await self.ask(SignLeafCall(csr_der, namespace, service_account, with_dns_names))
+        return await self.ask(SignLeafCall(csr_der, namespace, service_account, with_dns_names, renews_early=True))
 
     async def leader_address(self) -> str:
         """Return the leader's RPC address as `host:port`, or "" if there is no leader."""

@@ -67,6 +67,7 @@ class TlsStatus(TypedDict):
     KnowsGossipKey: Annotated[list[str], "Compromised nodes with a gossip key that is in use"]
     RevocationGaps: Annotated[list[str], "The reasons why proxies may accept the certificates of a revoked name"]
     RevokedInUse: Annotated[list[str], "NAME=NODE for each revoked name that an agent before 0.6.0 was granted again"]
+    OutageWarnings: Annotated[list[str], "The agents and peers that ignore revocations or the outage tolerance"]
     Datacenters: Annotated[list[str], "The other datacenters that the CA for agents knows"]
     Roots: Annotated[list[str], "The root certificates of the CA for agents, in PEM; the first is the active one"]
 
@@ -269,6 +270,7 @@ def _status(report: AgentTlsReport) -> TlsStatus:
         "KnowsGossipKey": sorted(report.knows_gossip_key),
         "RevocationGaps": list(report.revocation_gaps),
         "RevokedInUse": list(report.revoked_in_use),
+        "OutageWarnings": list(report.outage_warnings),
         "Datacenters": list(report.datacenters),
         "Roots": list(report.roots),
     }

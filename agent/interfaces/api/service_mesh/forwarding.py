@@ -18,6 +18,7 @@ from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.system.runtime import Runtime
 from mesh.authz import Policy, source_rules
 from mesh.authz.policy import UNNAMED_USER
+from mesh.ca.holders import epochs_of, revocations_of
 from mesh.errors import ConfigError, InvalidRequest, NotFound, PermissionDenied, Refused, UnknownToken
 from mesh.model.acl import AclToken
 from mesh.model.check import ServiceHealth
@@ -60,6 +61,7 @@ class ForwardDestination(TypedDict):
 
     Instances: Annotated[list[ForwardInstance], "The healthy instances"]
     Roots: Annotated[list[response_types.Pem], "The trusted CA certificates"]
+    Revoked: Annotated[dict[str, int], "The lowest valid epoch of each certificate holder that was revoked"]
     UnixTime: Annotated[float, "The cluster's time"]
 
 
@@ -200,7 +202,8 @@ class ForwardingApi(Endpoints):
                 for row in rows
             )
         pems = [root.root_cert_pem for root in roots.roots]
-        return ForwardDestination(Instances=found, Roots=pems, UnixTime=self._unix_time_s())
+        revoked = epochs_of(revocations_of(roots.roots))
+        return ForwardDestination(Instances=found, Roots=pems, Revoked=revoked, UnixTime=self._unix_time_s())
 
 
 def _compile(service: str, subset: str, datacenter: str, config: TrafficConfig) -> Chain:

@@ -8,8 +8,8 @@ from agent.server.ca.duties import ROOT_LOADING_S, CertificateAuthority
 from agent.server.ca.revocations import revocation_gaps, revoke_certificates
 from agent.system.runtime import Runtime
 from mesh.ca import authority
-from mesh.ca.holders import REVOCATIONS_MAX
-from mesh.ca.leaf import check_issued, create_csr, pem_to_der
+from mesh.ca.holders import REVOCATIONS_MAX, WHOLE_HOST, holder_of, revocations_of
+from mesh.ca.leaf import OUTAGE_S, check_issued, create_csr, is_outdated, pem_to_der, renewal_window_s
 from mesh.ca.svid import verify_chain
 from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, OutcomeUnknown, Refused
 from mesh.model.agent_tls import AgentTls
@@ -468,3 +468,109 @@ async def test_an_incomplete_revocation_is_reported_until_its_certificates_expir
     await server.authority.retire_old_roots(None)
     await revoke(REVOCATIONS_MAX)
     assert not gaps()
+
+
+async def current_server(**settings):
+    server = Server(first_config=CaConfig(settings=settings))
+    await server.apply(FormatsBegin(LEVEL))
+    await server.authority.ensure_root()
+    return server
+
+
+async def tolerate(server, duration):
+    await server.authority.configure(CaConfig(settings={"OutageTolerance": duration}))
+
+
+async def revoke_names(server, *names, node="host"):
+    return await revoke_certificates(server.fsm.store, server.apply, "dc1", WallClock().unix_time_s, node, names)
+
+
+async def tend_for(server, days):
+    with trio.move_on_after(days * DAY_S):
+        await server.authority.tend()
+
+
+@pytest.mark.parametrize(("days", "leaf_ttl"), [(14, "72h"), (30, "72h"), (365, "72h"), (14, "1h")])
+async def test_an_extended_leaf_is_renewed_as_often_and_always_outlasts_the_outage(autojump_clock, days, leaf_ttl):
+    server = await current_server(OutageTolerance=f"{days * 24}h", LeafCertTTL=leaf_ttl)
+    short, extended = [await server.authority.sign(web_csr(server), extends=extends) for extends in (False, True)]
+    assert renewal_window_s(extended, OUTAGE_S) == renewal_window_s(short, OUTAGE_S)
+    assert extended.valid_before_s - renewal_window_s(extended, OUTAGE_S)[1] > days * DAY_S
+    assert extended.valid_before_s - short.valid_before_s == days * DAY_S
+
+
+async def test_each_change_of_the_tolerance_outdates_leaves_and_omitting_it_changes_nothing(autojump_clock):
+    server = await current_server()
+    for duration in ("336h", "720h", "24h", "0h"):
+        leaf = await server.authority.sign(web_csr(server))
+        await server.authority.configure(CaConfig())
+        assert not is_outdated(leaf, server.roots())
+        await tolerate(server, duration)
+        assert is_outdated(leaf, server.roots())
+
+
+@pytest.mark.parametrize("duration", ["-1h", "8761h", 14, float("nan"), "soon"])
+async def test_an_invalid_tolerance_is_rejected(duration):
+    with pytest.raises(Refused, match="OutageTolerance"):
+        await tolerate(await current_server(), duration)
+
+
+async def test_a_revocation_is_short_again_only_after_the_longer_leaves_have_expired(autojump_clock):
+    server = await current_server(OutageTolerance="336h")
+    await tolerate(server, "0h")
+    for days, expected_days in ((16.9, 17), (0.3, 3)):
+        await tend_for(server, days)
+        await revoke_names(server, "web")
+        (entry,) = revocations_of(server.roots().roots)
+        assert round((entry.until_s - WallClock().unix_time_s()) / DAY_S) == expected_days
+
+
+async def test_a_replaced_root_and_a_revocation_last_as_long_as_their_leaves(autojump_clock):
+    server = await current_server(OutageTolerance="336h")
+    leaf = await server.authority.sign(web_csr(server), extends=True)
+    await tolerate(server, "0h")
+    await server.authority.renew()
+    await revoke_names(server, "web")  # stored with a root that is removed after six days
+    await server.authority.renew()
+    await tend_for(server, 17)
+    assert [root.root_id for root in server.roots().roots if not root.active] == [leaf.root_id]
+    assert revocations_of(server.roots().roots)
+
+
+async def test_a_root_is_replaced_before_it_would_shorten_a_leaf(autojump_clock):
+    server = await current_server(OutageTolerance="336h", RootCertTTL="1440h", IntermediateCertTTL="1440h")
+    await trio.sleep(38 * DAY_S)
+    for _ in range(8):
+        await tend_for(server, 1)
+        assert (await server.authority.sign(web_csr(server), extends=True)).extension_s == 14 * DAY_S
+    assert len(server.roots().roots) == 2
+
+
+async def test_the_tolerance_cannot_be_raised_beyond_the_expiry_of_the_root(autojump_clock):
+    server = await current_server()
+    await trio.sleep(server.roots().roots[0].not_after_s - NOW_S - 20 * DAY_S)
+    await tolerate(server, "336h")
+    with pytest.raises(Refused, match="too soon"):
+        await tolerate(server, "720h")
+
+
+async def test_a_host_needs_entries_for_its_names_only_until_the_leaves_of_0_6_expire(autojump_clock):
+    server = Server()
+    await server.authority.ensure_root()
+    await server.apply(FormatsBegin(LEVEL))
+    await tolerate(server, "720h")
+    await revoke_names(server, WHOLE_HOST, "web", node="early")
+    await tend_for(server, 3.1)
+    await revoke_names(server, WHOLE_HOST, "web", node="late")
+    entries = revocations_of(server.roots().roots)
+    assert [entry.name for entry in entries] == [WHOLE_HOST, "web", WHOLE_HOST]
+    assert entries[1].holder == holder_of("dc1", "early", "web")
+
+
+async def test_a_full_list_keeps_what_fits_and_a_hosts_entry_replaces_those_of_its_names():
+    server = await current_server()
+    await revoke_names(server, "web", node="other")
+    assert "limit" in await revoke_names(server, *map(str, range(REVOCATIONS_MAX)))
+    assert len(revocations_of(server.roots().roots)) == REVOCATIONS_MAX
+    assert not await revoke_names(server, WHOLE_HOST)
+    assert [entry.name for entry in revocations_of(server.roots().roots)] == ["web", WHOLE_HOST]

@@ -21,6 +21,7 @@ from agent.common.rpc.calls import (
     AdoptNamesCall,
     AgentTlsCall,
     ClaimNamesCall,
+    ConfigureCaCall,
     CreateJoinToken,
     GatewayTokenCall,
     GrantNamesCall,
@@ -33,6 +34,7 @@ from agent.common.rpc.calls import (
 )
 from agent.interfaces.api.acl.owners import NameOwnersApi
 from agent.server.ca import revocations
+from agent.server.ca.leaf_terms import leaf_terms
 from agent.server.ca.name_owners import NameOwners
 from agent.server.leader.catalog import CatalogReconciler
 from agent.system.runtime import Runtime
@@ -44,6 +46,7 @@ from mesh.ca.leaf import pem_to_der
 from mesh.errors import NotFound, PermissionDenied, Refused, UnknownToken, Unreachable
 from mesh.gateways.acme.orders import ISSUED_FOR
 from mesh.model.acl import AclOwner, AclPolicy, AclToken, GatewayScope, Grants, HostScope, Rule
+from mesh.model.ca import CaConfig
 from mesh.model.catalog import SIDECAR_KIND, Node, Proxy, Service, ServiceAddress, TransparentProxy
 from mesh.model.command import (
     AclDelete,
@@ -162,6 +165,59 @@ async def test_a_revocation_covers_the_certificates_of_one_host_and_name_until_a
             await server.backend.ask(GrantNamesCall(node="good", names=("web",), revokes=True))
         assert revoked(*kept) == [True, True]
         assert "above the limit" in (await server.backend.ask(AgentTlsCall(RevokeAgent("good")))).revocation_gaps[0]
+
+
+def is_rejected(store, leaf):
+    return is_revoked(pem_to_der(leaf.certificate_pem)[0], epochs_of(revocations_of(store.roots.rows)))
+
+
+async def test_only_the_revocable_leaves_of_current_hosts_are_extended():
+    async with two_hosts() as (_, server, host, _other):
+        await server.backend.ask(ConfigureCaCall(CaConfig(settings={"OutageTolerance": "336h"})))
+        await host.claim("stopped")
+        gateway = await host.run("edge", kind="api-gateway", proxy=Proxy())
+        leaves = [
+            await host.token.sign_leaf(host.signing("stopped").csr_der),
+            await gateway.sign_leaf(host.signing("edge").csr_der),
+            await host.agent.sign_leaf(host.signing("edge").csr_der, with_dns_names=True),
+            await server.backend.sign_leaf(host.signing("db").csr_der),
+        ]
+        assert [leaf.extension_s for leaf in leaves] == [14 * 86400] * 4
+        assert not (await host.token.ask(host.signing("stopped"))).extension_s  # the request of an older agent
+        request = replace(host.signing("web"), renews_early=True, server="s1")
+        for agent in ("*", "web-0123456789ab-k01234567"):
+            assert not leaf_terms(host.store, "dc1", "web", request.said_by(Principal(agent=agent))).extends
+
+        await server.backend.ask(AgentTlsCall(RevokeAgent("web-0123456789ab-k01234567")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(host.node)))
+        assert len(revocations_of(host.store.roots.rows)) == 1
+        assert [is_rejected(host.store, leaf) for leaf in leaves] == [True, True, True, False]
+
+
+async def test_a_server_that_loses_a_name_gets_no_certificate_until_a_new_grant():
+    async with two_hosts() as (_, server, good, _other):
+        own = Host("s1", server, good.store)
+        await own.claim("db")
+        leaf = await own.agent.ask(own.signing("db"))
+        await server.backend.ask(GrantNamesCall(node="s1", names=("db",), revokes=True))
+        assert is_rejected(own.store, leaf)
+        for backend in (own.agent, own.token):
+            with pytest.raises(PermissionDenied, match="mesh service grant db=s1"):
+                await backend.ask(own.signing("db"))
+        await server.backend.ask(GrantNamesCall(node="s1", names=("db",)))
+        assert not is_rejected(own.store, await own.agent.ask(own.signing("db")))
+
+
+@pytest.mark.parametrize(("has_election", "expected"), [(False, ["signed"]), (True, ["signed", "unused"])])
+async def test_a_name_gets_no_entry_if_it_certainly_never_had_a_certificate(has_election, expected):
+    async with two_hosts() as (_, server, host, _other):
+        await server.write(host.registration("signed"))
+        await host.agent.ask(host.signing("signed"))  # before the host owns the name
+        if has_election:
+            server.cluster.leadership.update(server.cluster.leadership._current)
+        for revokes in (False, True):
+            await server.backend.ask(GrantNamesCall(node=host.node, names=("signed", "unused"), revokes=revokes))
+        assert [entry.name for entry in revocations_of(host.store.roots.rows)] == expected
 
 
 async def test_only_a_grant_gives_a_host_the_certificate_of_the_users_port():
