@@ -29,6 +29,7 @@ PAGE_BYTES_MAX: Final = 32 * 1024
 SERVICES_MAX: Final = 1024  # per sidecar, as for declared upstreams; each service costs memory in every worker
 KEEPALIVE_MAX_S: Final = 32767.0  # the Linux limit
 KEEPALIVE_PROBES_MAX: Final = 127  # the Linux limit
+WORKLOAD_PRELOAD_SERVICES: Final = 128  # the default of `preload_services` for containers and units
 
 
 class Form(msgspec.Struct, Generic[ValueT], frozen=True, kw_only=True):
@@ -304,6 +305,7 @@ class ProxySettings:
         number(SERVICES_MAX), 20,
         "A transparent sidecar with more services [loads each on use](redirection.md#loading-services-on-first-use)",
         since=LEVEL_0_3, restricts=False, proxies="sidecars",
+        shown_default=f"`20`, or `{WORKLOAD_PRELOAD_SERVICES}` for containers and units",
     )
     forward_client_cert = Setting[ForwardClientCert, ForwardClientCert](
         _choice(get_args(ForwardClientCert)), "sanitize_set", "The handling of `x-forwarded-client-cert`",

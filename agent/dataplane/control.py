@@ -42,6 +42,7 @@ ever added, with defaults. A message is never sent to a peer that does not know 
 8. FindOutdated, the mesh's TLS versions and cipher suites, external authorization, and protocol detection
 9. Ask, Answer, targets without an idle timeout, and a gateway's limit per client that follows the worker's capacity
 10. ListPairs, Load, and rules for learning
+11. The `host_secret` of Ping and Pong, and endpoints that are dialed on loopback
 """
 
 import struct
@@ -86,6 +87,7 @@ class _PingOptions(msgspec.Struct, frozen=True, kw_only=True):
     answers: bool = False  # the agent accepts `Ask` on this connection
     reports_load: bool = False  # the agent accepts `Load` on this connection
     reconnects: bool = False  # the worker asks its HTTP clients to reconnect, which moves them to other workers
+    host_secret: bytes = b""  # see `agent.dataplane.tls.host_certificates`
 
 
 class Ping(_PingOptions, frozen=True, tag=True):
@@ -99,7 +101,7 @@ class Ping(_PingOptions, frozen=True, tag=True):
     ticket_secret: bytes = b""
 
     def __repr__(self) -> str:
-        """Omit the secret."""
+        """Omit the secrets."""
         return f"Ping(clock_ahead_s={self.clock_ahead_s})"
 
 
@@ -217,6 +219,11 @@ class Pong(msgspec.Struct, frozen=True, tag=True):
     met_unknown_key: bool = False  # since the last Ping, a request had a JWT signed with an unknown key
     sandbox_gaps: str = ""  # what the kernel cannot deny the worker, and why
     has_lost_helper: bool = False  # it can no longer resolve names or open files
+    host_secret: bytes = b""  # the oldest that it has received
+
+    def __repr__(self) -> str:
+        """Omit the secret."""
+        return f"Pong(pid={self.pid}, config_version={self.config_version}, draining={self.draining})"
 
 
 class StatsReply(msgspec.Struct, frozen=True, tag=True):

@@ -229,6 +229,24 @@ class Tables:
         """Set how far the clock that dates certificates is ahead of this host's."""
         self._identities.correct_clock(ahead_s)
 
+    @property
+    def host_secret(self) -> bytes:
+        """The secret of the host's CA, or b"" if no agent has sent one."""
+        return self._identities.host_secret
+
+    def adopt_host_secret(self, secret: bytes) -> None:
+        """Use the agent's secret for host certificates, unless this worker has an older one."""
+        self._identities.adopt_host_secret(secret)
+        self._follow_expiry()
+
+    def _follow_expiry(self) -> None:
+        """Replace expired leaves with host certificates, and retire the connections that were opened with them."""
+        switched = self._identities.follow_expiry()
+        if switched:
+            self._reactor.refresh()
+            for acceptor in by_protocol(self._all_acceptors()):
+                acceptor.router.reconnect_as(switched)
+
     def _swap(self, replaced: tuple[SidecarConfig, ...], sidecars: tuple[SidecarConfig, ...]) -> None:
         former = listeners(replaced)
         served = self._gateways.servable(former, listeners(sidecars))
@@ -486,6 +504,7 @@ class Tables:
 
     def close_expired(self) -> None:
         """End the connections whose certificates, logins or learning period have expired. Call this every second."""
+        self._follow_expiry()
         for acceptor in by_protocol(self._all_acceptors()):
             if acceptor.authorizer is not None and acceptor.authorizer.end_learning():
                 self._reactor.refresh()

@@ -4,13 +4,20 @@ Workers outlive their agent, so a host that fails only in gossip may still serve
 comes after every healthy instance, in any locality and in any failover target. A low priority would not do that: part
 of the load spills to the next priority as soon as a few instances are unhealthy or ejected.
 
+A host that reaches no server cannot learn that an instance on another host has recovered. Such an instance is then a
+last resort too, after all others, unless it is in maintenance.
+
 Only connections with mTLS use a last resort, because another machine may have received a dead host's address.
 """
 
 from typing import Final
 
-from mesh.model.check import SERF_HEALTH_ID, Check, ServiceHealth
+from msgspec.structs import replace
+
+from mesh.model.check import SERF_HEALTH_ID, SERVICE_MAINTENANCE_NAME, Check, ServiceHealth
+from mesh.model.host_workloads import CLOSED_PORTS_KEY
 from mesh.model.kubernetes_services import STILL_SERVING, is_still_serving
+from mesh.model.reserved import maintenance_target
 
 # The output of the only check of a peer's instance, if that instance fails only in gossip.
 SILENT_AT_PEER: Final = "The agent does not respond, so the instance gets calls only while no other is healthy"
@@ -18,6 +25,8 @@ SILENT_AT_PEER: Final = "The agent does not respond, so the instance gets calls 
 PORT_CLOSED: Final = " (only the check of its port fails)"
 # The same, if its port responds and its engine's own health check has not passed yet.
 STARTING: Final = " (it gets calls only while no other instance is healthy)"
+# The start of that output, if its application is in maintenance.
+IN_MAINTENANCE: Final = f'Aliased check "{SERVICE_MAINTENANCE_NAME}" failing'
 
 
 def is_silent(row: ServiceHealth) -> bool:
@@ -39,6 +48,19 @@ def as_last_resort(row: ServiceHealth) -> ServiceHealth:
     return ServiceHealth(row.node, row.service, tuple(check for check in row.checks if check.status != "critical"))
 
 
+def as_recovered(row: ServiceHealth) -> ServiceHealth:
+    """Return an instance with passing checks and open ports, or unchanged if it is in maintenance."""
+    if any(map(_shows_maintenance, row.checks)):
+        return row
+    meta = {key: value for key, value in row.service.meta.items() if key != CLOSED_PORTS_KEY}
+    checks = tuple(replace(check, status="passing") for check in row.checks)
+    return ServiceHealth(row.node, replace(row.service, meta=meta), checks)
+
+
+def _shows_maintenance(check: Check) -> bool:
+    return maintenance_target(check.check_id) is not None or check.output.startswith(IN_MAINTENANCE)
+
+
 def without_doubtful_checks(row: ServiceHealth) -> ServiceHealth:
     """Return an instance without the checks that may fail although it works: its agent's, and that of its port."""
     checks = [
@@ -50,6 +72,8 @@ def without_doubtful_checks(row: ServiceHealth) -> ServiceHealth:
 
 
 def last_resort_mark(check: Check) -> str:
-    """Return the part of a check's output that makes its instance a last resort, or ""."""
+    """Return the part of a check's output that decides whether its instance is a last resort, or ""."""
+    if check.output.startswith(IN_MAINTENANCE):
+        return IN_MAINTENANCE
     marks = SILENT_AT_PEER, STILL_SERVING, PORT_CLOSED, STARTING
     return next((mark for mark in marks if check.output.endswith(mark)), "")

@@ -1,6 +1,6 @@
 """Proxy logic without I/O. `agent.dataplane` has the drivers. In each subject, read the first module first.
 
-Configuration          sidecar_config, resources, chain_edits, same_rules, any_port, directory, rule_validation
+Configuration          sidecar_config, resources, chain_edits, any_port, directory, rule_validation
 New connections        detection, unusual_requests, permissive, port_selection, proxy_protocol, sni_index,
                        external_match, server_names, neighbour_sources
 Request headers        verbatim, forwarded, edge_hosts, client_cert, client_cert_header, trace_context

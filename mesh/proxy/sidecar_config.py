@@ -16,6 +16,7 @@ from mesh.agent_levels import (
     HARMLESS_0_4,
     HARMLESS_0_5,
     HARMLESS_0_6,
+    HARMLESS_0_7,
     LEVEL_0_4,
     LEVEL_0_6,
     STORED_AS_DENIAL,
@@ -103,6 +104,7 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     # The addresses that a host name must not resolve to; "" stands for this host.
     denied: Annotated[tuple[str, ...], _ALLOWED_ADDRESSES] = ()
     doubtful: Annotated[bool, HARMLESS_0_6] = False  # not healthy, but next in the order of `mesh.proxy.failover`
+    is_on_host: Annotated[bool, HARMLESS_0_7] = False  # workers dial it on loopback; see `mesh.proxyconfig.own_host`
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -525,6 +527,12 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     listed_hosts: Annotated[tuple[tuple[str, int], ...], HARMLESS_0_6] = ()  # of ServiceEntries, while only observing
     in_process_calls: Annotated[bool, ProxySettings.in_process_calls] = True
     scale_workers: Annotated[bool, ProxySettings.scale_workers] = False  # read by the agent
+    host_address: Annotated[str, HARMLESS_0_7] = ""  # the source of callers that dial it as `is_on_host`
+
+    @property
+    def is_pod(self) -> bool:
+        """True if its mTLS connections are in another network namespace than the agent's."""
+        return bool(self.network_namespace) and not self.mtls_on_host
 
     def inbound_key(self, listener: InboundListener) -> ListenerKey:
         """Return the key of the socket for one of this sidecar's inbound ports."""

@@ -21,9 +21,11 @@ from mesh.model.node_ports import pod_network
 from mesh.model.remotes import RemoteCluster
 from mesh.model.users import UserLogin
 from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.connection_settings import seconds
 from mesh.proxyconfig.endpoints import instance_locality
 from mesh.proxyconfig.external import Egress, egress_of
+from mesh.proxyconfig.own_host import OwnHost
 from mesh.proxyconfig.port_owners import owner_workloads
 from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.proxyconfig.upstreams import (
@@ -32,6 +34,7 @@ from mesh.proxyconfig.upstreams import (
 )
 from mesh.resources.names import Labels, labels_of
 from mesh.traffic.credentials import Credential, CredentialRef
+from mesh.traffic.effective import general_settings
 
 
 class ExposedCheck(msgspec.Struct, frozen=True):
@@ -61,6 +64,7 @@ class HostInputs(msgspec.Struct, frozen=True):
     has_agents_before_0_5: bool = False  # in the datacenter
     node: str = ""
     is_cut_off: bool = False  # no server is reachable, so the health of other hosts' instances may be outdated
+    address: str = ""  # the one that the agent advertises
 
 
 def _no_keys(_source: KeySource) -> str:
@@ -102,6 +106,7 @@ class SidecarInputs:
     neighbours: tuple[Neighbour, ...] = ()
     virtual_network: str = VIRTUAL_NETWORK
     denied: tuple[tuple[str, str], ...] = ()  # see `OutboundListener.denied_services`
+    is_withdrawn: bool = False  # the host has lost the name, which stops the proxy like a revocation
 
     @property
     def service_defaults(self) -> ConfigEntry | None:
@@ -151,6 +156,16 @@ class SidecarInputs:
         )
 
     @cached_property
+    def own_host(self) -> OwnHost | None:
+        """The host whose loopback interface the proxy's mTLS connections can use. A pod has none."""
+        host, proxy = self.host, self.service.proxy
+        if not host.address or proxy is None or (proxy.network_namespace and not proxy.is_host_workload):
+            return None
+        general = {key: setting.value for key, setting in general_settings(self.config.entries).items()}
+        bind_setting = ProxySettings(general).bind_address
+        return OwnHost(node=host.node, address=host.address, bind_address=host.bind_address, bind_setting=bind_setting)
+
+    @cached_property
     def surroundings(self) -> CallerContext:
         """The settings that apply to all upstreams of the proxy."""
         return CallerContext(
@@ -166,6 +181,8 @@ class SidecarInputs:
             is_gateway=self.service.kind in GATEWAY_KINDS,
             avoids_unhealthy=self.service.proxy_settings.avoid_unhealthy_instances,
             pod_network=pod_network(self.service),
+            own_host=self.own_host,
+            cut_off_node=self.host.node if self.host.is_cut_off else None,
         )
 
     @property

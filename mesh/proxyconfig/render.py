@@ -126,7 +126,8 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
         incoming_tls=tls.incoming,
         outgoing_tls=tls.outgoing,
         revoked=(*revoked, *(one for remote in facts.remotes for one in remote.revoked)),
-        is_revoked=is_own_revoked(facts.certificate_chain_pem, holder, revoked),
+        host_address="" if facts.own_host is None else facts.own_host.address,
+        is_revoked=facts.is_withdrawn or is_own_revoked(facts.certificate_chain_pem, holder, revoked),
     )
 
 

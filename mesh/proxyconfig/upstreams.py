@@ -13,7 +13,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label, upstream_label
 from mesh.model.host_workloads import CLOSED_PORTS_KEY
 from mesh.model.kubernetes_services import is_unmeshed
-from mesh.model.last_resort import as_last_resort, without_doubtful_checks
+from mesh.model.last_resort import as_last_resort, as_recovered, without_doubtful_checks
 from mesh.model.node_ports import at_node_port
 from mesh.model.ports import AUTO
 from mesh.model.workload_ports import is_identity_only, only_calls
@@ -35,6 +35,7 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_of, ip_address, matching_instances
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
+from mesh.proxyconfig.own_host import OwnHost
 from mesh.proxyconfig.port_routes import ChainPorts, PortRoutes, PortTarget
 from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
 from mesh.proxyconfig.server_names import service_server_name
@@ -96,6 +97,8 @@ class CallerContext:
     no_default_limits: bool = False  # whatever the protocol
     avoids_unhealthy: bool = False  # the proxy's setting
     pod_network: str = ""  # see `mesh.model.node_ports`
+    own_host: OwnHost | None = None
+    cut_off_node: str | None = None  # the caller's node, while it reaches no server
 
 
 def outbound_listener(
@@ -372,12 +375,30 @@ class UpstreamRender:
         if endpoints and not any(one.healthy for one in endpoints):
             selected = [list(map(as_last_resort, rows)) for rows in selected]
             endpoints, warnings = self._endpoints_of(target, port, groups, selected)
+        if self._here.cut_off_node is not None and not any(endpoint.healthy for endpoint in endpoints):
+            endpoints, warnings = self._endpoints_of(target, port, groups, self._recovered(groups, selected))
         self._warnings += warnings
         if doubts and not all(one.healthy for one in endpoints):
             failing = [[without_doubtful_checks(row) for row in rows if row.status == "critical"] for rows in selected]
+            failing = self._recovered(groups, failing)
             hopeful = {one.id for one in self._endpoints_of(target, port, groups, failing)[0] if one.healthy}
             return tuple(replace(one, doubtful=not one.healthy) if one.id in hopeful else one for one in endpoints)
         return endpoints
+
+    def _recovered(
+        self, groups: Sequence[RemoteGroup | None], selected: list[list[ServiceHealth]]
+    ) -> list[list[ServiceHealth]]:
+        """Return the rows without the failures that may have ended while the caller's host was cut off.
+
+        Those of other clusters stay, because they do not show whether the cause is maintenance.
+        """
+        node = self._here.cut_off_node
+        if node is None:
+            return selected
+        return [
+            [row if remote is not None or row.node.node == node else as_recovered(row) for row in rows]
+            for remote, rows in zip(groups, selected, strict=True)
+        ]
 
     def _endpoints_of(
         self,
@@ -410,6 +431,8 @@ class UpstreamRender:
                     strange += 1  # resolving a host name would block all other traffic
                     continue
                 endpoint = endpoint_of(row, address, priority, only_passing=instances.only_passing)
+                if self._here.own_host is not None and self._here.own_host.serves(row):
+                    endpoint = replace(endpoint, is_on_host=True)
                 closed = row.service.meta.get(CLOSED_PORTS_KEY)
                 if closed and str(port.number_on(row.service)) in closed.split(","):
                     endpoint = replace(endpoint, healthy=False, doubtful=endpoint.healthy)

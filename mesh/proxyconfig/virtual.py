@@ -19,6 +19,7 @@ from mesh.model.catalog import (
     TERMINATING_KIND,
     VIRTUAL_NETWORK,
     AddressedService,
+    Proxy,
     ServiceAddresses,
     Upstream,
     VirtualIp,
@@ -36,6 +37,7 @@ from mesh.model.workload_ports import ANY_PORT, direct_port_name, workload_ports
 from mesh.names import fold, service_spiffe_id
 from mesh.proxy.sidecar_config import ExternalMatch, OutboundListener, TargetConfig
 from mesh.proxy_settings import SERVICES_MAX as SERVICES_MAX
+from mesh.proxy_settings import WORKLOAD_PRELOAD_SERVICES, ProxySettings
 from mesh.proxyconfig.endpoints import endpoint_id, ip_address
 from mesh.proxyconfig.external_listeners import RenderedHosts
 from mesh.proxyconfig.port_routes import PortTarget
@@ -65,6 +67,17 @@ def name_prefixes(virtual_network: str) -> tuple[str, ...]:
     return tuple(
         "".join(f"{byte}." for byte in one[0].packed[:octets]) for one in network.subnets(new_prefix=8 * octets)
     )
+
+
+def preloaded_services_max(proxy: Proxy) -> int:
+    """Return the number of permitted services up to which a sidecar loads all in advance.
+
+    Only a loaded service can be called without a server. The cost is the product of a host's sidecars and their
+    services, which is too high on a Kubernetes node.
+    """
+    settings = ProxySettings(proxy.config)
+    is_set = ProxySettings.preload_services in settings
+    return WORKLOAD_PRELOAD_SERVICES if proxy.is_host_workload and not is_set else settings.preload_services
 
 
 def addresses_of(row: VirtualIp) -> ServiceAddresses | None:
@@ -207,6 +220,8 @@ class VirtualListeners:
                     here.service_defaults,
                     here.locality,
                     here.kubernetes_node,
+                    here.cut_off_node,
+                    here.own_host and here.own_host.address,
                 )
                 sources = (chain, *known.instances.values(), upstream, entries, *caller)
                 if known.registered or chain.selected or _may_leave_mesh(chain, known, here) or known.has_unmeshed:

@@ -9,9 +9,9 @@ from typing import Final
 from agent.dataplane.downstream.accepted import Accepted, Client
 from agent.dataplane.io.connection import NEVER
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.sockets import original_destination
+from agent.dataplane.io.sockets import is_from_this_host, original_destination
 from agent.dataplane.telemetry.metrics import ListenerMetrics, Sample
-from agent.dataplane.tls.identity import SidecarIdentity
+from agent.dataplane.tls.identity import NO_EXPIRY, SidecarIdentity
 from agent.dataplane.tls.sniffer import Outcome, Sniffer
 from mesh.client_hello import ClientHello
 from mesh.errors import InvalidIdentity
@@ -212,6 +212,9 @@ class MeshTls(DownstreamTls):
             return False
         if not self._has_trusted_root(accepted.tls):
             self._reject(accepted.peer, f"the root of {svid.spiffe_id} was removed during the handshake")
+            return False
+        if svid.not_after_s == NO_EXPIRY and not is_from_this_host(accepted.sock):  # limits the use of a leaked secret
+            self._reject(accepted.peer, f"the host certificate of {svid.spiffe_id} arrived from the network")
             return False
         accepted.caller = caller
         # A user's connection lasts as long as its login, because the client cannot move it to a new certificate.

@@ -134,6 +134,15 @@ class ListenerRouter:
         target.keepalive = keepalive_of(connection_defaults)
         target.response_head_bytes_max = response_head_bytes_max
 
+    def reconnect_as(self, identities: set[SidecarIdentity]) -> None:
+        """Retire the pooled mTLS connections if the proxy has one of these identities, as after a renewal."""
+        if self._settings is None or self._settings[0] not in identities:
+            return
+        for target in self.targets.values():
+            if not target.config.plain:
+                target.transport = _transport(target.config, self._settings[0])
+                target.close_outdated()
+
     def reconnect(self, host_name: str) -> None:
         """Retire the pooled connections of the targets that dial this name. Requests in flight finish first."""
         for target in self.targets.values():

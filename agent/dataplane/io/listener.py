@@ -9,7 +9,7 @@ from typing import Protocol
 
 from agent.dataplane.downstream.accepted import Client
 from agent.dataplane.io.reactor import READABLE, Reactor
-from agent.dataplane.io.sockets import BACKLOG, accept, listen
+from agent.dataplane.io.sockets import BACKLOG, accept, is_to_host_loopback, listen
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from mesh.proxy.capacity import YIELD_LOAD
 from mesh.proxy.host_counts import CONNECTIONS, Row
@@ -92,6 +92,7 @@ class Listener:
     ) -> None:
         """Adopt a listening socket or bind a new one. Raises ConfigError naming the address if binding fails."""
         self.key = key
+        self.host_address = ""  # the source that connections to HOST_LOOPBACK count as having
         self._reactor = reactor
         self._reserved = reserved
         self._acceptor: Acceptor | None = None
@@ -147,6 +148,8 @@ class Listener:
         """Pass a new connection to the acceptor, or close it if a limit is reached."""
         reactor, acceptor = self._reactor, self._acceptor
         assert acceptor is not None
+        if self.host_address and is_to_host_loopback(sock, client[0]):
+            client = self.host_address, client[1]
         if not reactor.capacity.admits_connection(reactor.sockets, reactor.now):
             acceptor.metrics.accept_failures += 1
             reactor.warn_overloaded()

@@ -16,6 +16,7 @@ from mesh.proxy.resources import ListenerKey
 from mesh.source_ip import REPLY_TTL, REQUEST_TTL
 
 BACKLOG = 4096  # the kernel caps it at net.core.somaxconn
+HOST_LOOPBACK: Final = "127.109.101.115"  # stands for the host's address; see `mesh.proxyconfig.own_host`
 
 SO_ORIGINAL_DST = 80  # linux/netfilter_ipv4.h; IP6T_SO_ORIGINAL_DST has the same number
 _IP_MINTTL, _IP_BIND_ADDRESS_NO_PORT, _IPV6_MINHOPCOUNT = 21, 24, 73  # linux/in.h, linux/in6.h
@@ -84,6 +85,33 @@ def cannot_listen(key: ListenerKey, cause: str) -> ConfigError:
 def is_loopback(address: str) -> bool:
     """Return True if the IP address is a loopback address."""
     return address.startswith("127.") or address == "::1"
+
+
+def is_from_this_host(sock: socket.socket) -> bool:
+    """Return whether a connection's peer is a local process, which may be forwarding for a remote one."""
+    try:
+        peer: str = sock.getpeername()[0]
+        local: str = sock.getsockname()[0]
+    except OSError:
+        return False
+    return peer == local or is_loopback(peer.removeprefix(_MAPPED))
+
+
+def is_to_host_loopback(sock: socket.socket, peer: str) -> bool:
+    """Return whether a local process has opened an accepted connection to HOST_LOOPBACK."""
+    if not is_loopback(peer.removeprefix(_MAPPED)):
+        return False
+    local: str = sock.getsockname()[0]
+    return local.removeprefix(_MAPPED) == HOST_LOOPBACK
+
+
+def is_dual_stack() -> bool:
+    """Return whether a socket that is bound to `::` accepts IPv4 too, as it does without `net.ipv6.bindv6only`."""
+    try:
+        with socket.socket(socket.AF_INET6) as probe:
+            return not probe.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
+    except OSError:
+        return False
 
 
 def own_source(address: str, port: int) -> str:

@@ -93,11 +93,12 @@ class Responder:
                 return self._configure(config)
             case Reconfigure(change=change):
                 return self._reconfigure(change)
-            case Ping(clock_ahead_s=clock_ahead_s, ticket_secret=secret):
+            case Ping(clock_ahead_s=clock_ahead_s, ticket_secret=secret, host_secret=host_secret):
                 if clock_ahead_s is not None:
                     self._tables.correct_clock(clock_ahead_s)
                 if secret:
                     self._tables.tickets.adopt(secret, trio.current_time())
+                self._tables.adopt_host_secret(host_secret)
                 return self._pong()
             case ListPairs():
                 return PairsReply(ages_s=self._tables.pair_ages())
@@ -201,6 +202,7 @@ class Responder:
             met_unknown_key=self._tables.met_unknown_key(),
             sandbox_gaps=self._sandbox_gaps,
             has_lost_helper=has_lost_helper(),
+            host_secret=self._tables.host_secret,
         )
 
     def _own_samples(self) -> list[Sample]:

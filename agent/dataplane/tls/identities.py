@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from agent.dataplane.tls.host_certificates import HostCa
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.system.cluster_time import ClusterTime
 from mesh.ca.holders import epochs_of
@@ -16,7 +17,7 @@ from mesh.traffic.edge import TlsOptions
 # among them rejects the configuration. The others are checked at their first connection.
 READY_IDENTITIES_MAX: Final = 64
 
-IdentityKey = tuple[str, str, tuple[str, ...], str, tuple[TrustBundle, ...], TlsOptions, TlsOptions]
+IdentityKey = tuple[str, str, tuple[str, ...], str, tuple[TrustBundle, ...], TlsOptions, TlsOptions, bool]
 
 
 class Identities:
@@ -26,6 +27,8 @@ class Identities:
         self._identities: dict[IdentityKey, SidecarIdentity] = {}
         self._time = ClusterTime(time.time)
         self.epochs: dict[str, int] = {}  # shared with all identities, so that a revocation replaces no TLS context
+        self.host_secret = b""
+        self._host_ca: HostCa | None = None
 
     def of(self, sidecar: SidecarConfig) -> SidecarIdentity:
         """Return the identity of a sidecar of the current configuration."""
@@ -43,6 +46,7 @@ class Identities:
                     sidecar,
                     cluster_time=self._time,
                     epochs=self.epochs,
+                    host_ca=self._host_ca,
                     ready=len(self._identities) + len(prepared) < READY_IDENTITIES_MAX,
                 )
             except ConfigError as error:
@@ -74,6 +78,16 @@ class Identities:
                 self.epochs[one.holder] = max(one.epoch, self.epochs.get(one.holder, 0))
         return self.epochs != former
 
+    def adopt_host_secret(self, secret: bytes) -> None:
+        """Keep the older of this secret and the current one. Call `follow_expiry` next."""
+        if secret and (not self.host_secret or secret < self.host_secret):
+            self.host_secret, self._host_ca = secret, HostCa(secret)
+
+    def follow_expiry(self) -> set[SidecarIdentity]:
+        """Choose between each leaf and its host certificate. Return the identities whose certificate has changed."""
+        now_s = self._time.unix_time_s()
+        return {identity for identity in self._identities.values() if identity.follow_expiry(self._host_ca, now_s)}
+
     def correct_clock(self, ahead_s: float) -> None:
         """Set how far the clock that dates certificates is ahead of this host's."""
         self._time.set_offset(ahead_s)
@@ -92,4 +106,4 @@ def _with_linked(sidecars: Iterable[SidecarConfig]) -> list[SidecarConfig]:
 def _key(sidecar: SidecarConfig) -> IdentityKey:
     chain, key = sidecar.certificate_chain_pem, sidecar.private_key_pem
     options = sidecar.incoming_tls, sidecar.outgoing_tls
-    return chain, key, sidecar.trust_roots_pem, sidecar.trust_domain, sidecar.remote_bundles, *options
+    return chain, key, sidecar.trust_roots_pem, sidecar.trust_domain, sidecar.remote_bundles, *options, sidecar.is_pod

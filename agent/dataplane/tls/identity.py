@@ -1,5 +1,6 @@
 """A sidecar's TLS contexts, and the validation of its peers' certificates after a handshake."""
 
+import logging
 import ssl
 import time
 from collections import OrderedDict
@@ -8,7 +9,8 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from agent.dataplane.tls.contexts import client_context, peer_chain_der, server_context
+from agent.dataplane.tls.contexts import client_context, peer_chain_der, server_context, verified_chain_der
+from agent.dataplane.tls.host_certificates import HostCa, check_endorsement, ends_at_host_ca, switches_at_s
 from agent.system.cluster_time import ClusterTime
 from agent.system.net.key_exchange import quick_curve
 from mesh.authz.peers import peer_caller
@@ -20,6 +22,9 @@ from mesh.proxy.client_cert import ClientCert, describe
 from mesh.proxy.port_selection import relay_protocol
 from mesh.proxy.sidecar_config import SidecarConfig, TrustBundle
 
+_LOG = logging.getLogger("mesh.dataplane")
+
+NO_EXPIRY: Final = float("inf")  # the `not_after_s` of a host certificate, and of no other
 HTTP_PROTOCOLS: Final = ["h2", "http/1.1"]
 IDENTITIES_MAX = 1024  # parsed peer certificates cached per sidecar
 PORT_CONTEXTS_MAX = 256  # cached TLS contexts for named ports, per sidecar; each takes 64 KiB
@@ -40,13 +45,14 @@ class SidecarIdentity:
         ready: bool = True,
         cluster_time: ClusterTime | None = None,
         epochs: dict[str, int] | None = None,
+        host_ca: HostCa | None = None,
     ) -> None:
         """Create an identity. `unix_time_s` is this host's clock. For `clock_ahead_s` see `correct_clock`.
 
         With `ready`, the contexts are created now, and otherwise at the first connection. The call that creates them
         raises ConfigError if the certificate, key or roots are unusable. With `cluster_time`, the identity corrects its
         clock before each connection, so that a step of the host's clock fails none. `epochs` are the worker's
-        revocations, which change in place.
+        revocations, which change in place. For `host_ca` see `follow_expiry`.
         """
         self._own = TrustBundle(sidecar.trust_domain, sidecar.datacenter, sidecar.trust_roots_pem)
         self._remote = {(one.trust_domain, one.datacenter): one for one in sidecar.remote_bundles}
@@ -71,9 +77,50 @@ class SidecarIdentity:
         self._clock_ahead_s = clock_ahead_s
         self._cluster_time = cluster_time
         self._epochs = epochs
+        self._is_pod = sidecar.is_pod
+        self._switches_at_s = switches_at_s(sidecar.certificate_chain_pem)
+        self._is_expired = False
+        self._host_ca: HostCa | None = None
+        self._host_certificate: tuple[str, str] | None = None  # its chain and key, from the first use
+        if host_ca is not None:
+            self.follow_expiry(host_ca, self.now_s())
         if ready:
             self.server()
             self.client()
+
+    def follow_expiry(self, host_ca: HostCa | None, now_s: float) -> bool:
+        """Trust the host's CA, and present a certificate from it while the leaf is expired (`host_certificates`).
+
+        Return whether new connections present another certificate than before.
+        """
+        was_expired, is_expired = self._is_expired, now_s >= self._switches_at_s
+        if host_ca is None or self._is_pod or (host_ca is self._host_ca and is_expired == was_expired):
+            return False
+        self._host_ca, self._is_expired, self._host_certificate = host_ca, is_expired, None
+        self._server = self._client = self._hosts_client = self._http2_client = None
+        self._port_contexts.clear()
+        self._has_port_server = False
+        if is_expired and not was_expired:
+            _LOG.warning(
+                "the certificate of %s has expired. Until a server renews it, only calls between the built-in proxies "
+                "of this host work; run `mesh check`",
+                self.service,
+            )
+        return is_expired or was_expired
+
+    def _context_material(self) -> tuple[str, str, tuple[str, ...]]:
+        """Return the chain, the key and the roots of a new TLS context."""
+        host_ca = self._host_ca
+        if host_ca is None:
+            return self._material
+        chain, key, roots = self._material
+        if self._is_expired:
+            try:
+                chain, key = self._host_certificate or host_ca.issue(chain, key)
+            except InvalidIdentity as error:
+                _LOG.error("cannot replace the expired certificate of %s, so its calls fail: %s", self.service, error)
+            self._host_certificate = chain, key
+        return chain, key, (*roots, host_ca.root_pem) if roots else ()
 
     def correct_clock(self, ahead_s: float) -> None:
         """Set how far the clock that dates certificates is ahead of this host's, or 0 if they roughly agree.
@@ -115,7 +162,7 @@ class SidecarIdentity:
         """Return the context for inbound connections."""
         self._follow_clock()
         if self._server is None:
-            self._server = server_context(*self._material, options=self._incoming)
+            self._server = server_context(*self._context_material(), options=self._incoming)
             self._server.set_alpn_protocols(self._protocols)
             self._configure_date_checks(self._server)
         return self._server
@@ -144,7 +191,7 @@ class SidecarIdentity:
         return self._http2_client
 
     def _fast_curve_client(self) -> ssl.SSLContext:
-        context = client_context(*self._material, options=self._outgoing)
+        context = client_context(*self._context_material(), options=self._outgoing)
         curve = quick_curve()
         if curve is not None:
             context.set_ecdh_curve(curve)
@@ -155,7 +202,7 @@ class SidecarIdentity:
         """Return a context like `client` with all of this host's groups, for servers that reject the fast curve."""
         self._follow_clock()
         if self._hosts_client is None:
-            self._hosts_client = client_context(*self._material, options=self._outgoing)
+            self._hosts_client = client_context(*self._context_material(), options=self._outgoing)
             self._configure_date_checks(self._hosts_client)
         return self._hosts_client
 
@@ -171,9 +218,9 @@ class SidecarIdentity:
                 context = self._fast_curve_client()
             elif use == "server":
                 self._has_port_server = True
-                context = server_context(*self._material, options=self._incoming)
+                context = server_context(*self._context_material(), options=self._incoming)
             else:
-                context = client_context(*self._material, options=self._outgoing)
+                context = client_context(*self._context_material(), options=self._outgoing)
             self._configure_date_checks(context)
             context.set_alpn_protocols(protocols)
             if len(self._port_contexts) >= PORT_CONTEXTS_MAX:
@@ -211,6 +258,8 @@ class SidecarIdentity:
         chain = peer_chain_der(tls)
         if not chain:
             return False
+        if ends_at_host_ca(verified_chain_der(tls)):  # like any connection, it outlives the root of an expired leaf
+            return True
         trusted = self._chains.get(chain)
         if trusted is None:
             try:
@@ -226,7 +275,6 @@ class SidecarIdentity:
     def _identify(self, tls: ssl.SSLObject, *, is_client: bool) -> Svid:
         role: Role = "client" if is_client else "server"
         chain = peer_chain_der(tls)
-        check_chain_size(chain)
         leaf = tls.getpeercert(binary_form=True)
         if leaf is None:
             raise InvalidIdentity(f"the {role} presented no certificate")
@@ -235,9 +283,15 @@ class SidecarIdentity:
         now_s = self.now_s()
         if svid is None:
             bundle = self._bundle_of(leaf)
-            svid = read_svid(leaf, trust_domain=bundle.trust_domain, role=role)
-            if self._remote:  # OpenSSL accepts any root for any identity
-                _verify(chain, bundle, now_s)
+            verified = () if self._host_ca is None else verified_chain_der(tls)
+            if ends_at_host_ca(verified):
+                svid = self._read_host_certificate(leaf, chain[1:], bundle, role)
+            else:
+                check_chain_size(chain)
+                svid = read_svid(leaf, trust_domain=bundle.trust_domain, role=role)
+                # OpenSSL accepts any root for any identity, and a resumed session does not show its root.
+                if self._remote or (self._host_ca is not None and not verified):
+                    _verify(chain, bundle, now_s)
             if bundle is not self._own:  # no other cluster names this one's users
                 svid = replace(svid, user=None)
             if bundle.peer and svid.workload is not None:
@@ -247,12 +301,24 @@ class SidecarIdentity:
             self._verified[key] = svid
             if len(self._verified) > IDENTITIES_MAX:
                 self._verified.popitem(last=False)
+        is_of_host = svid.not_after_s == NO_EXPIRY
+        check_chain_size(chain[1:] if is_of_host else chain)
         svid.check_time(now_s)
         if self._epochs and is_revoked(leaf, self._epochs):
             raise InvalidIdentity(f"the certificate of {svid.spiffe_id} was revoked")
-        if self._clock_ahead_s:
+        if self._clock_ahead_s and not is_of_host:
             _verify(chain, self._bundle_of(leaf), now_s)
         return svid
+
+    def _read_host_certificate(self, der: bytes, replaced: tuple[bytes, ...], bundle: TrustBundle, role: Role) -> Svid:
+        """Return the identity of a host certificate, given the chain that it replaces. Raise InvalidIdentity."""
+        check_chain_size(replaced)
+        check_endorsement(der, replaced[0])
+        svid = read_svid(replaced[0], trust_domain=bundle.trust_domain, role=role)
+        if svid.workload is None or bundle is not self._own:
+            raise InvalidIdentity(f"{svid.spiffe_id} has a host certificate, but is not a service of this datacenter")
+        _verify(replaced, bundle, svid.not_after_s)
+        return replace(svid, not_after_s=NO_EXPIRY)
 
     def _bundle_of(self, leaf: bytes) -> TrustBundle:
         """Return the only bundle that may have issued a leaf, by the trust domain and the datacenter in its ID."""

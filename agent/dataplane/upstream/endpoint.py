@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable
 
 from agent.dataplane.io.connection import Connection
+from agent.dataplane.io.sockets import HOST_LOOPBACK, is_dual_stack
 from agent.dataplane.upstream.target_base import TargetBase
 from agent.system.net.listening import is_local
 from mesh.acl.ports import leads_to
@@ -25,6 +26,10 @@ def key_of(config: EndpointConfig) -> str:
     return f"{config.id} {config.address} {config.port}"
 
 
+def _uses_loopback(config: EndpointConfig) -> bool:
+    return config.is_on_host and (":" not in config.address or is_dual_stack())
+
+
 class Endpoint:
     """A candidate for the load balancer.
 
@@ -37,7 +42,7 @@ class Endpoint:
         "_failing", "_is_ejected", "active", "address", "denied", "ewma", "health", "host", "hosts", "id",
         "idle_relays", "imported", "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority",
         "refuses_quick_curve", "rejects_alpn", "removed", "server_name", "source_ip", "spiffe_id", "target",
-        "unanswered", "unconnected", "weight",
+        "unanswered", "unconnected", "uses_loopback", "weight",
     )  # fmt: skip
 
     def __init__(self, target: TargetBase, config: EndpointConfig) -> None:
@@ -47,6 +52,7 @@ class Endpoint:
         self.address = config.address
         self.server_name = config.address.removesuffix(".")  # for TLS origination, unless the target has one
         self.port = config.port
+        self.uses_loopback = _uses_loopback(config)
         self.source_ip = ""  # the caller's address that its connections have, if any
         self.denied = config.denied
         self.mesh_sni = config.server_name  # replaces the target's, for a gateway or a remote cluster
@@ -83,6 +89,7 @@ class Endpoint:
         self.priority = config.priority
         self.locality = config.locality
         self.denied = config.denied
+        self.uses_loopback = _uses_loopback(config)
         if (self.mesh_sni, self.spiffe_id) != (config.server_name, config.spiffe_id):
             self.mesh_sni, self.spiffe_id = config.server_name, config.spiffe_id
             self.close_idle_relays()
@@ -127,6 +134,8 @@ class Endpoint:
 
     def ip_address(self) -> str:
         """Return the IP address to connect to. Raises OSError if its host name is unresolved or denied."""
+        if self.uses_loopback:
+            return HOST_LOOPBACK
         address = self.target.names.address_of(self.address)
         if self.denied and leads_to(address, self.denied, is_local):
             raise OSError(f"the name resolves to {address}, where the port belongs to another service of this host")

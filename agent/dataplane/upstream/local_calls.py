@@ -6,14 +6,14 @@ in a pod's network namespace is never local, because NetworkPolicies filter the 
 
 import socket
 import ssl
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, cast
 
 from agent.dataplane.io.listener import Listener
 from agent.dataplane.io.listeners import Listeners
 from agent.dataplane.io.memory_socket import MemorySocket
 from agent.dataplane.io.reactor import Reactor
-from agent.dataplane.io.sockets import own_source
+from agent.dataplane.io.sockets import HOST_LOOPBACK, own_source
 from agent.dataplane.tls.local_handshakes import LocalHandshakes
 from mesh.proxy.capacity import YIELD_LOAD
 from mesh.proxy.sidecar_config import ListenerKey, SidecarConfig
@@ -34,15 +34,21 @@ class LocalCalls:
         self._sources: dict[str, str] = {}  # the results of `own_source`
         self._sources_expire_at = 0.0
 
-    def update(self, replaced: Iterable[SidecarConfig], sidecars: Iterable[SidecarConfig]) -> None:
+    def update(self, replaced: Iterable[SidecarConfig], sidecars: Collection[SidecarConfig]) -> None:
         """Follow a change of the configuration."""
         for key in _local_keys(replaced):
             self._keys.pop((key.address, key.port), None)
         for key in _local_keys(sidecars):
             self._keys[key.address, key.port] = key
+        for sidecar in sidecars:
+            listener = None if sidecar.inbound is None else self._listeners.find(sidecar.inbound_key(sidecar.inbound))
+            if listener is not None:
+                listener.host_address = sidecar.host_address
 
     def _listener(self, address: str, port: int) -> Listener | None:
         key = self._keys.get((address, port)) or self._keys.get(("::" if ":" in address else "0.0.0.0", port))
+        if key is None and address == HOST_LOOPBACK:
+            key = self._keys.get(("::", port))
         return None if key is None else self._listeners.find(key)
 
     def socket_to(self, address: str, port: int) -> socket.socket | None:

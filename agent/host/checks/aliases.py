@@ -54,6 +54,7 @@ def local_aliases(
             shown = [
                 rows[other] if _may_show(state, key, rows[other]) else _redact_check(rows[other]) for other in others
             ]
+            shown.sort(key=lambda check: check.type != "maintenance")  # callers read this cause from the output
             result = alias_result(shown, target=_target(definition), target_exists=exists)
             before = rows[key]
             if result.status != before.status or not before.output:

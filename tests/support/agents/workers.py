@@ -50,7 +50,7 @@ class Authority:
     def spiffe_id(self, service):
         return str(service_spiffe_id(self.trust_domain, "dc1", service))
 
-    def leaf(self, service, *, not_before_s=None, not_after_s=None, namespace="", service_account=""):
+    def leaf(self, service, *, not_before_s=None, not_after_s=None, namespace="", service_account="", marks=()):
         """(certificate chain PEM, key PEM)."""
         key = ec.generate_private_key(ec.SECP256R1())
         now = time.time()
@@ -64,6 +64,7 @@ class Authority:
             not_after_s=now + 3000 if not_after_s is None else not_after_s,
             namespace=namespace,
             service_account=service_account,
+            dns_names=tuple(marks),
         )
         pem = key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

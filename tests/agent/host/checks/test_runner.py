@@ -13,9 +13,9 @@ from agent.host.services.local_state import LocalState, Source
 from agent.system.runtime import Runtime
 from mesh.errors import NotFound, Refused, Unreachable
 from mesh.model.catalog import Node, Service
-from mesh.model.check import Check, CheckStatus
+from mesh.model.check import SERVICE_MAINTENANCE_NAME, SERVICE_MAINTENANCE_PREFIX, Check, CheckDefinition, CheckStatus
 from mesh.model.command import Register
-from mesh.model.last_resort import PORT_CLOSED
+from mesh.model.last_resort import IN_MAINTENANCE, PORT_CLOSED, last_resort_mark
 from tests.support.agents.processes import wait_until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
@@ -348,3 +348,14 @@ async def test_a_closed_port_of_the_service_is_marked_and_checked_often(
     with socket.create_server(("127.0.0.1", port)):
         await trio.sleep(1.1)
         assert (host.status("service:api") == "passing") == is_own_port
+
+
+async def test_an_alias_reports_maintenance_before_another_failure(host: Host, autojump_clock) -> None:
+    await host.state.add_service(service_definition({"Name": "api", "Check": {"CheckID": "0", "TTL": "1h"}}))
+    await host.state.add_service(service_definition({"Name": "proxy", "Check": {"AliasService": "api"}}))
+    check_id = SERVICE_MAINTENANCE_PREFIX + "api"
+    await host.state.add_check(
+        CheckDefinition(name=SERVICE_MAINTENANCE_NAME, check_id=check_id, service_id="api", status="critical")
+    )
+    await trio.sleep(1)
+    assert last_resort_mark(host.state.check("service:proxy")) == IN_MAINTENANCE
