@@ -4,7 +4,7 @@ The cluster does not depend on these components, so a crash in one is logged and
 """
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from functools import cached_property, partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -12,14 +12,19 @@ from pathlib import Path
 import msgspec
 import trio
 
+from agent.cluster.acl.host_token import HostToken
+from agent.cluster.acl.owned_names import OwnedNames
 from agent.cluster.ca.leaves import LeafManager
 from agent.cluster.credentials.resolver import ResolverContext, Use
 from agent.cluster.credentials.store import Credentials
 from agent.cluster.gossip.servers import ServerList, parse_server
 from agent.cluster.jwks.key_sets import KeySets
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.cluster.state.contact import ServerContact
 from agent.cluster.state.intention_default import IntentionDefault
 from agent.cluster.state.open_requests import OpenRequests
+from agent.cluster.state.stored_inputs import FILE as RECORDS_FILE
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.common.config import AgentConfig
 from agent.common.definitions import configured_checks, configured_services
 from agent.host.checks.runner import CheckRunner
@@ -30,22 +35,24 @@ from agent.host.propagation import HostPropagation
 from agent.host.proxy_monitor import ProxyMonitor
 from agent.host.services.local_state import LocalState, Source
 from agent.host.services.owners import ProxyOwners
+from agent.host.services.records import ServiceRecords
 from agent.host.services.synchronizer import Synchronizer
 from agent.host.sidecars import HostInputs, Problem, SidecarManager
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.sidecars.isolation import Isolation
+from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.rule_index import RuleIndex
 from agent.host.sidecars.tracing import tracing_from_environment
-from agent.host.workers.config_files import discard_all
 from agent.host.workers.edges import EdgePolls, EdgeReporter, TrafficMemory
 from agent.host.workers.external_traffic import ExternalTraffic
 from agent.host.workers.failed_hosts import FailedHosts
+from agent.host.workers.former_configs import FOLDER as FORMER_FOLDER
+from agent.host.workers.former_configs import FormerConfigs
 from agent.host.workers.groups import HostWorkers
 from agent.host.workers.pairs import PairReporter
 from agent.host.workers.place import Worker
 from agent.host.workers.process import default_workers
-from agent.host.workers.stored_config import StorageContext
 from agent.host.workers.traffic_metrics import TrafficMetricsReader
 from agent.host.workers.views import WorkerViews
 from agent.host.workloads.denials import log_denials
@@ -53,10 +60,12 @@ from agent.host.workloads.failed_calls import FailedCallLog
 from agent.host.workloads.registry import Workloads
 from agent.system.backoff import Backoff
 from agent.system.cluster_time import ClusterTime
+from agent.system.journal import Journal
 from agent.system.net.addresses import LOOPBACK, has_ipv6
 from agent.system.netns.client import BrokerClient
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
+from mesh.acl.owners import name_of
 from mesh.errors import ConfigError, MeshError, PermissionDenied
 from mesh.gateways.key_access import require_file_key
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
@@ -66,10 +75,12 @@ from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import ProxySync, SyncState, with_roots
 from mesh.proxyconfig.endpoints import locality_of
+from mesh.resources.names import meta_namespace
 from mesh.wire import encode
 
 _LOG = logging.getLogger("mesh.agent")
 
+FLUSH_TIMEOUT_S = 1.0
 RESTART_PAUSE_S = 1.0
 RESTART_PAUSE_S_MAX = 60.0
 _STEADY_S = 300.0  # a component that ran this long before crashing has its backoff reset
@@ -116,6 +127,7 @@ def _host_inputs(config: AgentConfig) -> HostInputs:
         locality=locality_of(config.node_meta),
         ipv6=has_ipv6(),
         node=config.node_name,
+        address=config.advertise_address,
     )
 
 
@@ -137,13 +149,17 @@ class Host:
         file_token: Callable[[], str] = str,
         acls_enforced: Callable[[], bool] = bool,
         is_rejected: Callable[[], bool] = bool,
+        has_leader: Callable[[], bool] = lambda: True,
+        host_token: HostToken | None = None,
     ) -> None:
-        self._is_rejected = is_rejected
+        self._host_token = host_token
         self._config = config
         self._runtime = runtime
         self._servers = servers
         self.node = node
         self.data_dir = data_dir = Path(config.data_dir) if config.data_dir else None
+        self.contact = ServerContact(has_leader, lambda: any(server.alive for server in servers.all()), is_rejected)
+        self._set_up_records(backend, time)
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
         self.state = LocalState(
             config.node_name,
@@ -156,13 +172,14 @@ class Host:
             file_token=file_token,
             agent_ports=_agent_ports(config),
             has_netns_broker=bool(config.netns_broker),
+            recorded_ports=self.records.ports,
         )
         self.owners = ProxyOwners(self.state, data_dir)
         self.external = ExternalProxies(self.owners)
         self._broker = BrokerClient(config.netns_broker) if config.netns_broker else None
         self.leaves = self._make_leaves(backend, data_dir, time)
         self.credentials = self._make_credentials(backend, time, requests)
-        self.gateway_tokens = GatewayTokens(self.state, backend, requests, acls_enforced)
+        self.gateway_tokens = GatewayTokens(self.state, backend, requests, acls_enforced, host_token)
         self.checks = CheckRunner(
             self.state,
             backend,
@@ -176,12 +193,17 @@ class Host:
         )
         self._synchronizer = self._make_synchronizer(backend, cluster_size)
         self.propagation: HostPropagation = HostPropagation(self, self._synchronizer, backend)
-        self._rule_index = RuleIndex(data_dir and data_dir / "rule-index")
+        self._local = LocalInstances(self.state, self.owners, lambda: self.node, self._is_denied)
+        self._synchronizer.denials.add(self._local.refresh)
         self.workers = self._make_workers(data_dir, time)
         self.supervisor = self.workers.sidecars
         self.key_sets = KeySets(runtime.random_source("jwks"), data_dir=data_dir)
         self.intention_default = IntentionDefault(
-            backend, runtime.random_source("intentions"), own=config.own_intention_policy, data_dir=config.data_dir
+            backend,
+            runtime.random_source("intentions"),
+            own=config.own_intention_policy,
+            data_dir=config.data_dir,
+            inputs=self.stored,
         )
         self._tracing = tracing_from_environment()
         self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
@@ -217,10 +239,46 @@ class Host:
             self.checks,
             self.sidecars,
             self.views,
-            self.written,
-            self.propagation.wait_for_callers,
+            self.propagation,
+            self.records,
+            self.contact,
             FailedCallLog(self.external_traffic.without_proxy),
         )
+
+    def _set_up_records(self, backend: Datacenter, time: ClusterTime) -> None:
+        """Create the parts with which the host runs its services without a server."""
+        node, token, folder = self.node, self._host_token, None if self._config.dev_mode else self.data_dir
+        index = self._rule_index = RuleIndex(self.data_dir and self.data_dir / "rule-index")
+        journal = folder and Journal(folder / RECORDS_FILE, encode((node.node_id, node.node, node.datacenter)))
+        self.stored = StoredInputs(
+            self.contact, journal, may_write=lambda: index.is_from_this_release, after_write=index.sync
+        )
+        self.records = ServiceRecords(self.stored, time.unix_time_s, lambda: token.secret if token else "")
+        self._owned_names = OwnedNames(backend, self.stored, node.node, self._withdraw)
+        if token is not None:
+            token.contact = self.contact
+            token.replacements.add(self.records.changes.tell)
+            self.records.changes.add(lambda: token.set_offline_names(self.records.owned_names()))
+        self._former_configs = None
+        if folder is not None and (folder / FORMER_FOLDER).exists():
+            self._former_configs = FormerConfigs(
+                folder=folder / FORMER_FOLDER,
+                node_id=node.node_id,
+                host=_host_inputs(self._config),
+                contact=self.contact,
+                unix_time_s=time.unix_time_s,
+                is_registered=self._is_for_workers,
+            )
+
+    async def _withdraw(self, names: Set[str]) -> None:
+        self.records.withdraw(names)
+        await self.leaves.withdraw(names)
+
+    def _is_denied(self, sidecar: Service) -> bool:
+        """Return whether the servers deny a sidecar. A workload may only be waiting for the host's new token."""
+        served = self.sidecars.accepted.get(sidecar.service_id)
+        is_running_workload = served is not None and bool(served.workload_slot) and not served.is_revoked
+        return self._synchronizer.is_denied(sidecar.service_id) and not is_running_workload
 
     def _make_synchronizer(self, backend: Datacenter, cluster_size: Callable[[], int]) -> Synchronizer:
         synchronizer = Synchronizer(
@@ -296,6 +354,9 @@ class Host:
             servers=self._servers,
             wait_for_callers=self.propagation.wait_for_callers,
             addresses_file=self.data_dir and self.data_dir / "name-addresses",
+            stored=self.stored,
+            local=self._local,
+            records=self.records,
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)
@@ -320,6 +381,8 @@ class Host:
             acls_enforced=acls_enforced,
             servers=servers,
             external=self.external,
+            stored=self.stored,
+            local=self._local,
         )
         return GatewayManager(shared, backend, scoped=not self._config.server, rule_index=self._rule_index)
 
@@ -336,23 +399,7 @@ class Host:
             clock_ahead_s=lambda: time.ahead_s,
             broker=self._broker,
             before_drain=self._keep_traffic,
-            storage=None if data_dir is None or config.dev_mode else self._storage(data_dir, time),
-        )
-
-    def _storage(self, data_dir: Path, time: ClusterTime) -> StorageContext:
-        return StorageContext(
-            data_dir=data_dir,
-            host=encode((self.node.node_id, self.node.node, _host_inputs(self._config))),
-            unix_time_s=time.unix_time_s,
-            is_cut_off=lambda: not self._rule_index.has_met_leader or self._synchronizer.failures > 0,
-            is_rejected=self._is_rejected,
-            proxy_ids=lambda: (
-                one.service_id
-                for one in self.state.services()
-                if one.kind and not self.owners.is_external(one.service_id)
-            ),
-            is_registered=self._is_for_workers,
-            sync_rule_index=self._rule_index.sync,
+            former=self._former_configs if self._rule_index.is_from_0_5_or_0_6 else None,
         )
 
     def _is_for_workers(self, config: SidecarConfig) -> bool:
@@ -373,7 +420,8 @@ class Host:
             data_dir=data_dir,
             root_change_spread_s=self._config.root_change_spread_s,
             unix_time_s=time.unix_time_s,
-            token_for=self.state.token_for,
+            token_for=lambda service: self.state.token_for(service) or self.records.token_for(service),
+            stored=self.stored,
             node=self._config.node_name,
         )
 
@@ -384,7 +432,11 @@ class Host:
         context = ResolverContext(
             backend, node, self.state.token_of, lambda: self._certificate_dirs, rng, authorize_file=authorize
         )
-        return Credentials(context, time.unix_time_s)
+        return Credentials(context, time.unix_time_s, self.stored, self._service_of)
+
+    def _service_of(self, proxy_id: str) -> str:
+        service = self.state.service(proxy_id)
+        return "" if service is None else f"{service.kind} {name_of(service)} {meta_namespace((service.meta,))}"
 
     async def load(self) -> None:
         """Restore the stored registrations, then add those from configuration files.
@@ -396,29 +448,28 @@ class Host:
                 "enable_script_checks: anyone who can reach the HTTP API can run commands on this host; use "
                 "enable_local_script_checks to allow script checks only in configuration files"
             )
-        await self._discard_doubtful_configs()
+        await self._load_records()
         try:
             await self.state.restore()
             await self.key_sets.restore()
         except MeshError as error:
             raise ConfigError(f"cannot set up this agent's services: {error}") from error
+        self.workloads.attach_restored()
         await self.reload(self._config)
         try:
             await self.owners.restore()
         except MeshError as error:
             raise ConfigError(f"cannot set up this agent's proxies: {error}") from error
 
-    async def _discard_doubtful_configs(self) -> None:
-        if self.data_dir is None or self._rule_index.is_continuous:
-            return
+    async def _load_records(self) -> None:
+        if self._former_configs is not None and not self._rule_index.is_from_0_5_or_0_6:
+            await trio.to_thread.run_sync(self._former_configs.discard)
+        doubt = "an earlier release has run since it was written, or the file rule-index is missing or damaged"
         try:
-            if await trio.to_thread.run_sync(discard_all, self.data_dir):
-                _LOG.warning(
-                    "deleted the stored proxy configurations, so the proxies wait for a server: an earlier release has "
-                    "run since they were written, or the file rule-index is missing or damaged"
-                )
+            await self.stored.load(doubt="" if self._rule_index.is_from_this_release else doubt)
         except OSError as error:
-            raise ConfigError(f"cannot delete the outdated proxy configurations: {error}") from error
+            raise ConfigError(f"cannot delete the outdated rules of this host's services: {error}") from error
+        self.records.load()
 
     async def reload(self, config: AgentConfig) -> None:
         """Update the services and checks to match the configuration. Existing checks keep their status.
@@ -449,6 +500,7 @@ class Host:
         self.state.discards_output = config.discard_check_output
         self.node = msgspec.structs.replace(self.node, meta=own_node(config, self.node.node_id).meta)
         self._synchronizer.node_changed()
+        self._local.refresh("")
 
     async def written(self) -> None:
         """Wait until this agent's services and checks are written to the catalog, or the sync fails or times out."""
@@ -456,7 +508,9 @@ class Host:
 
     def proxy_problems(self) -> tuple[Problem, ...]:
         """Return the current problems of this host's sidecars and gateways."""
-        return (*self.sidecars.problems(), *self.gateways.problems())
+        problems = (*self.sidecars.problems(), *self.gateways.problems())
+        proxies = (service for service in self.state.services() if service.kind) if self.stored.problem else ()
+        return (*problems, *(Problem(proxy.service_id, name_of(proxy), self.stored.problem) for proxy in proxies))
 
     def is_announced(self, service_id: str) -> bool:
         """Return True if the service was in the catalog at the last sync, with no critical check."""
@@ -479,6 +533,15 @@ class Host:
         self.supervisor.tell_unknown_keys(self.key_sets.hurry)
         tracked = self.propagation.feeding_proxies
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_running, "server contact", self.contact.run)
+            nursery.start_soon(self._keep_running, "service records", self.stored.run)
+            nursery.start_soon(self._keep_running, "local instances", self._local.run)
+            nursery.start_soon(self._keep_running, "workload ports", self.workloads.keep_announced_ports)
+            if self._host_token is not None:
+                follow_names = partial(
+                    self._owned_names.run, self._host_token.is_known, self._runtime.random_source("names")
+                )
+                nursery.start_soon(self._keep_running, "owned names", tracked(follow_names))
             nursery.start_soon(self._keep_running, "leaves", tracked(self.leaves.run))
             nursery.start_soon(self._keep_running, "certificates", tracked(self.credentials.run))
             nursery.start_soon(self._keep_running, "checks", self.checks.run)
@@ -519,6 +582,9 @@ class Host:
         process adopts them.
         """
         self._is_stopping = True
+        with trio.move_on_after(FLUSH_TIMEOUT_S):
+            await self.stored.flush()
+            await self.state.flush()
         await self.workers.stop(drain=drain, as_replaced=self._config.proxy_drain_on_leave)
 
     async def _keep_running(self, name: str, run: Callable[[], Awaitable[object]]) -> None:

@@ -9,6 +9,7 @@ import trio
 from agent.cluster.credentials.store import Credentials
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.follow import CurrentIndex, Followers
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.common.rpc.calls import PropagationCall
 from agent.host.checks.runner import CheckRunner
 from agent.host.gateways import GatewayManager
@@ -27,6 +28,8 @@ from mesh.subscriptions.propagation import FAULTS_MAX, UnconfirmedHost
 
 NEW_CHECKS_S: Final = 1.0  # an application that responds more slowly gets calls when its check passes
 CALLERS_S: Final = 5.0  # leaves time for open calls in the 10 s after which Docker kills a container
+CATALOG_S: Final = 2.5  # a server that has just lost power is noticed only later
+LOCAL_CALLERS_S: Final = 1.0
 _ENVOY_FAULTS: Final = {
     "rejected": "Envoy rejected the configuration",
     "denied": "Envoy's ACL token is denied",
@@ -44,6 +47,7 @@ class Host(Protocol):
     external: ExternalProxies
     workers: HostWorkers
     credentials: Credentials
+    stored: StoredInputs
 
     @property
     def workloads(self) -> Workloads: ...
@@ -66,6 +70,7 @@ class HostPropagation:
         """Wait until the proxies have accepted or rejected the current results of their queries."""
         await self._followers.catch_up(current_index)
         await self._settle_proxies()
+        await self._host.stored.wait_for_withdrawals()  # also those for stopped services
         return Report(faults=self._faults(), has_other_sources=self._followers.has_unknown(current_index))
 
     async def publish(self, timeout_s: float) -> UnconfirmedHost | None:
@@ -82,10 +87,23 @@ class HostPropagation:
 
     async def wait_for_callers(self) -> bool:
         """Wait until other proxies know this host's instances and their health. Return False if some may not."""
-        with trio.move_on_after(CALLERS_S), suppress(MeshError):
+        with trio.move_on_after(CALLERS_S), self._host.stored.contact.until_cut_off(), suppress(MeshError):
             await self._synchronizer.synced()
             result = await self._backend.ask(PropagationCall(timeout_s=CALLERS_S))
             return not (result.hosts or result.has_other_callers)
+        return False
+
+    async def announce(self) -> bool:
+        """Wait briefly until the catalog has this host's instances, and return whether it does.
+
+        If not, wait instead for the proxies on this host, which are then the only ones to learn of a change.
+        """
+        with trio.move_on_after(CATALOG_S), self._host.stored.contact.until_cut_off():
+            await self._synchronizer.synced()
+            return True
+        with trio.move_on_after(LOCAL_CALLERS_S):
+            await self._host.sidecars.settle()
+            await self._host.gateways.settle()
         return False
 
     async def _settle_proxies(self) -> None:

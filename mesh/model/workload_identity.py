@@ -54,6 +54,12 @@ def acl_name(workload: ServiceRef) -> str:
     return f"{ACL_PREFIX}{workload.namespace}/sa/{account_of(workload)}"
 
 
+def required_names(service: str, metadata: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the names that a host must own to run a workload."""
+    identity = declared_identity(service, metadata)
+    return (identity.name, acl_name(identity)) if identity.namespace else (identity.name,)
+
+
 def from_acl_name(service: str, name: str) -> ServiceRef:
     """Return the identity of a workload of `service` that has this `acl_name`."""
     namespace, _, account = name.removeprefix(ACL_PREFIX).partition("/sa/")

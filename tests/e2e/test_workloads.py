@@ -380,6 +380,7 @@ def test_a_new_container_of_a_running_service_starts_while_the_server_is_down(wo
     finally:
         with world.server_host.entered():
             world.server.agent.start()
+        wait_until(lambda: world.server.agent.get("/v1/status/leader"))
 
 
 def test_a_service_is_unavailable_until_an_instance_listens_even_if_that_is_still_starting(world):

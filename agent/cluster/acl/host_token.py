@@ -4,7 +4,7 @@ import hmac
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -12,14 +12,17 @@ from typing import Final
 import trio
 
 from agent.cluster.acl.resolver import Resolver
+from agent.cluster.state.contact import ServerContact
 from agent.common.rpc.calls import HostTokenCall
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
+from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.host_tokens import host_rules
+from mesh.acl.owners import owner_rules
 from mesh.errors import MeshError, UnknownToken
-from mesh.model.acl import Default, Mode
+from mesh.model.acl import AclOwner, Default, Mode
 from mesh.names import fold
 
 _LOG = logging.getLogger("mesh.acl")
@@ -33,7 +36,8 @@ _FAILURES_LOGGED: Final = 10  # the first attempts of a new host fail until the 
 class HostToken:
     """A task that keeps the host's token valid, and a resolver that accepts it even while no server responds.
 
-    Without servers, the token has only the rules that every host has. All other tokens go to the wrapped resolver.
+    Without servers, the token has the rules that every host has, and those for the names of `set_offline_names`. All
+    other tokens go to the wrapped resolver.
     """
 
     def __init__(self, resolver: Resolver, node: str, data_dir: str, *, is_enabled: Callable[[], bool]) -> None:
@@ -41,7 +45,11 @@ class HostToken:
         self._node = node
         self._is_enabled = is_enabled
         self._path = Path(data_dir) / FILE if data_dir else None
-        self._offline = AclAuthorizer(host_rules(node), accessor=f"host {node}", host=fold(node))
+        self._offline_names: Set[str] | None = None
+        self.set_offline_names(set())
+        self.contact = ServerContact()
+        self.is_known = trio.Event()  # set once the host has a token
+        self.replacements = Subscribers[[]]()
         self._is_offline = False
         self._is_confirmed = False  # by the leader, since the start: the host's role may have changed
         self._stale = trio.Event()
@@ -49,6 +57,16 @@ class HostToken:
         if self._path is not None:
             with suppress(OSError, ValueError):
                 self.secret = self._path.read_text("ascii").strip()
+        self._stored_secret = self.secret
+        if self.secret:
+            self.is_known.set()
+
+    def set_offline_names(self, names: Set[str]) -> None:
+        """Set the names that the token may run while no server responds."""
+        if names != self._offline_names:
+            node, self._offline_names = self._node, names
+            rules = *host_rules(node), *owner_rules(AclOwner(node=fold(node), claimed=tuple(names)))
+            self._offline = AclAuthorizer(rules, accessor=f"host {node}", host=fold(node))
 
     @property
     def mode(self) -> Mode:
@@ -66,16 +84,21 @@ class HostToken:
     def known(self, secret: str) -> AclAuthorizer | None:
         """Return the token's permissions if they are known without asking a server, or else None."""
         found = self._resolver.known(secret)
-        return self._offline if found is None and self._is_offline and self._is_own(secret) else found
+        is_offline = self._is_offline or self.contact.is_cut_off
+        return self._offline if found is None and is_offline and self._is_own(secret) else found
 
     async def rights(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
+        if not self._is_own(secret):
+            return await self._resolver.rights(secret)
         try:
-            return self.known(secret) or await self._resolver.rights(secret)
+            with self.contact.until_cut_off():
+                return self.known(secret) or await self._resolver.rights(secret)
+        except UnknownToken:
+            raise
         except MeshError as error:
-            if isinstance(error, UnknownToken) or not self._is_own(secret):
-                raise
-            return self._offline
+            _LOG.debug("cannot look up this host's ACL token: %s", error)
+        return self._offline
 
     def check_soon(self) -> None:
         """Look the token up again, because ACLs or the cluster's settings have changed."""
@@ -103,8 +126,8 @@ class HostToken:
         if self._is_enabled() and self.mode != "off" and not (is_valid and self._is_confirmed):
             await self._store(await ask(HostTokenCall(node=self._node, current=self.secret)))
             self._is_confirmed = True
-        elif not is_valid:
-            await self._store("")
+        else:
+            await self._store(self.secret if is_valid else "")
 
     async def _is_valid(self) -> bool:
         try:
@@ -118,6 +141,12 @@ class HostToken:
         return True
 
     async def _store(self, secret: str) -> None:
-        if secret != self.secret and self._path is not None:
-            await trio.to_thread.run_sync(replace_file, self._path, f"{secret}\n".encode())
-        self.secret = secret
+        try:
+            if secret != self._stored_secret and self._path is not None:
+                await trio.to_thread.run_sync(replace_file, self._path, f"{secret}\n".encode())
+            self._stored_secret = secret
+        finally:  # on a full disk, the agent uses the token nevertheless
+            if secret != self.secret:
+                self.secret = secret
+                self.is_known.set()
+                self.replacements.tell()

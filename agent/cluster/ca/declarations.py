@@ -6,7 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from mesh.model.workload_identity import declared_identity
+from mesh.model.workload_identity import (
+    NAMESPACE_KEY,
+    SERVICE_ACCOUNT_KEY,
+    declared_identity,
+    required_names,
+)
 
 
 @dataclass(frozen=True, order=True)
@@ -43,6 +48,14 @@ class LeafKey(NamedTuple):
 
     service: str
     declaration: Declaration | None = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names that a host must own for the leaf (`mesh.acl.owners`)."""
+        declared = self.declaration or Declaration("")
+        return required_names(
+            self.service, {NAMESPACE_KEY: declared.namespace, SERVICE_ACCOUNT_KEY: declared.service_account}
+        )
 
     @property
     def file_key(self) -> str:

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import msgspec
 
-from agent.system.files import replace_file
+from agent.system.files import replace_file, sync_folder
 from mesh.errors import ProtocolError
 from mesh.model.ca import CaRoots, IssuedLeaf
 from mesh.wire import Codec
@@ -20,7 +20,7 @@ from mesh.wire import Codec
 _LOG = logging.getLogger("mesh.leaves")
 
 FILE_BYTES_MAX = 256 * 1024  # a leaf, its chain and a key are a few KiB
-FILES_MAX = 8192  # limit on the files that `clear_expired` examines
+FILES_MAX = 8192  # limit on the files that `scan` examines
 
 
 class StoredLeaf(msgspec.Struct, frozen=True):
@@ -47,13 +47,13 @@ _ROOTS: Codec[CaRoots] = Codec(CaRoots)
 class LeafFiles:
     """The directory of cached leaf certificates.
 
-    All methods except `has` do blocking disk I/O, so call them in a thread. Disk errors and damaged files are logged,
-    not raised, because a certificate can be requested again.
+    All methods except `has` and `ends_s` do blocking disk I/O, so call them in a thread. Disk errors and damaged files
+    are logged, not raised, because a certificate can be requested again.
     """
 
     def __init__(self, data_dir: Path) -> None:
         self._directory = data_dir / "leaves"
-        self._names: set[str] = set()  # names of the leaf files on disk
+        self._ends_s: dict[str, float] = {}  # the expiry of each leaf on disk, by service
 
     def _path(self, service: str) -> Path:
         return self._directory / f"{hashlib.sha256(service.encode()).hexdigest()[:32]}.leaf"
@@ -61,9 +61,13 @@ class LeafFiles:
     def has(self, service: str) -> bool:
         """Return True if the in-memory index lists a certificate file for the service. This does not access the disk.
 
-        The index is built by `clear_expired`, so call that method first.
+        The index is built by `scan`, so call that method first.
         """
-        return self._path(service).name in self._names
+        return service in self._ends_s
+
+    def ends_s(self) -> dict[str, float]:
+        """Return the Unix time at which each certificate in that index expires."""
+        return dict(self._ends_s)
 
     def load(self, service: str) -> StoredLeaf | None:
         """Return the service's certificate and key from disk, or None if the file is missing or unusable."""
@@ -78,7 +82,7 @@ class LeafFiles:
         """Write a service's certificate and private key to disk, replacing the previous file atomically."""
         path = self._path(leaf.service)
         self._write(path, _LEAVES.encode(leaf))
-        self._names.add(path.name)
+        self._ends_s[leaf.service] = leaf.issued.valid_before_s
 
     def save_roots(self, roots: CaRoots) -> None:
         """Write the CA root certificates to disk, replacing the previous file atomically."""
@@ -88,13 +92,10 @@ class LeafFiles:
         """Delete the service's cached certificate and private key from disk."""
         path = self._path(service)
         self._unlink(path)
-        self._names.discard(path.name)
+        self._ends_s.pop(service, None)
 
-    def clear_expired(self, now_s: float) -> None:
-        """Delete partially written files, and the certificates that expired before the Unix time `now_s`.
-
-        The names of the remaining certificate files are added to the in-memory index that `has` reads.
-        """
+    def scan(self) -> None:
+        """Delete partially written files, and build the in-memory index."""
         try:
             paths = sorted(self._directory.iterdir())[:FILES_MAX]
         except OSError:
@@ -102,12 +103,8 @@ class LeafFiles:
         for path in paths:
             if path.suffix == ".tmp":
                 self._unlink(path)
-            elif path.suffix == ".leaf":
-                stored = self._read(path, _LEAVES)
-                if stored is not None and stored.issued.valid_before_s < now_s:
-                    self._unlink(path)
-                else:
-                    self._names.add(path.name)
+            elif path.suffix == ".leaf" and (stored := self._read(path, _LEAVES)) is not None:
+                self._ends_s[stored.service] = stored.issued.valid_before_s
 
     @staticmethod
     def _read(path: Path, codec: Codec[T]) -> T | None:
@@ -123,13 +120,16 @@ class LeafFiles:
     def _write(self, path: Path, data: bytes) -> None:
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            replace_file(path, data, durable=False)  # a file lost in a crash is requested again
+            replace_file(path, data)  # if the rename is lost, the previous certificate remains
         except OSError as error:
             _LOG.warning("could not save %s: %s; a restarted agent will ask for a new one", path, error)
 
     @staticmethod
     def _unlink(path: Path) -> None:
         try:
-            path.unlink(missing_ok=True)
+            path.unlink()
+            sync_folder(path.parent)  # a withdrawn certificate must not return
+        except FileNotFoundError:
+            pass
         except OSError as error:
             _LOG.warning("could not remove the cached certificate file %s: %s", path, error)

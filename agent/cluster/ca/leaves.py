@@ -5,12 +5,16 @@ the data directory, and to callers of the leaf certificate API.
 
 A registration that declares a namespace gets a leaf of its own, which is requested with the registration's ACL token.
 If the CA denies the namespace, the service gets a leaf that marks it as unverified, and the request is repeated.
+
+An expired leaf still serves calls inside the host, so its expiry ends nothing there. Instead, a leaf is *withdrawn*
+when it is revoked, when the host loses its name, or when it has expired and the CA keeps denying another. Its proxies
+then stop, and its file is deleted.
 """
 
 import logging
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from contextlib import suppress
 from pathlib import Path
 
@@ -24,13 +28,23 @@ from agent.cluster.ca.declarations import Declaration, LeafKey
 from agent.cluster.ca.leaf_files import LeafFiles, StoredLeaf
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.common.config.values import ROOT_CHANGE_SPREAD_S
 from agent.system.backoff import backoff_s, denial_backoff_s
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.turn import Turn
 from mesh.ca.holders import holder_of, is_own_revoked, revocations_of
-from mesh.ca.leaf import OUTAGE_S, check_issued, create_csr, renewal_at_s, renewal_window_s, stated_in
+from mesh.ca.leaf import (
+    OUTAGE_S,
+    check_issued,
+    create_csr,
+    is_outdated,
+    regular_life_s,
+    renewal_at_s,
+    renewal_window_s,
+    stated_in,
+)
 from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import subject_problem
 from mesh.causes import Cause, Caused
@@ -47,6 +61,7 @@ from mesh.model.ca import CaRoots, IssuedLeaf
 from mesh.model.query import GetCaRoots, IndexedResult, ReadOptions
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import SpiffeId, service_spiffe_id
+from mesh.wire import Codec
 
 _LOG = logging.getLogger("mesh.leaves")
 
@@ -64,6 +79,8 @@ UNUSED_S = 72 * 3600.0  # a leaf that nothing holds is renewed for this long aft
 DECLARED_UNUSED_S = 3600.0  # a leaf that is not renewed, or has a namespace, is dropped after this long without use
 UNVERIFIED_RETRY_S = 2.0, 120.0  # first and longest delay before a denied namespace is requested again
 VERIFIED_UNTIL = 0.95  # of its lifetime: a leaf with a namespace is kept that long if the CA does not renew it
+EXPIRED_DENIAL_S = 120.0  # after a long outage, the agent needs a moment to replace its lost tokens
+EXPIRED_FILES_S = 600.0  # after the start, an expired leaf that nothing has used is deleted
 RENEWED_AT_ONCE = 16  # concurrent renewals; the leader rejects CSRs that would queue for over 0.5 s
 
 
@@ -73,12 +90,15 @@ class Leaf(msgspec.Struct, frozen=True):
     certificate_pem: str
     private_key_pem: str
     issued: IssuedLeaf
+    is_withdrawn: bool = False
 
     def __repr__(self) -> str:
         """Return a representation that leaves out the private key."""
         return f"Leaf({self.issued.spiffe_id}, serial {self.issued.serial_number})"
 
 
+_ROOTS_KEY = b"roots"
+_ROOTS: Codec[CaRoots | None] = Codec(CaRoots)
 _DENIALS = (PermissionDenied, UnknownToken)  # ACL errors, which another token may avoid
 
 
@@ -102,6 +122,7 @@ class _Entry:
         self.asked_at = 0.0  # monotonic time of the last call of `leaf`, or of the last release
         self.requested_at = -math.inf  # monotonic time of the last call of `leaf`
         self.expiry_logged = False
+        self.denied_at = math.inf  # monotonic time since which the CA has denied every renewal
         self.is_new = True  # the disk cache has not been checked yet
         self.is_due = False  # queued for renewal, or being renewed
         self.settled: trio.Event | None = None  # set when the next attempt ends
@@ -134,6 +155,7 @@ class LeafManager:
         unix_time_s: Callable[[], float] | None = None,
         token_for: Callable[[str], str] = lambda _: "",
         node: str = "",
+        stored: StoredInputs | None = None,
     ) -> None:
         """Create the manager. If `data_dir` is None (dev mode), certificates are not saved to disk.
 
@@ -144,6 +166,8 @@ class LeafManager:
         self._backend = backend
         self._token_for = token_for
         self._node = node
+        self._stored = stored or StoredInputs()
+        self._stored.contact.changes.add(self._retry_failed)
         self._unix_time_s = unix_time_s or runtime.unix_time_s
         self._datacenter = datacenter
         self._root_change_spread_s = root_change_spread_s
@@ -178,6 +202,24 @@ class LeafManager:
             return None
         return entry.leaf if self._unix_time_s() <= entry.leaf.issued.valid_before_s else None
 
+    def for_proxy(self, key: LeafKey) -> Leaf | None:
+        """Return the latest leaf, but an expired one only if it cannot be renewed now."""
+        entry = self._entries.get(key)
+        if entry is None or entry.leaf is None:
+            return None
+        if self._stored.is_void:
+            return replace(entry.leaf, is_withdrawn=True)
+        return entry.leaf if self._stored.is_in_use or entry.failures or entry.leaf.is_withdrawn else self.current(*key)
+
+    async def withdraw(self, names: Set[str]) -> None:
+        """Withdraw the leaves for the services and service accounts that this host has lost."""
+        lost = [entry for key, entry in self._entries.items() if not names.isdisjoint(key.names)]
+        for entry in lost:
+            await self._load(entry)
+            self._withdraw(entry)
+        for file_key in {*names, *(entry.key.file_key for entry in lost)}:
+            await self._remove_file(file_key)
+
     def ends(self) -> dict[str, float]:
         """Return the Unix time at which each service's certificate expires, by service name.
 
@@ -205,6 +247,8 @@ class LeafManager:
     def is_loading(self) -> bool:
         """True while a certificate that `hold` has requested is neither issued nor denied, nor keeps failing."""
         missing = (one for one in self._entries.values() if one.holders and one.leaf is None)
+        if self._stored.is_in_use:
+            return any(entry.is_new for entry in missing)
         return any(one.refusal is None and one.failures < LOADING_ATTEMPTS for one in missing)
 
     def namespace_problem(self, service: str, declaration: Declaration | None) -> str:
@@ -279,8 +323,9 @@ class LeafManager:
         """Watch the CA roots and renew leaves until cancelled."""
         if self._files is not None:
             files = self._files
-            await trio.to_thread.run_sync(files.clear_expired, self._unix_time_s(), limiter=self._disk)
+            await trio.to_thread.run_sync(files.scan, limiter=self._disk)
             saved = await trio.to_thread.run_sync(files.load_roots, limiter=self._disk)
+            saved = self._stored.get(_ROOTS_KEY, _ROOTS, saved)  # those have every revocation, also on a full disk
             if saved is not None and saved.trust_domain:
                 self._take_roots(saved)
         self._due.clear()
@@ -291,6 +336,7 @@ class LeafManager:
             nursery.start_soon(self._follow_times, nursery)
             if self._files is not None:
                 nursery.start_soon(self._save_roots, self._files)
+                nursery.start_soon(self._remove_expired, self._files)
             task_status.started()
             await follow_reads(
                 self._read_roots, self._receive_roots, name=GetCaRoots.__name__, rng=self._rng, query=GetCaRoots()
@@ -325,6 +371,7 @@ class LeafManager:
 
     def _take_roots(self, roots: CaRoots) -> None:
         former, self._roots = self._roots, roots
+        self._stored.put(_ROOTS_KEY, roots, "rule")
         self._roots_known.set()
         now_s = self._unix_time_s()
         for entry in sorted(self._entries.values(), key=lambda one: one.service):
@@ -334,10 +381,8 @@ class LeafManager:
                 self._wake_scheduler(entry)
                 continue
             if self._is_revoked(entry):
-                entry.due_s, entry.retry_at = now_s, 0.0
-                self.revocations.tell()
-                self._wake_scheduler(entry)
-            if entry.leaf.issued.root_id == roots.active_root_id:
+                self._withdraw(entry)
+            if not is_outdated(entry.leaf.issued, roots):
                 continue
             if former.trust_domain == roots.trust_domain:
                 self._renew_for_root(entry, entry.leaf, now_s)
@@ -355,7 +400,34 @@ class LeafManager:
 
     def _is_revoked(self, entry: _Entry) -> bool:
         holder, revocations = holder_of(self._datacenter, self._node, entry.service), revocations_of(self._roots.roots)
-        return entry.leaf is not None and is_own_revoked(entry.leaf.certificate_pem, holder, revocations)
+        leaf = entry.leaf
+        return leaf is not None and (leaf.is_withdrawn or is_own_revoked(leaf.certificate_pem, holder, revocations))
+
+    def _withdraw(self, entry: _Entry) -> None:
+        if entry.leaf is not None and not entry.leaf.is_withdrawn:
+            entry.leaf, entry.due_s, entry.retry_at = replace(entry.leaf, is_withdrawn=True), 0.0, 0.0
+            self._subscribers.tell(entry.service, entry.leaf)
+            self.revocations.tell()
+            self._wake_scheduler(entry)
+
+    def _retry_failed(self) -> None:
+        """End the backoff of an outage. Spread the renewals, since other hosts do the same."""
+        for entry in self._entries.values() if self._stored.contact.has_leader() else ():
+            if entry.failures:
+                entry.failures = 1
+                entry.retry_at = min(entry.retry_at, trio.current_time() + self._rng.uniform(*DENIED_RETRY_S))
+                self._wake_scheduler(entry)
+
+    async def _remove_expired(self, files: LeafFiles) -> None:
+        await trio.sleep(EXPIRED_FILES_S)
+        used = {key.file_key for key in self._entries}
+        for file_key, end_s in files.ends_s().items():
+            if end_s < self._unix_time_s() and file_key not in used:
+                await self._remove_file(file_key)
+
+    async def _remove_file(self, file_key: str) -> None:
+        if self._files is not None and self._files.has(file_key):
+            await trio.to_thread.run_sync(self._files.remove, file_key, limiter=self._disk)
 
     def _is_trusted(self, issued: IssuedLeaf) -> bool:
         return any(root.root_id == issued.root_id for root in self._roots.roots)
@@ -387,7 +459,8 @@ class LeafManager:
                 del self._to_check[key]
                 entry = self._entries.get(key)
                 if entry is not None and not entry.is_due:
-                    look_at = min(look_at, now + self._queue_if_due(entry, nursery))
+                    await self._load(entry)  # not in a renewal task, since all of those may be waiting for a server
+                    look_at = min(look_at, trio.current_time() + self._queue_if_due(entry, nursery))
                 await turn.share()
             with trio.move_on_at(look_at):
                 await self._changed.wait()
@@ -428,9 +501,8 @@ class LeafManager:
     # -- one service
 
     async def _renew_or_drop(self, entry: _Entry) -> None:
-        if entry.is_new and self._files is not None and self._files.has(entry.key.file_key):
-            await self._load(entry, self._files)
-        entry.is_new = False
+        if entry.leaf is not None and entry.leaf.is_withdrawn:
+            await self._remove_file(entry.key.file_key)
         if self._delay_s(entry) > 0.0 and not self._is_abandoned(entry):
             return
         if self._is_unused(entry) or self._is_abandoned(entry):
@@ -463,8 +535,7 @@ class LeafManager:
     async def _drop(self, entry: _Entry) -> None:
         del self._entries[entry.key]
         entry.settle()
-        if self._files is not None:
-            await trio.to_thread.run_sync(self._files.remove, entry.key.file_key, limiter=self._disk)
+        await self._remove_file(entry.key.file_key)
 
     def _log_expiry(self, entry: _Entry) -> None:
         if entry.leaf is None or entry.expiry_logged:
@@ -472,8 +543,8 @@ class LeafManager:
         if self._unix_time_s() > entry.leaf.issued.valid_before_s:
             entry.expiry_logged = True
             _LOG.error(
-                "the certificate of service %s has expired and could not be renewed: its mTLS connections are "
-                "refused until a server can be reached",
+                "the certificate of service %s has expired and could not be renewed: its calls to and from other "
+                "hosts fail until a server can be reached",
                 entry.service,
             )
 
@@ -540,12 +611,12 @@ class LeafManager:
         if entry.leaf is None or self._is_revoked(entry):
             return False
         issued, now_s = entry.leaf.issued, self._unix_time_s()
-        used = (now_s - issued.valid_after_s) / (issued.valid_before_s - issued.valid_after_s)
+        used = (now_s - issued.valid_after_s) / regular_life_s(issued)
         if entry.is_verified:
             return 0.0 <= used < VERIFIED_UNTIL and self._is_trusted(issued)
         is_marked = stated_in(issued)[0] == UNVERIFIED or not can_mark
         is_young = issued.valid_after_s <= now_s < renewal_window_s(issued, OUTAGE_S)[0]
-        return is_marked and is_young and issued.root_id == self._roots.active_root_id
+        return is_marked and is_young and not is_outdated(issued, self._roots)
 
     def _unverified_pause_s(self, entry: _Entry) -> float:
         first_s, last_s = UNVERIFIED_RETRY_S
@@ -569,23 +640,30 @@ class LeafManager:
     def _store_leaf(self, entry: _Entry, leaf: Leaf, now_s: float) -> None:
         entry.leaf = leaf
         entry.failures, entry.refusal, entry.expiry_logged = 0, None, False
+        entry.denied_at = math.inf
         entry.retry_at = trio.current_time() + RENEWAL_PAUSE_S
         entry.due_s = renewal_at_s(leaf.issued, now_s=now_s, rng=self._rng, outage_s=OUTAGE_S)
-        if leaf.issued.root_id != self._roots.active_root_id:  # the root may have changed during the request
+        if is_outdated(leaf.issued, self._roots):  # the root may have changed during the request
             self._renew_for_root(entry, leaf, now_s)
         if self._is_revoked(entry):
-            entry.due_s = now_s
+            entry.leaf, entry.due_s = replace(leaf, is_withdrawn=True), now_s
         declaration = entry.key.declaration
         if declaration is not None and declaration.namespace:
             entry.is_verified = stated_in(leaf.issued) == (declaration.namespace, declaration.service_account)
             if not entry.is_verified:
                 entry.due_s, entry.retry_at = now_s, trio.current_time() + self._unverified_pause_s(entry)
-        self._subscribers.tell(entry.service, leaf)
+        self._subscribers.tell(entry.service, entry.leaf)
 
     def _record_failure(self, entry: _Entry, error: MeshError) -> None:
         entry.failures += 1
         if entry.holders:
             self.failures.tell()
+        entry.denied_at = min(entry.denied_at, trio.current_time()) if isinstance(error, _DENIALS) else math.inf
+        if entry.leaf is not None and self.current(*entry.key) is None:
+            if trio.current_time() >= entry.denied_at + EXPIRED_DENIAL_S:
+                self._withdraw(entry)
+            elif entry.failures == 1:
+                self._subscribers.tell(entry.service, entry.leaf)  # proxies now start with the expired leaf
         if isinstance(error, LimitExceeded):
             window_s = min(SHED_RETRY_S_MAX, 2.0**entry.failures)
             pause_s = self._rng.uniform(0.0, window_s)
@@ -607,21 +685,27 @@ class LeafManager:
             pause_s,
         )
 
-    async def _load(self, entry: _Entry, files: LeafFiles) -> None:
-        """Load the service's certificate from disk, and use it if it is still valid under the current CA roots."""
-        stored = await trio.to_thread.run_sync(files.load, entry.key.file_key, limiter=self._disk)
-        if stored is None:
+    async def _load(self, entry: _Entry) -> None:
+        """Load a new entry's certificate from disk, and use it if the current CA roots trust it."""
+        stored = None
+        if entry.is_new and self._files is not None and self._files.has(entry.key.file_key):
+            stored = await trio.to_thread.run_sync(self._files.load, entry.key.file_key, limiter=self._disk)
+        is_new, entry.is_new = entry.is_new, False
+        if stored is None or not is_new:
             return
         now_s = self._unix_time_s()
         issued = stored.issued
         try:
             key = _load_key(stored.private_key_pem)
             roots_pem = [root.root_cert_pem for root in self._roots.roots]
-            check_issued(issued, key, identity=self._identity(entry.service), roots_pem=roots_pem, now_s=now_s)
+            valid_at_s = min(now_s, issued.valid_before_s - 1)
+            check_issued(issued, key, identity=self._identity(entry.service), roots_pem=roots_pem, now_s=valid_at_s)
         except InvalidIdentity as error:
             _LOG.info("the saved certificate of service %s cannot be used: %s", entry.service, error)
             return
         self._store_leaf(entry, Leaf(issued.certificate_pem, stored.private_key_pem, issued), now_s)
+        if now_s > issued.valid_before_s or self._is_revoked(entry):
+            entry.due_s = entry.retry_at = 0.0
         entry.settle()
 
 

@@ -88,6 +88,12 @@ class Resolver:
                     await self._entry_changed.wait()
                     of_version.cancel_scope.cancel()
 
+    def use_stored(self, credential: Credential | None) -> None:
+        """Stop waiting for the first contents, because no server responds. Files are still read."""
+        if credential is None and self._use.ref.kind != "files":
+            credential = Credential(problem=f"{self._use.ref} is not stored on this host, and no server responds")
+        self.credential, self.is_loading = credential, credential is None
+
     def _receive(self, result: IndexedResult[ConfigEntry | None]) -> None:
         if result.value is None or result.value != self._entry:
             self._entry, self.is_loading = result.value, True

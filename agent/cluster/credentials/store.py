@@ -1,5 +1,6 @@
 """The certificates, keys and CA bundles that this host's proxies refer to."""
 
+import hashlib
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
@@ -10,14 +11,17 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.credentials.resolver import Resolver, ResolverContext, Use
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.system.subscribers import Subscribers
 from mesh.ca.key_pairs import revocation_warning, validity_problem, validity_warning
 from mesh.gateways.key_access import FileKeyRule
 from mesh.traffic.credentials import Credential, CredentialRef
+from mesh.wire import Codec, encode
 
 _LOG = logging.getLogger("mesh.certificates")
 
 EXPIRY_CHECK_S: Final = 10.0
+_CREDENTIALS: Final[Codec[Credential | None]] = Codec(Credential)
 
 
 @dataclass
@@ -26,12 +30,29 @@ class _Proxy:
     resolvers: dict[Use, Resolver] = field(default_factory=dict)
     credentials: Mapping[CredentialRef, Credential] = field(default_factory=dict)
     warnings: tuple[str, ...] = ()
+    service: str = ""
+
+    def stored_key(self, use: Use) -> bytes:
+        """Return the key of a stored credential. It lacks the proxy ID, which changes when a container is recreated."""
+        parts = self.service, self.token, use.ref, use.with_key, use.rule
+        return b"credential " + hashlib.sha256(encode(parts)).digest()
 
 
 class Credentials:
     """The resolved references of each proxy, by proxy ID."""
 
-    def __init__(self, surroundings: ResolverContext, unix_time_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        surroundings: ResolverContext,
+        unix_time_s: Callable[[], float],
+        stored: StoredInputs | None = None,
+        service_of: Callable[[str], str] = str,
+    ) -> None:
+        """Create the store. `service_of` returns the service name of a proxy ID."""
+        self._stored = stored or StoredInputs()
+        self._stored.contact.changes.add(self._notify_all)
+        self._service_of = service_of
+        self._stored_keys: dict[Resolver, bytes] = {}
         self._context = surroundings
         self._unix_time_s = unix_time_s
         self._proxies: dict[str, _Proxy] = {}
@@ -55,7 +76,8 @@ class Credentials:
         uses |= {Use(proxy_id, ref, with_key=False) for ref in authorities if ref.kind != "mesh"}
         proxy, token = self._proxies.get(proxy_id, _NO_PROXY), self._context.token_of(proxy_id)
         if uses and (proxy is _NO_PROXY or proxy.token != token):
-            proxy = _Proxy(token)  # a registration never receives a key that another token obtained
+            # A registration never receives a key that another token obtained.
+            proxy = _Proxy(token, service=self._service_of(proxy_id))
         if uses == proxy.resolvers.keys():
             return
         on_change = partial(self._notify, proxy_id)
@@ -115,14 +137,32 @@ class Credentials:
                 wanted = {one for proxy in self._proxies.values() for one in proxy.resolvers.values()}
                 for resolver in running.keys() - wanted:
                     running.pop(resolver).cancel()
+                self._release_stored(wanted)
                 for resolver in wanted - running.keys():
                     running[resolver] = trio.CancelScope()
                     nursery.start_soon(_run_in, running[resolver], resolver)
                 while not self._uses_changed.is_set():
                     with trio.move_on_after(EXPIRY_CHECK_S) as waiting:
                         await self._uses_changed.wait()
-                    for proxy_id in tuple(self._proxies) if waiting.cancelled_caught else ():
-                        self._notify(proxy_id)
+                    if waiting.cancelled_caught:
+                        self._notify_all()
+
+    def _release_stored(self, wanted: Set[Resolver]) -> None:
+        ended = {self._stored_keys.pop(resolver) for resolver in self._stored_keys.keys() - wanted}
+        for key in ended.difference(self._stored_keys.values()):
+            self._stored.release(key)
+
+    def _use_or_update_stored(self, proxy: _Proxy) -> None:
+        for use, resolver in proxy.resolvers.items():
+            key = self._stored_keys[resolver] = self._stored_keys.get(resolver) or proxy.stored_key(use)
+            if resolver.credential is not None:
+                self._stored.put(key, resolver.credential, "rule")
+            elif self._stored.is_in_use:
+                resolver.use_stored(self._stored.get(key, _CREDENTIALS, None))
+
+    def _notify_all(self) -> None:
+        for proxy_id in tuple(self._proxies):
+            self._notify(proxy_id)
 
     def _notify(self, proxy_id: str) -> None:
         if proxy_id in self._proxies and self._refresh(proxy_id):
@@ -131,6 +171,7 @@ class Credentials:
     def _refresh(self, proxy_id: str) -> bool:
         """Collect the results of a proxy's resolvers, and log new problems. Return whether anything changed."""
         proxy = self._proxies[proxy_id]
+        self._use_or_update_stored(proxy)
         credentials, warnings = _merge_results(proxy.resolvers), tuple(dict.fromkeys(self._warnings(proxy)))
         if (credentials, warnings) == (proxy.credentials, proxy.warnings):
             return False

@@ -11,17 +11,22 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.common.rpc.failures import is_unknown_to_server
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
 from mesh.errors import MeshError, NoLeader
 from mesh.model.intention import IntentionAction
 from mesh.model.query import GetCaRoots, GetIntentionDefault, IndexedResult, ReadOptions
+from mesh.wire import Codec
 
 _LOG = logging.getLogger("mesh.agent")
 
 FIRST_POLICY_S = 5.0  # a request waits this long for a new cluster's first leader to store the policy
 OLDER_SERVERS_POLL_S = 3.0  # how soon an agent notices that its servers were upgraded
+
+_KEY = b"default intention policy"
+_POLICIES: Codec[IntentionAction | None] = Codec(IntentionAction)
 
 _Result: TypeAlias = IndexedResult[IntentionAction | None]
 DefaultAllow: TypeAlias = bool | Callable[[], Awaitable[bool]]
@@ -39,10 +44,18 @@ async def is_allowed_by_default(default_allow: DefaultAllow) -> bool:
 class IntentionDefault:
     """A task that tracks the default intention policy in effect on this agent."""
 
-    def __init__(self, backend: Backend, rng: random.Random, *, own: IntentionAction | None, data_dir: str) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        rng: random.Random,
+        *,
+        own: IntentionAction | None,
+        data_dir: str,
+        inputs: StoredInputs | None = None,
+    ) -> None:
         """Create the task. `own` is the default intention policy in this agent's configuration, or None if unset.
 
-        The cluster's last known policy is saved in `data_dir`.
+        The cluster's last known policy is saved in `data_dir` for display, and in `inputs` for the proxies.
         """
         self._backend = backend
         self._rng = rng
@@ -50,7 +63,9 @@ class IntentionDefault:
         self._path = Path(data_dir) / "default-intention-policy" if data_dir else None
         self._stored = self._load()
         self._subscribers = Subscribers[[]]()
-        self.of_cluster: IntentionAction | None = None  # None until a server has responded
+        self.of_cluster: IntentionAction | None = None  # None until a server has responded, or the host is cut off
+        self._inputs = inputs or StoredInputs()
+        self._inputs.contact.changes.add(self._use_stored)
 
     @property
     def policy(self) -> IntentionAction | None:
@@ -100,11 +115,17 @@ class IntentionDefault:
             )  # only a leader can lift it: another server's state may predate the deny
         return result
 
+    def _use_stored(self) -> None:
+        if self.of_cluster is None and self._inputs.is_in_use:
+            self.of_cluster = self._inputs.get(_KEY, _POLICIES, None)
+            self._subscribers.tell()
+
     def _receive(self, result: _Result) -> None:
         policy = result.value
         if policy is None or policy == self.of_cluster:
             return
         self.of_cluster = policy
+        self._inputs.put(_KEY, policy, "rule")
         if self._own not in (None, policy):
             text = "this agent's configuration sets the default intention policy to %s, but the cluster's is %s"
             _LOG.warning(text, self._own, policy)

@@ -55,6 +55,7 @@ class GatewayInstance:
         self._rendering = host.rendering
         self._state = host.state
         self._tokens = host.tokens
+        self._stored = host.stored
         self._supervisor = supervisor
         self._is_stored = is_stored or host.external.owners.was_served(registration.service.service_id)
         self._plane = plane
@@ -170,6 +171,7 @@ class GatewayInstance:
             return wanted.until
         if any(one.is_revoked for one in wanted.configs.values()):
             wanted = Wanted({key: replace(one, gateway=()) for key, one in wanted.configs.items()}, warnings=(REVOKED,))
+        await self._stored.wait_for_withdrawals()
         configs = self._confine(wanted.configs)
         delivery.retry_if_due()
         self._plane.refresh()

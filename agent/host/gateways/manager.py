@@ -20,6 +20,7 @@ from agent.host.sidecars.inputs import ClusterInputs
 from agent.host.sidecars.isolation import MODE_CHECK_S
 from agent.host.sidecars.registrations import Registrations
 from agent.host.sidecars.rule_index import RuleIndex
+from agent.host.sidecars.stored_results import StoredResults
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.polling import poll_until
 from agent.system.ticks import tick_after
@@ -59,6 +60,8 @@ class GatewayManager:
             scoped=scoped,
             batch_moves=True,  # a gateway may have thousands of backends
             rule_index=rule_index,
+            stored=StoredResults(host.stored, "gateways"),
+            local=host.local,
         )
         self._compiler = GatewayCompiler(host.facts.datacenter)
         self._registrations = Registrations(host.state)
@@ -130,6 +133,7 @@ class GatewayManager:
             host.credentials.subscribe(lambda _proxy_ids: self._on_change(*self._instances)),
             *([host.tokens.changes.add(lambda: self._on_change(*self._instances))] if host.tokens else ()),
             host.servers.upgrade_changes.add(lambda: self._on_change(*self._instances)),
+            host.stored.contact.changes.add(lambda: self._on_change(*self._instances)),
             host.intention_default.subscribe(lambda: self._on_change(*self._instances)),
             host.key_sets.subscribe(lambda _source: self._on_change(*self._instances)),
         ]

@@ -76,7 +76,7 @@ class MeshGatewaySource(GatewaySource):
             return Waiting()  # the gateway must not become healthy while it would reject valid names
         own = SidecarInputs(
             host.facts, service, 0, host.leaves.roots, leaf.certificate_pem, leaf.private_key_pem, (),
-            cluster.chains.config, {}, mesh_gateways=cluster.value(MESH_GATEWAYS, ()),
+            cluster.chains.config, {}, mesh_gateways=cluster.value(MESH_GATEWAYS, ()), is_withdrawn=leaf.is_withdrawn,
         )  # fmt: skip
         remotes, listening = cluster.value(REMOTE_CLUSTERS, ()), (one for one in host.servers.all() if one.peering_port)
         is_granted = bool(grants) and may_accept_users(cluster.value(_OWNERS, ()), node)

@@ -16,6 +16,7 @@ from agent.cluster.credentials.store import Credentials
 from agent.cluster.gossip.servers import ServerList
 from agent.cluster.jwks.key_sets import KeySets
 from agent.cluster.state.intention_default import IntentionDefault
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.host.gateways.backends import Backends, scope_queries
 from agent.host.gateways.tokens import GatewayTokens
 from agent.host.gateways.user_api import UserApiServers
@@ -23,6 +24,7 @@ from agent.host.services.local_state import LocalState
 from agent.host.sidecars.certificates import SidecarCertificates
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.sidecars.inputs import ClusterInputs
+from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.registered import MESH_SERVICES, calls_of
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.host.sidecars.scopes import sidecar_scopes
@@ -87,6 +89,8 @@ class GatewayHost:
     rendering: trio.Lock = field(default_factory=trio.Lock)  # the gateways share a compiler, which threads use
     tokens: GatewayTokens | None = None
     user_api: UserApiServers | None = None
+    stored: StoredInputs = field(default_factory=StoredInputs)
+    local: LocalInstances | None = None
 
 
 class Registration(NamedTuple):
@@ -182,10 +186,11 @@ class GatewaySource(Source):
     def _own_inputs(self, service: Service, leaf: Leaf, config: EffectiveConfig) -> SidecarInputs:
         """Return the inputs for rendering a gateway that authorizes its clients."""
         host = self._host
+        allows, is_cut_off = host.intention_default.policy == "allow", host.stored.contact.is_cut_off
         return SidecarInputs(
-            replace(host.facts, default_allow=host.intention_default.policy == "allow"), service, 0, host.leaves.roots,
+            replace(host.facts, default_allow=allows, is_cut_off=is_cut_off), service, 0, host.leaves.roots,
             leaf.certificate_pem, leaf.private_key_pem, (), config, {}, keys=host.key_sets.keys,
-            remotes=self._cluster.value(REMOTE_CLUSTERS, ()),
+            remotes=self._cluster.value(REMOTE_CLUSTERS, ()), is_withdrawn=leaf.is_withdrawn,
         )  # fmt: skip
 
     def _follow_keys(self, sources: tuple[KeySource, ...]) -> None:

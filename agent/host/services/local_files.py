@@ -1,12 +1,14 @@
 """On-disk storage of this agent's service and check registrations, and of the results of TTL checks.
 
 Each service, separately registered check and TTL result has its own file (mode 0600), which is replaced atomically. A
-registration is fsynced before the API caller gets a response.
+registration is fsynced before the API caller gets a response, except for a workload's, which root's process would send
+again.
 """
 
 import contextlib
 import hashlib
 import logging
+import math
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -16,6 +18,7 @@ import msgspec
 import trio
 
 from agent.system.files import replace_file, sync_folder
+from agent.system.logs.repeats import RepeatedLog
 from mesh.acl.tenants import Grant
 from mesh.errors import StorageFailed
 from mesh.model.catalog import Service
@@ -82,6 +85,8 @@ class LocalFiles:
     def __init__(self, data_dir: Path | None) -> None:
         self._data_dir = data_dir
         self._deferred: dict[Path, FileChange] = {}
+        self._has_deferred = trio.Event()
+        self._repeats = RepeatedLog(_LOG)
         self._writing = trio.Lock()  # keeps a deferred write from overtaking a later change of its file
 
     def service(self, key: str, stored: StoredService | None) -> FileChange:
@@ -131,18 +136,33 @@ class LocalFiles:
             await self.apply(changes)
         except StorageFailed as error:
             _LOG.error("%s; the change is in effect, but is lost if the agent restarts before it can be stored", error)
+            self.defer(changes)
+
+    def defer(self, changes: Sequence[FileChange]) -> None:
+        """Leave the changes to `run`."""
+        if self._data_dir is not None:
             self._deferred |= {change.path: change for change in changes}
+            self._has_deferred.set()
 
     async def run(self) -> None:
-        """Retry the deferred changes until cancelled."""
+        """Write the deferred changes, and retry them, until cancelled."""
         while True:
-            await trio.sleep(RETRY_S)
-            async with self._writing:
-                for change in list(self._deferred.values()):
-                    with contextlib.suppress(StorageFailed):
-                        await trio.to_thread.run_sync(partial(_write_all, [change], durable=True))
-                        if self._deferred.get(change.path) is change:
-                            del self._deferred[change.path]
+            with trio.move_on_after(RETRY_S if self._deferred else math.inf):
+                await self._has_deferred.wait()
+            self._has_deferred = trio.Event()
+            await self.write_deferred()
+
+    async def write_deferred(self) -> None:
+        """Try each deferred change once."""
+        async with self._writing:
+            for change in list(self._deferred.values()):
+                try:
+                    await trio.to_thread.run_sync(partial(_write_all, [change], durable=True))
+                except StorageFailed as error:
+                    self._repeats.warning("deferred", "%s; the change is in effect, and will be stored later", error)
+                    continue
+                if self._deferred.get(change.path) is change:
+                    del self._deferred[change.path]
 
     async def read(self) -> tuple[list[StoredService], list[StoredCheck], list[StoredResult]]:
         """Return all stored services, checks and results, skipping invalid files. Raises StorageFailed."""

@@ -82,19 +82,20 @@ class LocalState:
         file_token: Callable[[], str] = str,
         agent_ports: Iterable[int] = (),
         has_netns_broker: bool = False,
+        recorded_ports: Callable[[], set[int]] = set,
     ) -> None:
         """Create an empty state. Nothing is stored if `data_dir` is None.
 
         `sidecar_ports` is the inclusive range for sidecars without a port, and `loopback` is the address that their
         checks use. `script_sources` lists the sources that may define script checks. `file_token` returns the token for
         services in configuration files that set none. `agent_ports` lists the agent's own TCP ports, which a sidecar
-        may use only with agent:write.
+        may use only with agent:write. `recorded_ports` returns the sidecar ports that stopped workloads need again.
         """
         self._node_name = node_name
         self._runtime = runtime
         self._files = LocalFiles(data_dir)
         self.tenants = Tenants(node_name, agent_ports, is_local)
-        self._sidecar_ports = SidecarPorts(sidecar_ports, self.tenants.is_used, runtime.unix_time_s)
+        self._sidecar_ports = SidecarPorts(sidecar_ports, self.tenants.is_used, runtime.unix_time_s, recorded_ports)
         self._stored_ports: dict[str, int] = {}
         self._loopback = loopback
         self._check_output_bytes_max = check_output_bytes_max
@@ -240,6 +241,10 @@ class LocalState:
         """Return the case-folded IDs of all services, preceded by "", which stands for the node's own checks."""
         return ("", *self._services)
 
+    def is_free_sidecar_port(self, port: int) -> bool:
+        """Return whether a port is in the range for sidecars, and no registration uses it."""
+        return self._sidecar_ports.is_free(port)
+
     def is_proven(self, check_id: str) -> bool:
         """Return True unless the check is still waiting for its first result since the agent restarted."""
         return fold(check_id) not in self._unproven
@@ -340,7 +345,7 @@ class LocalState:
             parted = [key for key, entry in checks.items() if not entry.with_service and self._checks[key].with_service]
             changes += [change for key in parted for change in self._check_changes(key, checks[key])]
             changes += self._check_removals(sorted(gone))
-            await self._files.apply(changes)
+            await self._write(services[fold(definition.service.service_id)], changes)
             for entry in services.values():
                 self._put_service(entry)
             for key in gone:
@@ -439,12 +444,29 @@ class LocalState:
                 keys.append(fold(sidecar.stored.service.service_id))
             checks = [check_key for each in keys for check_key in self._checks_with(each)]
             changes = [self._files.service(each, None) for each in keys]
-            await self._files.apply([*changes, *self._check_removals(checks)])
+            await self._write(self._services[key], [*changes, *self._check_removals(checks)])
             for each in keys:
                 self._drop_service(each)
             for check_key in checks:
                 self._drop_check(check_key)
         self._notify(keys, redefined=True)
+
+    async def replace_token(self, former: str, secret: str) -> None:
+        """Put an ACL token in the place of a lost one, in all registrations from the API."""
+        tokens, digests = {former: secret}, {secret_digest(former).hex(): secret_digest(secret).hex()}
+        async with self._lock:
+            changed = {}
+            for key, entry in self._services.items():
+                token, registrant = entry.stored.token, entry.stored.registrant
+                if entry.source != "config" and (token in tokens or registrant in digests):
+                    token, registrant = tokens.get(token, token), digests.get(registrant, registrant)
+                    changed[key] = replace(entry, stored=replace(entry.stored, token=token, registrant=registrant))
+            await self._files.apply_or_defer(
+                [change for entry in changed.values() for change in self._service_changes(entry)]
+            )
+            for entry in changed.values():
+                self._put_service(entry)
+        self._notify(changed, redefined=True)
 
     # -- checks
 
@@ -551,7 +573,8 @@ class LocalState:
         if entry is None:
             return
         result = StoredResult(entry.row.check_id, entry.row.status, entry.row.output, expires_at_s)
-        await self._files.apply([self._files.result(fold(check_id), result)], durable=False)
+        owner = self._services.get(fold(entry.definition.service_id))
+        await self._write(owner, [self._files.result(fold(check_id), result)], durable=False)
 
     def _check_entry(
         self, definition: CheckDefinition, service: Service | None, source: Source, *, with_service: bool
@@ -584,6 +607,13 @@ class LocalState:
         self._restored_expiries.pop(key, None)
 
     # -- disk
+
+    async def _write(self, owner: ServiceEntry | None, changes: list[FileChange], *, durable: bool = True) -> None:
+        """Apply the changes to a service's files. A workload's start or stop does not wait for that."""
+        if owner is not None and KIND_KEY in owner.stored.service.meta and AGENT in service_tenant(owner).grant.owners:
+            self._files.defer(changes)
+        else:
+            await self._files.apply(changes, durable=durable)
 
     def _service_changes(self, entry: ServiceEntry) -> list[FileChange]:
         """Return the file updates for a service: write it if it came from the API, else delete any older API copy."""
@@ -625,8 +655,12 @@ class LocalState:
                 self._stored_ports = ports
 
     async def store_deferred(self) -> None:
-        """Keep trying to store a maintenance mode that began on a full disk, until cancelled."""
+        """Keep trying to store workloads, and a maintenance mode that began on a full disk, until cancelled."""
         await self._files.run()
+
+    async def flush(self) -> None:
+        """Store those changes now, before the agent stops."""
+        await self._files.write_deferred()
 
     async def restore(self) -> None:
         """Load the stored registrations, logging and skipping invalid files. Raises StorageFailed."""
@@ -678,11 +712,16 @@ class SidecarPorts:
     """An allocator of the lowest free port in a range, for sidecars that are registered without a port."""
 
     def __init__(
-        self, ports: tuple[int, int], is_used: Callable[[int], bool], now_s: Callable[[], float] = time.time
+        self,
+        ports: tuple[int, int],
+        is_used: Callable[[int], bool],
+        now_s: Callable[[], float] = time.time,
+        recorded: Callable[[], set[int]] = set,
     ) -> None:
         self._low, self._high = ports
         self._is_used = is_used
         self._now_s = now_s
+        self._recorded = recorded
         self._free_from = self._low
         self._draining: dict[int, tuple[str, float]] = {}  # by port: the former sidecar's key, and when it left
         self._reserved: dict[str, int] = {}  # by the sidecar's key
@@ -691,6 +730,9 @@ class SidecarPorts:
         """Keep these ports, instead of those of the last call, for the sidecars that had them before a restart."""
         self._reserved = {key: port for key, port in ports.items() if self._low <= port <= self._high}
         self._free_from = self._low
+
+    def is_free(self, port: int) -> bool:
+        return self._low <= port <= self._high and not self._is_used(port)
 
     def hold(self, port: int, key: str) -> None:
         """Keep the port of a deregistered sidecar from other sidecars while it drains."""
@@ -704,7 +746,7 @@ class SidecarPorts:
         """
         if key in self._reserved and not self._is_used(self._reserved[key]):
             return self._reserved[key]
-        now_s, reserved = self._now_s(), {*self._reserved.values()}
+        now_s, reserved = self._now_s(), {*self._reserved.values(), *filter(self.is_free, self._recorded())}
         for port in [port for port, (_, since_s) in self._draining.items() if abs(now_s - since_s) >= HOLD_S]:
             del self._draining[port]
             self.release((port,))

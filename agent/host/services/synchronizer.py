@@ -23,6 +23,7 @@ from agent.host.services.entries import is_reserved
 from agent.host.services.local_state import LocalState
 from agent.system.backoff import backoff_s, denial_backoff_s
 from agent.system.runtime import Runtime
+from agent.system.subscribers import Subscribers
 from agent.system.turn import Turn
 from mesh.anti_entropy import command_stage, plan, same_check
 from mesh.errors import MeshError, PermissionDenied, TooNew, UnknownToken
@@ -107,6 +108,7 @@ class Synchronizer:
         self._catalog_services: dict[str, Service] | None = None
         self._deferred_until: dict[str, float] = {}
         self._denied: dict[str, _Denial] = {}
+        self.denials = Subscribers[[str]]()  # notified of the key, whenever a registration is denied or no longer is
         self._changed = trio.Event()
         self._appeared = trio.Event()
         self._round_over = trio.Event()  # set when the current round of writes ends
@@ -399,8 +401,8 @@ class Synchronizer:
                 self._record_denial(service, str(error))  # its checks were not written either
                 return
             result = Rejected(0, str(error))
-        if service is not None:
-            self._denied.pop(fold(service.service_id), None)
+        if service is not None and self._denied.pop(fold(service.service_id), None):
+            self.denials.tell(fold(service.service_id))
         if isinstance(result, Rejected):
             if isinstance(command, Register) and command.service is None and len(command.checks) > 1:
                 for check in command.checks:  # retry singly, so that one bad check does not block the rest
@@ -434,6 +436,7 @@ class Synchronizer:
             _LOG.error("service %s is not in the catalog: %s", service.service_id, reason)
         retry_at = self._runtime.now() + denial_backoff_s(denials, rng=self._rng, first_s=DENIED_RETRY_S)
         self._denied[key] = _Denial(reason, retry_at, denials)
+        self.denials.tell(key)
 
     async def _apply_in_known_format(self, command: Command, service: Service | None) -> CommandResult:
         """Send a catalog write, and leave out a sidecar's named ports while a server is too old to store them.

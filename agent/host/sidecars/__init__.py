@@ -7,6 +7,9 @@ holds the leaves. `render_cache` passes these inputs to `mesh.proxyconfig`, whic
 coordinates these modules, holds the valid configurations and detects port conflicts, and `delivery` sends them to a
 `data_plane`. `progress` lets callers wait for that. `tracing` and `otel_variables` read the `OTEL_*` variables.
 
+Without a server, `inputs` uses `stored_results` and `local_instances`. `standby` keeps the inputs of stopped workloads
+up to date.
+
 Two modules work without a running sidecar: `scoped_chain` compiles one discovery chain, and `connection_policies`
 authorizes connections that no Mesh sidecar receives.
 """

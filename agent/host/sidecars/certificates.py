@@ -101,7 +101,7 @@ class SidecarCertificates:
         return self._leaves.namespace_problem(*self._keys[proxy_id])
 
     def _leaf(self, key: LeafKey) -> Leaf | None:
-        leaf = self._leaves.current(*key)
+        leaf = self._leaves.for_proxy(key)
         if leaf is not None:
             self._last[key] = leaf
         return self._last.get(key)

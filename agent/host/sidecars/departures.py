@@ -43,15 +43,21 @@ class Departures:
     def trim(self, configs: Mapping[str, SidecarConfig], now: float, *, collide: bool) -> dict[str, SidecarConfig]:
         """Return the configurations without the parts that draining sidecars have to give up.
 
-        A draining sidecar loses its inbound listener once callers know. It is removed entirely if a registered sidecar
-        needs one of its addresses. `collide` is True if any two sidecars need the same address.
+        A draining sidecar loses its inbound listener once callers know, or a successor needs the port. It is removed
+        entirely if a registered sidecar needs another of its addresses. `collide` is True if any two sidecars need the
+        same address.
         """
         kept = dict(configs)
         present = [config for proxy_id, config in configs.items() if proxy_id not in self._since] if collide else ()
         taken = bound_keys(*present)
-        for proxy_id in self._since.keys() & kept.keys():
-            if now >= self._since[proxy_id] + INBOUND_S and self._since[proxy_id] <= self.announced_at:
+        for proxy_id in sorted(
+            self._since.keys() & kept.keys(), key=lambda proxy_id: (-self._since[proxy_id], proxy_id)
+        ):
+            callers_know = now >= self._since[proxy_id] + INBOUND_S and self._since[proxy_id] <= self.announced_at
+            if callers_know or taken & kept[proxy_id].sockets:
                 kept[proxy_id] = replace(kept[proxy_id], inbound=None)
             if taken & kept[proxy_id].sockets:
                 del kept[proxy_id]
+            elif collide:
+                taken |= kept[proxy_id].sockets
         return kept

@@ -3,11 +3,15 @@
 Config entries are watched by scope. The changes of all scopes are applied together, and after an outage only once every
 scope is current. That needs a subscription stream, so servers watch all entries by kind for their own sidecars. So does
 a client while a server is too old.
+
+All results are stored, and stand in for missing ones while the host is cut off from the servers. The host's own
+sidecars are always taken from its local state.
 """
 
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Set
+from contextlib import ExitStack
 from functools import lru_cache, partial
 from typing import cast
 
@@ -16,12 +20,15 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.chains import Chains, Outdated
+from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.registrations import Replaced
 from agent.host.sidecars.remote_reads import REMOTE_CLUSTERS, REMOTE_QUERIES, RemoteRead, awaits_import, with_result
 from agent.host.sidecars.rule_index import RuleIndex
 from agent.host.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merge_entries, supports_scopes
+from agent.host.sidecars.stored_results import Rows, StoredResults
 from agent.system.backoff import with_jitter
 from agent.system.turn import Turn
 from mesh.errors import MeshError
@@ -69,13 +76,14 @@ CONCURRENT_QUERIES_MAX = 64  # limit on polling tasks that wait for their first 
 class _Watch:
     """One watched query and the proxy IDs of the sidecars that need it. `end` cancels its task or subscription."""
 
-    __slots__ = ("answer", "end", "index", "query", "users")
+    __slots__ = ("answer", "end", "index", "query", "received", "users")
 
     def __init__(self, query: ReadQuery[object]) -> None:
         self.query = query
         self.users: set[str] = set()
         self.end: Callable[[], None] = _do_nothing
         self.answer: IndexedResult[object] | None = None
+        self.received: IndexedResult[object] | None = None  # `answer` without this host's own knowledge
         self.index = 0  # of the latest result, which `answer` is not if the value is unchanged
 
 
@@ -88,6 +96,11 @@ def health_of(label: str) -> ReadQuery[tuple[ServiceHealth, ...]]:
 @lru_cache(maxsize=16384)
 def _health_key(service: str) -> bytes:
     return encode(health_of(service))
+
+
+def _service_of(query: ReadQuery[object]) -> str:
+    """Return the folded name of the service whose sidecars a query lists, or ""."""
+    return fold(query.service) if isinstance(query, ListServiceHealth) and query.connect else ""
 
 
 def _do_nothing() -> None:
@@ -108,6 +121,8 @@ class ClusterInputs:
         scoped: bool = False,
         batch_moves: bool = False,
         rule_index: RuleIndex | None = None,
+        stored: StoredResults | None = None,
+        local: LocalInstances | None = None,
     ) -> None:
         """`on_news` is called with each query whose result is new or has changed, and the sidecars that need it.
         `on_entries` is called when `chains` has changed. With `scoped`, `chains` has only the mesh-wide entries and
@@ -118,6 +133,11 @@ class ClusterInputs:
         self._backend = backend
         self._rng = rng
         self._rule_index = rule_index or RuleIndex()
+        self._stored = stored or StoredResults(StoredInputs(), "")
+        self._local = local
+        self._of_service: dict[str, set[bytes]] = {}  # the queries for sidecars, by folded name
+        self._unstored: set[bytes] = set()  # entry queries whose new result is not in `chains` yet
+        self._may_use_stored = trio.Event()
         self._on_update = on_news
         self._on_entries = on_entries
         self._own: dict[str, dict[str, Service]] = {}  # this host's services, by folded name and then by ID
@@ -167,8 +187,11 @@ class ClusterInputs:
             watch = self._watches.get(key)
             if watch is None:
                 watch = self._watches[key] = _Watch(wanted[key])
+                if name := _service_of(watch.query):
+                    self._of_service.setdefault(name, set()).add(key)
                 if not self._is_idle(watch):
                     self._without_result.add(key)
+                    self._may_use_stored.set()
                     new[key] = None
             watch.users.add(proxy_id)
         if proxy_id == _ENTRIES_USER:
@@ -180,22 +203,31 @@ class ClusterInputs:
             watch = self._watches[key]
             watch.users.remove(proxy_id)
             if not watch.users:
-                watch.end()
-                del self._watches[key]
-                self._without_result.discard(key)
-                self._arrived.discard(key)
-                if isinstance(watch.query, ListServiceHealth):
-                    self.chains.forget(watch.query.service)
-                elif isinstance(watch.query, ListImportedHealth) and watch.query.origin.peer:
-                    # The chain of `api@dc2` may still be in use: a redirect ends this watch too.
-                    self.chains.forget(remote_label(watch.query.service, watch.query.origin))
-                elif isinstance(watch.query, ResolvePreparedQuery):
-                    self.chains.forget(query_label(watch.query.name))
-                    self._take_input(watch.query, None)
-                elif isinstance(watch.query, _ENTRY_QUERIES):
-                    self._results.pop(key, None)
-                    self._interrupted.discard(key)
-                    self._to_read.set()
+                self._end(key, watch)
+
+    def _end(self, key: bytes, watch: _Watch) -> None:
+        watch.end()
+        del self._watches[key]
+        self._without_result.discard(key)
+        self._arrived.discard(key)
+        self._unstored.discard(key)
+        self._stored.release(key)
+        if name := _service_of(watch.query):
+            self._of_service[name].remove(key)
+            if not self._of_service[name]:
+                del self._of_service[name]
+        if isinstance(watch.query, ListServiceHealth):
+            self.chains.forget(watch.query.service)
+        elif isinstance(watch.query, ListImportedHealth) and watch.query.origin.peer:
+            # The chain of `api@dc2` may still be in use: a redirect ends this watch too.
+            self.chains.forget(remote_label(watch.query.service, watch.query.origin))
+        elif isinstance(watch.query, ResolvePreparedQuery):
+            self.chains.forget(query_label(watch.query.name))
+            self._take_input(watch.query, None)
+        elif isinstance(watch.query, _ENTRY_QUERIES):
+            self._results.pop(key, None)
+            self._interrupted.discard(key)
+            self._to_read.set()
 
     def forget(self) -> None:
         """Stop all watches and drop their results. The chains are kept."""
@@ -203,7 +235,8 @@ class ClusterInputs:
             watch.end()
         for table in (self._watches, self._needs, self._without_result, self._changed, self._results, self._arrived):
             table.clear()
-        self._interrupted.clear()
+        for keys in (self._interrupted, self._unstored, self._of_service):
+            keys.clear()
         self._has_entries = self._is_reading = False
 
     @property
@@ -213,8 +246,13 @@ class ClusterInputs:
 
     @property
     def is_loading(self) -> bool:
-        """True while a result is missing, or has not reached `chains` and the callbacks."""
-        has_reads = self._without_result or self._changed or self._first_polls or self._interrupted
+        """True while a result is missing, or has not reached `chains` and the callbacks.
+
+        While the host is cut off, only stored results count.
+        """
+        has_reads = bool(self._without_result or self._changed or self._first_polls or self._interrupted)
+        if self._stored.inputs.is_in_use:
+            has_reads = self._may_use_stored.is_set()
         return bool(self._watches and (has_reads or self._to_read.is_set() or self._is_reading or self._moved))
 
     def waiting(self) -> set[str]:
@@ -246,6 +284,17 @@ class ClusterInputs:
         """Return `value(health_of(service), ())`, fast enough for the thousands of backends of a gateway."""
         watch = self._watches.get(_health_key(service))
         return () if watch is None or watch.answer is None else cast("tuple[ServiceHealth, ...]", watch.answer.value)
+
+    def has_stored(self, service: str) -> bool:
+        """Return whether a service can be loaded without a server."""
+        return _health_key(service) in self._stored
+
+    def announced_ports(self, service: str) -> set[int]:
+        """Return the ports of a service's sidecars on this host, as the proxies of other hosts last saw them."""
+        key = _health_key(service)
+        result = self._watches[key].received if key in self._watches else None
+        rows = () if result is None else self._stored.with_departed(key, cast(Rows, result.value))
+        return {row.service.port for row in rows if self._local is not None and self._local.is_own(row)}
 
     def mesh_services(self) -> MeshServices:
         """Return the result of MESH_SERVICES, as the same object until it changes."""
@@ -293,6 +342,7 @@ class ClusterInputs:
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._take_entries)
+            nursery.start_soon(self._use_own_knowledge)
             if self._scoped:
                 nursery.start_soon(self._adapt_to_servers)
             while True:
@@ -408,7 +458,17 @@ class ClusterInputs:
             watch.index = result.meta.index
         if isinstance(watch.query, _ENTRY_QUERIES):
             self._receive_entries(key, watch, result)
-        elif watch.answer is None or watch.answer.value != result.value:
+        else:
+            self._stored.put(key, watch.query, result.value)
+            watch.received = result
+            self._update_answer(key, watch)
+        return end is not None
+
+    def _update_answer(self, key: bytes, watch: _Watch) -> None:
+        if watch.received is None:
+            return
+        result = replace(watch.received, value=self._with_own_knowledge(key, watch.query, watch.received.value))
+        if watch.answer is None or watch.answer.value != result.value:
             watch.answer = result
             self._without_result.discard(key)
             if isinstance(watch.query, ListServiceHealth) and watch.query.connect and self._has_moved(watch.query):
@@ -419,7 +479,6 @@ class ClusterInputs:
                     self._update_namespaces()
             self._take_input(watch.query, result.value)
             self._on_update(watch.query, watch.users)
-        return end is not None
 
     def _take_input(self, query: ReadQuery[object], value: object) -> None:
         inputs = with_result(self.chains.inputs, query, value)
@@ -435,6 +494,49 @@ class ClusterInputs:
             return False  # its resources must outlast its instances
         return _record_namespace(self._namespaces, fold(query.service), instances)
 
+    # -- stored results and local instances
+
+    async def _use_own_knowledge(self) -> None:
+        """Follow the local instances, and use stored results while the host is cut off, until cancelled."""
+        with ExitStack() as subscriptions:
+            subscriptions.callback(self._stored.inputs.contact.changes.add(self._contact_changed))
+            if self._local is not None:
+                subscriptions.callback(self._local.changes.add(self._instances_changed))
+            while True:
+                await self._may_use_stored.wait()
+                self._may_use_stored = trio.Event()
+                for key in sorted(self._without_result - self._arrived) if self._stored.inputs.is_in_use else ():
+                    self._use_stored(key, self._watches[key])
+
+    def _use_stored(self, key: bytes, watch: _Watch) -> None:
+        if (result := self._stored.get(key, watch.query)) is None:
+            return
+        if isinstance(watch.query, _ENTRY_QUERIES):
+            self._put_entries(key, watch, result)
+            self._interrupt(key, watch)
+        else:
+            watch.received = result
+            self._update_answer(key, watch)
+
+    def _contact_changed(self) -> None:
+        self._may_use_stored.set()
+        self._to_read.set()
+        self._instances_changed(set(self._of_service))
+
+    def _instances_changed(self, services: Set[str]) -> None:
+        for key in (encode(MESH_SERVICES), *(key for name in services for key in self._of_service.get(name, ()))):
+            if key in self._watches:
+                self._update_answer(key, self._watches[key])
+
+    def _with_own_knowledge(self, key: bytes, query: ReadQuery[object], value: object) -> object:
+        is_cut_off = self._stored.inputs.is_in_use
+        if name := _service_of(query):
+            rows = self._stored.with_departed(key, cast(Rows, value)) if is_cut_off else cast(Rows, value)
+            return rows if self._local is None else self._local.merged(name, rows)
+        if is_cut_off and self._local is not None and query == MESH_SERVICES:
+            return self._local.with_unlisted(cast(tuple[VirtualIp, ...], value), self.has_stored)
+        return value
+
     # -- config entries
 
     def _is_idle(self, watch: _Watch) -> bool:
@@ -447,10 +549,16 @@ class ClusterInputs:
     def _receive_entries(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> None:
         """Store a result for `_take_entries`. The results of one write must reach `chains` together."""
         self._resume(key)
+        known = watch.answer or self._stored.get(key, watch.query)
+        if known is None or known.value != result.value:
+            self._unstored.add(key)
+        elif watch.answer is not None:
+            return
+        self._put_entries(key, watch, result)
+
+    def _put_entries(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> None:
         if watch.answer is None:
             self._arrived.add(key)
-        elif watch.answer.value == result.value:
-            return
         watch.answer = result
         if result.value:
             self._results[key] = cast(tuple[ConfigEntry, ...], result.value)
@@ -492,7 +600,8 @@ class ClusterInputs:
             self._catch_up()
             self._to_read = trio.Event()
             # A write during an outage may have moved a policy between scopes, so all of them must be current.
-            if self._interrupted or not (self._has_entries or self._has_first_results()):
+            is_mixed = self._interrupted and (self._unstored or not self._stored.inputs.is_in_use)
+            if is_mixed or not (self._has_entries or self._has_first_results()):
                 continue
             outdated, results, entries = Outdated(), list(self._results.values()), self._entries
             must_take = self._is_reading or not self._has_entries or bool(self._moved)
@@ -507,6 +616,9 @@ class ClusterInputs:
                 if must_take or entries != self._entries:
                     outdated = self.chains.take(stored, resources, namespaces)
             self._taken = results
+            for key in self._unstored:
+                self._stored.put(key, self._watches[key].query, self._results.get(key, ()))
+            self._unstored.clear()
             self._moved.clear()
             arrived = [self._watches[key] for key in self._arrived]
             sidecars = set(self._needs) if not self._has_entries else {user for one in arrived for user in one.users}
@@ -517,7 +629,10 @@ class ClusterInputs:
 
     def _has_first_results(self) -> bool:
         """Return whether every entry query has a result. Until then, `chains` keeps the entries that it has."""
-        waiting = (self._watches[key].query for key in self._without_result - self._arrived)
+        missing = self._without_result - self._arrived
+        if self._stored.inputs.is_in_use:  # a sidecar whose scopes are not stored must not hold up the others
+            missing = {key for key in missing if key in self._stored or _ENTRIES_USER in self._watches[key].users}
+        waiting = (self._watches[key].query for key in missing)
         return _ENTRIES_USER in self._needs and not any(isinstance(query, _ENTRY_QUERIES) for query in waiting)
 
     def _update_namespaces(self) -> None:
@@ -553,7 +668,7 @@ class ClusterInputs:
         wanted = _ENTRIES_USER in self._needs
         self.follow_entries(wanted=False)
         self._by_kind = by_kind
-        for table in (self._results, self._arrived, self._interrupted):
+        for table in (self._results, self._arrived, self._interrupted, self._unstored):
             table.clear()
         for key, watch in self._watches.items():
             if isinstance(watch.query, ListScopedEntries):

@@ -24,6 +24,8 @@ from agent.cluster.gossip.servers import ServerList
 from agent.cluster.jwks.key_sets import KeySets
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.intention_default import IntentionDefault
+from agent.cluster.state.stored_inputs import StoredInputs
+from agent.host.services.records import ServiceRecords
 from agent.host.sidecars.certificates import SidecarCertificates
 from agent.host.sidecars.chains import Outdated
 from agent.host.sidecars.data_plane import DataPlane
@@ -33,12 +35,15 @@ from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.sidecars.inputs import ClusterInputs
 from agent.host.sidecars.isolation import Isolation
+from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.progress import Progress
 from agent.host.sidecars.registered import ExposeChecks, Sidecar, exposed_checks, has_users, registered_sidecar
 from agent.host.sidecars.registrations import LocalServices, Registrations
 from agent.host.sidecars.render_cache import CachedRenderer
 from agent.host.sidecars.rule_index import RuleIndex
+from agent.host.sidecars.standby import Standby
 from agent.host.sidecars.stored_addresses import StoredAddresses
+from agent.host.sidecars.stored_results import StoredResults
 from agent.host.sidecars.tracing import Tracing
 from agent.host.workers.usage import ServiceUsage
 from agent.system.net.addresses import join_address
@@ -49,18 +54,21 @@ from agent.system.turn import Turn
 from mesh.acl.tenants import Tenants
 from mesh.agent_levels import LEVEL_0_5
 from mesh.causes import Cause, Caused, restate
+from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.neighbours import SharedNetworks
 from mesh.model.query import (
     ListImportedHealth,
     ListRemoteClusters,
+    ListScopedEntries,
     ListServiceHealth,
     ListVirtualIps,
     ListVirtualNetworks,
     MatchIntentions,
     ReadQuery,
 )
+from mesh.model.scopes import ANY_LABEL
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without_listeners
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
@@ -114,6 +122,9 @@ class SidecarManager:
         servers: ServerList | None = None,
         wait_for_callers: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint,
         addresses_file: Path | None = None,
+        stored: StoredInputs | None = None,
+        local: LocalInstances | None = None,
+        records: ServiceRecords | None = None,
     ) -> None:
         """Create the manager.
 
@@ -141,6 +152,8 @@ class SidecarManager:
         self.addresses = StoredAddresses(addresses_file)
         self._external = external
         self._isolation = isolation or Isolation(Tenants("", (), is_local), acls_enforced=bool)
+        self._stored = stored or StoredInputs()
+        self._records = records or ServiceRecords(self._stored, runtime.unix_time_s)
         self._cluster = ClusterInputs(
             backend,
             host.datacenter,
@@ -149,7 +162,10 @@ class SidecarManager:
             on_entries=self._entries_changed,
             scoped=scoped,
             rule_index=rule_index,
+            stored=StoredResults(self._stored, "sidecars"),
+            local=local,
         )
+        self._standby = Standby(self._records, self._cluster, leaves, lambda: self._host)
         self._key_sets = key_sets or KeySets(rng)
         self._renderer = CachedRenderer(self._cluster, host, self._key_sets, credentials, self._isolation.acls_enforced)
         self._credentials = credentials
@@ -178,6 +194,8 @@ class SidecarManager:
             self._leaves.subscribe(lambda service, _leaf: self._mark_changed(self._certificates.sidecars_of(service))),
             self._leaves.subscribe_roots(lambda _roots: self._mark_changed(self._sidecars)),
             self._data_plane.subscribe(self._worker_changed),
+            self._stored.contact.changes.add(self._contact_changed),
+            self._records.changes.add(self._records_changed),
             self._key_sets.subscribe(lambda source: self._mark_changed(self._renderer.verifying_with(source))),
         ]
         if self._intention_default is not None:
@@ -204,6 +222,7 @@ class SidecarManager:
                 self._stale.set()
                 nursery.start_soon(self._follow_services)
                 nursery.start_soon(self._cluster.run)
+                nursery.start_soon(self._standby.run)
                 nursery.start_soon(self._announce_departures)
                 task_status.started()
                 await self._push_forever()
@@ -346,6 +365,14 @@ class SidecarManager:
         yield from self._isolation.problems(proxy_id)
         yield from filter(None, (self._certificates.namespace_problem(proxy_id),))
 
+    def announced_ports(self, service: str) -> set[int]:
+        """Return the ports at which other hosts call a service's sidecars on this host."""
+        return self._cluster.announced_ports(service)
+
+    def workload_config(self) -> EffectiveConfig | None:
+        """Return the configuration with all rules that can select a workload, or None if it is not loaded."""
+        return self._cluster.chains.config if self._cluster.answer(ListScopedEntries(ANY_LABEL)) else None
+
     def with_defaults(self, service: Service) -> Service:
         """Return the service with the locally known defaults from config entries merged into its proxy."""
         return self._cluster.with_defaults(service)
@@ -372,6 +399,14 @@ class SidecarManager:
     def _services_changed(self) -> None:
         self._stale.set()
 
+    def _records_changed(self) -> None:
+        self._standby.refresh()
+        self._stale.set()
+
+    def _contact_changed(self) -> None:
+        self._host = self._renderer.host = replace(self._host, is_cut_off=self._stored.contact.is_cut_off)
+        self._usage_changed(None)
+
     def _worker_changed(self) -> None:
         self._delivery.worker_changed()
         self._dirty.set()
@@ -390,6 +425,7 @@ class SidecarManager:
         if allow != self._host.default_allow:
             self._host = self._renderer.host = replace(self._host, default_allow=allow)
             self._outdated.update(self._sidecars)  # it also decides which services a transparent sidecar may call
+            self._standby.refresh()
             self._stale.set()
         self._mark_changed(self._sidecars)
 
@@ -398,6 +434,8 @@ class SidecarManager:
         return self._intention_default is None or self._intention_default.policy is not None
 
     def _on_query_update(self, query: ReadQuery[object], proxy_ids: Set[str]) -> None:
+        if not isinstance(query, ListServiceHealth):
+            self._standby.refresh()
         is_calls = isinstance(query, MatchIntentions) and query.by == "source"
         if is_calls or isinstance(query, ListVirtualIps | ListVirtualNetworks):
             self._outdated |= proxy_ids  # the sidecars may now be allowed to call more services
@@ -421,6 +459,7 @@ class SidecarManager:
     def _entries_changed(self, outdated: Outdated) -> None:
         """Mark the affected sidecars as outdated: their chains may now lead to services that are not watched yet."""
         self._outdated.update(proxy_id for proxy_id, sidecar in self._sidecars.items() if sidecar.rests_on(outdated))
+        self._standby.refresh()
         self._stale.set()
         self._defaults_subscribers.tell()
 
@@ -451,14 +490,12 @@ class SidecarManager:
         turn = Turn()
         for proxy_id in sorted(self._outdated):
             self._outdated.remove(proxy_id)
-            # Envoy cannot ask for a service at its first use, so it gets all of them.
-            used = None if self._usage is None or self._is_external(proxy_id) else self._usage.of(proxy_id)
             sidecar = registered_sidecar(
                 proxy_id,
                 self._registrations.by_id,
                 self._cluster,
                 self._host,
-                used,
+                self._used_by(proxy_id),
                 self.addresses,
                 self._networks.neighbours(proxy_id),
             )
@@ -473,9 +510,16 @@ class SidecarManager:
             self._usage_changed(former_neighbours)
         self._unrendered |= self._isolation.take_outdated()
         self._expose()
-        self._cluster.follow_entries(wanted=bool(self._sidecars))
+        self._cluster.follow_entries(wanted=bool(self._sidecars or self._records.by_name))
         self._certificates.settle()
         self._dirty.set()
+
+    def _used_by(self, proxy_id: str) -> Collection[str] | None:
+        """Return the services to load for a transparent sidecar in a large mesh, or None for all."""
+        # Envoy cannot ask for a service at its first use, so it gets all of them.
+        used = None if self._usage is None or self._is_external(proxy_id) else self._usage.of(proxy_id)
+        # A service that cannot be loaded would hold up all other changes to the sidecar.
+        return set(filter(self._cluster.has_stored, used)) if used and self._stored.is_in_use else used
 
     def _scan_services(self) -> int:
         """Take over the changed registrations, and return the number of containers whose neighbours they change."""
@@ -594,6 +638,7 @@ class SidecarManager:
         await self._deliver()
 
     async def _deliver(self) -> None:
+        await self._stored.wait_for_withdrawals()
         self._update_directory()
         async with trio.open_nursery() as nursery:
             if self._divided is not None:
@@ -617,6 +662,7 @@ class SidecarManager:
                 for proxy_id in [one for one in self._unrendered if self._is_external(one) or plane.published(one)]:
                     self._render(proxy_id)
                     await turn.share()
+                await self._stored.wait_for_withdrawals()
                 self._update_directory()
                 self._delivery.publish(self._servable_configs())
         finally:
@@ -641,7 +687,17 @@ class SidecarManager:
             return False  # the latest entries may require more queries
         if self._usage is not None and not self._usage.is_complete:
             return False  # services that are in use would be released
+        if self._stored.is_in_use and not (self._cluster.is_loading or self._leaves.is_loading):
+            # A sidecar that was registered during the outage lacks its inputs, but has never been served either.
+            return not any(
+                self.awaits_servers(proxy_id) and self._may_be_served(proxy_id) for proxy_id in self._sidecars
+            )
         return self._cluster.complete and self._certificates.is_complete
+
+    def _may_be_served(self, proxy_id: str) -> bool:
+        sidecar = self._sidecars[proxy_id]
+        ports = sidecar.service.port, *(upstream.local_bind_port for upstream in sidecar.proxy.upstreams)
+        return sidecar.proxy.mode == "transparent" or any(map(self._data_plane.listens, ports))
 
     def _render(self, proxy_id: str) -> None:
         """Render one changed sidecar. If it cannot be rendered now, keep the configuration that the worker has."""

@@ -32,7 +32,6 @@ from mesh.model.query import (
 )
 from mesh.model.workload_ports import deciding_services
 from mesh.names import fold
-from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.external import egress_of
 from mesh.proxyconfig.inputs import ExposedCheck, HostInputs
 from mesh.proxyconfig.off_mesh import for_caller, registered_services
@@ -48,7 +47,13 @@ from mesh.proxyconfig.plain_names import (
 )
 from mesh.proxyconfig.port_owners import owner_workloads
 from mesh.proxyconfig.upstreams import are_unmeshed
-from mesh.proxyconfig.virtual import SERVICES_MAX, has_placeholders, namespace_in, virtual_services
+from mesh.proxyconfig.virtual import (
+    SERVICES_MAX,
+    has_placeholders,
+    namespace_in,
+    preloaded_services_max,
+    virtual_services,
+)
 from mesh.resources.names import labels_of, meta_namespace
 from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.chain import Chain
@@ -239,7 +244,7 @@ def registered_sidecar(
     if proxy.is_host_workload:
         own = {row.service for row in named}
         listed = {name: row for name, row in listed.items() if name not in own}
-    is_small = len(callable_services) + len(listed) <= ProxySettings(proxy.config).preload_services
+    is_small = len(callable_services) + len(listed) <= preloaded_services_max(proxy)
     needed = listed.values() if used is None or is_small else [listed[name] for name in sorted(listed.keys() & used)]
     in_scope = {row.service: row for row in needed if workload.may_call(row.service, namespace_in(row, WILDCARD))}
     deferred = _deferred_services(proxy, callable_services, used, host.datacenter)
@@ -359,7 +364,7 @@ def _deferred_services(
     proxy: Proxy, virtual: Collection[VirtualIp], used: Collection[str] | None, datacenter: str
 ) -> frozenset[str]:
     """Return the services to load at their first use. A service whose addresses are unknown has to be loaded now."""
-    if used is None or len(virtual) <= ProxySettings(proxy.config).preload_services:
+    if used is None or len(virtual) <= preloaded_services_max(proxy):
         return frozenset()
     declared = set(map(fold, _upstreams(proxy, (), datacenter)))
     unused = (row.service for row in virtual if row.service not in used and has_placeholders(row))

@@ -218,6 +218,7 @@ class CachedRenderer:
             roots=roots,
             certificate_chain_pem=leaf.certificate_pem,
             private_key_pem=leaf.private_key_pem,
+            is_withdrawn=leaf.is_withdrawn,
             intentions=(*stored, *neighbour_intentions(sidecar.service, sidecar.neighbours, stored)),
             neighbours=sidecar.neighbours,
             config=cluster.chains.config,

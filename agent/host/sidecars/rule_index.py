@@ -3,8 +3,8 @@
 Without a leader, a query's first result comes from any server. One that lags could lift a deny that the proxies already
 enforce. The index is therefore stored, and such a server is not used until it has applied that index.
 
-The file begins with a plus sign. Release 0.4 reads that, but writes a digit. After a rollback, the digit shows that
-the stored proxy configurations, which that release does not update, may lack a deny.
+The file begins with a space. Earlier releases read that, but write a plus sign (0.5 and 0.6) or a digit. The first
+character thus shows which release received the latest rules. Whatever another one has stored may lack a deny.
 """
 
 import logging
@@ -36,15 +36,18 @@ class RuleIndex:
         self._repeats = RepeatedLog(_LOG)
         self._received = 0  # by this process
         self._complete_at = math.inf
-        self.is_continuous = False  # the last agent that received rules also maintained the stored configurations
+        self._mark = b""
         self._inherited = self._load()
-        self._stored = self._inherited if self.is_continuous else -1
+        self._stored = self._inherited if self.is_from_this_release else -1
         self._synced = -1
 
     @property
-    def has_met_leader(self) -> bool:
-        """True once this process has received rules from a leader."""
-        return self._complete_at < math.inf
+    def is_from_this_release(self) -> bool:
+        return self._mark == b" "
+
+    @property
+    def is_from_0_5_or_0_6(self) -> bool:
+        return self._mark == b"+"
 
     def require_as_new(self, meta: ReadMeta) -> None:
         """Raise NoLeader if the server of a stale read is behind the rules that the proxies have had."""
@@ -73,9 +76,9 @@ class RuleIndex:
         try:
             # Overwriting in place also works on a full disk.
             with open(with_spares(partial(os.open, self._path, os.O_WRONLY | os.O_CREAT, 0o600)), "wb") as file:
-                file.write(b"+%019d\n" % self._index)
+                file.write(b" %019d\n" % self._index)
             refill_spares()
-            self._stored = self._index
+            self._stored, self._mark = self._index, b" "
         except OSError as error:
             self._repeats.warning("store", "cannot write %s: %s", self._path, error.strerror)
 
@@ -91,7 +94,7 @@ class RuleIndex:
     def _load(self) -> int:
         try:
             data = b"0" if self._path is None else self._path.read_bytes()
-            index, self.is_continuous = int(data), data.startswith(b"+")
+            index, self._mark = int(data), data[:1]
             return index
         except FileNotFoundError:
             return 0

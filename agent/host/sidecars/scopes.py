@@ -48,7 +48,9 @@ def sidecar_scopes(service: Service, proxy: Proxy, upstreams: Iterable[str], cha
     names = {name for one in deciding_services(proxy) for name in (one, short_name(one, namespace))}
     labels = {label_scope(*pair) for pair in labels_of(own, service.meta, service.tags).pairs}
     labels.update(label_scope("app", name) for name in names)  # `targetRefs` are in the scope of the label `app`
-    scopes = {*map(service_scope, names), *(labels if len(labels) <= LABEL_SCOPES_MAX else (ANY_LABEL,))}
+    # A container's successor has other labels, and may have to start without a server.
+    needs_all_labels = proxy.is_host_workload or len(labels) > LABEL_SCOPES_MAX
+    scopes = {*map(service_scope, names), *((ANY_LABEL,) if needs_all_labels else labels)}
     outside = chains.config.policies.outside
     for upstream in proxy.upstreams:
         scopes.add(service_scope(upstream.destination_name))

@@ -40,8 +40,8 @@ a listening socket resets the connections in its backlog, so sockets outlive the
 - Graceful leave. The services leave the catalog, then inbound drains. Outbound drains afterwards, but not before 30 s,
   the time that a busy host needs to start an agent. If an agent is back by then, the old workers serve local
   applications until new ones are ready.
-- Persistence. The agent keeps the configuration on disk (`stored_config`). The next agent serves it where no worker
-  does, until it has rendered its own (`restorer`).
+- Upgrade without a server. Until the agent has rendered its own configuration, it serves the one that an earlier
+  release stored, where no worker does (`former_configs`, `restorer`).
 
 Limits (connections, pending requests, requests, retries, rate limits) apply per host, whatever the number of workers.
 Workers publish their counts in shared memory without locking (`mesh.proxy.host_counts`), so a burst can briefly exceed

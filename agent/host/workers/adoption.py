@@ -7,6 +7,7 @@ from pathlib import Path
 import trio
 
 from agent.dataplane.control import USAGE_PROTOCOL, Drain
+from agent.dataplane.tls.host_certificates import HostSecret
 from agent.host.workers.configurator import Configurator
 from agent.host.workers.control_client import connect
 from agent.host.workers.drainer import Drainer
@@ -32,6 +33,7 @@ class Adoption:
         configurator: Configurator,
         drainer: Drainer,
         usage: ServiceUsage,
+        host_secret: HostSecret,
     ) -> None:
         self._directory = directory
         self._places = places
@@ -39,6 +41,7 @@ class Adoption:
         self._configurator = configurator
         self._drainer = drainer
         self._usage = usage
+        self._host_secret = host_secret
 
     async def take_over(self, nursery: trio.Nursery) -> None:
         """Adopt the proxy workers that a previous agent left running, and delete the control sockets of dead ones."""
@@ -48,6 +51,7 @@ class Adoption:
             one = await self._probe_socket(path, nursery)
             if one is None:
                 continue
+            self._host_secret.adopt(one.pong.host_secret)
             sockets = one.identities()
             if sockets & seen or (one.pong.draining and not sockets):
                 if not one.pong.draining:

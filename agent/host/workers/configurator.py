@@ -11,7 +11,6 @@ from agent.host.workers.drainer import Drainer
 from agent.host.workers.place import Worker, WorkerSlot
 from agent.host.workers.rollout import Placed, configure_worker, roll_out
 from agent.host.workers.socket_table import Bound, SocketTable
-from agent.host.workers.stored_config import StoredConfig
 from mesh.causes import as_caused
 from mesh.errors import ConfigError, Refused, Unreachable
 from mesh.proxy.resources import ListenerKey, bound_keys, listener_changes, without_listeners
@@ -29,11 +28,8 @@ class Configurator:
         sockets: SocketTable,
         drainer: Drainer,
         netns_broker: str = "",
-        stored: StoredConfig | None = None,
     ) -> None:
         self.has_rendered = False  # `configure` was called, so `accepted` is not the stored configuration for long
-        self._stored = stored
-        self._kept = WorkerConfig(0)  # like `accepted`, but with the listeners whose address is in use
         self.accepted: WorkerConfig | None = None
         self.taken: Mapping[ListenerKey, str] = {}  # the result of the last `configure`
         self.stale: set[ListenerKey] = set()  # listeners whose network namespace was removed or replaced
@@ -47,17 +43,7 @@ class Configurator:
     async def configure(self, config: WorkerConfig) -> Mapping[ListenerKey, str]:
         """Apply `config` to all workers, or to none. See `WorkerSupervisor.configure`."""
         self.has_rendered = True
-        if self._stored is None:
-            return await self._configure(config)
-        await self._stored.withdraw(config)
-        try:
-            await self._configure(config)
-        except Refused:  # after any other error, a worker may have applied the new rules
-            self._stored.keep(self._kept)
-            raise
-        self._kept = config
-        self._stored.keep(config)
-        return self.taken
+        return await self._configure(config)
 
     async def restore(self, config: WorkerConfig) -> bool:
         """Make the stored configuration that of new workers. Return False if it has been superseded."""

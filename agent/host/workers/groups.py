@@ -11,11 +11,12 @@ from pathlib import Path
 import trio
 
 from agent.common.telemetry.openmetrics import Example
+from agent.dataplane.tls.host_certificates import HostSecret
 from agent.host.workers.drainer import BeforeDrain
+from agent.host.workers.former_configs import FormerConfigs
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import Worker
 from agent.host.workers.process import stored_groups
-from agent.host.workers.stored_config import StorageContext
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.netns.client import BrokerClient
 from agent.system.runtime import Runtime
@@ -38,7 +39,7 @@ class HostWorkers:
         clock_ahead_s: Callable[[], float],
         broker: BrokerClient | None = None,
         before_drain: BeforeDrain | None = None,
-        storage: StorageContext | None = None,
+        former: FormerConfigs | None = None,
         scales: bool = False,
     ) -> None:
         self._data_dir = data_dir
@@ -54,7 +55,8 @@ class HostWorkers:
             clock_ahead_s=clock_ahead_s,
             metrics=self._metrics,
             before_drain=before_drain,
-            storage=storage,
+            former=former,
+            host_secret=HostSecret(),
             scales=scales,
         )
         self.sidecars = self._supervisor(broker=broker)

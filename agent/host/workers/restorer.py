@@ -1,4 +1,4 @@
-"""Serving from the stored configuration, until the agent has rendered its first one."""
+"""Serving from the configuration that an earlier release stored, until the agent has rendered its first one."""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -6,32 +6,38 @@ from collections.abc import Callable, Sequence
 import trio
 
 from agent.host.workers.configurator import Configurator
+from agent.host.workers.former_configs import FormerConfigs
 from agent.host.workers.place import WorkerSlot
-from agent.host.workers.stored_config import StoredConfig
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.sidecar_config import WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
 
-SERVERS_WAIT_S = 5.0  # after a reboot: the rules may have changed while the host was off, so servers come first
 CHECK_S = 0.25
 
 
 async def restore(
-    stored: StoredConfig, configurator: Configurator, places: Sequence[WorkerSlot], start_workers: Callable[[], None]
+    stored: FormerConfigs,
+    group: str,
+    configurator: Configurator,
+    places: Sequence[WorkerSlot],
+    start_workers: Callable[[], None],
 ) -> None:
     """Give the stored configuration to the slots that have no serving worker, and remove what is deregistered later.
 
     Adopted workers keep their own, which may have newer endpoints and more proxies.
     """
-    if not await stored.prune():
+    contact, is_adopted = stored.contact, any(place.serves for place in places)
+
+    def is_needed() -> bool:
+        return not all(place.serves for place in places) if is_adopted else contact.is_cut_off
+
+    await _until(lambda: contact.is_rejected or is_needed(), configurator)
+    if contact.is_rejected:
+        await trio.to_thread.run_sync(stored.discard, group)
+    if configurator.has_rendered:
         return
-    if any(place.serves for place in places):
-        await _until(lambda: not all(place.serves for place in places), configurator)
-    else:
-        due_at = trio.current_time() + SERVERS_WAIT_S
-        await _until(lambda: trio.current_time() >= due_at and stored.context.is_cut_off(), configurator)
-    if configurator.has_rendered or (config := await stored.load()) is None:
+    if not (config := stored.still_registered(await trio.to_thread.run_sync(stored.read, group))).sidecars:
         return
     async with configurator.lock:
         if not await configurator.restore(config):
@@ -39,10 +45,11 @@ async def restore(
     _LOG.warning("starting %d proxies from their stored configuration until a server responds", len(config.sidecars))
     start_workers()
     await _follow_deregistrations(stored, configurator, config)
+    await trio.to_thread.run_sync(stored.discard, group)
 
 
-async def _follow_deregistrations(stored: StoredConfig, configurator: Configurator, config: WorkerConfig) -> None:
-    while not configurator.has_rendered:
+async def _follow_deregistrations(stored: FormerConfigs, configurator: Configurator, config: WorkerConfig) -> None:
+    while config.sidecars and not configurator.has_rendered:
         await trio.sleep(4 * CHECK_S)
         if (kept := stored.still_registered(config)) is not config:
             try:

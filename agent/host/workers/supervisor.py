@@ -12,17 +12,20 @@ This module keeps a worker in each slot, and `scaler` decides which slots exist.
 
 import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import trio
 
 from agent.dataplane.control import Drain, Ping, Pong
+from agent.dataplane.tls.host_certificates import HostSecret
 from agent.dataplane.tls.tickets import TicketSecret
 from agent.host.workers.adoption import Adoption
 from agent.host.workers.configurator import Configurator
 from agent.host.workers.control_client import ControlClient
 from agent.host.workers.drainer import BeforeDrain, Drainer
+from agent.host.workers.former_configs import FormerConfigs
 from agent.host.workers.grants import Grants
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Worker, WorkerSlot
@@ -32,7 +35,6 @@ from agent.host.workers.restorer import restore
 from agent.host.workers.rollout import configure_worker
 from agent.host.workers.scaler import Scaler
 from agent.host.workers.socket_table import SocketTable
-from agent.host.workers.stored_config import StorageContext, StoredConfig
 from agent.host.workers.usage import ServiceUsage
 from agent.system.backoff import Backoff
 from agent.system.netns.client import BrokerClient
@@ -83,7 +85,8 @@ class WorkerSupervisor:
         metrics: WorkerMetrics | None = None,
         broker: BrokerClient | None = None,
         before_drain: BeforeDrain | None = None,
-        storage: StorageContext | None = None,
+        former: FormerConfigs | None = None,
+        host_secret: HostSecret | None = None,
         scales: bool = False,
     ) -> None:
         """Create the supervisor. Raises ConfigError if the directory for the control sockets cannot be created.
@@ -92,7 +95,7 @@ class WorkerSupervisor:
         the longest time that a replaced worker may drain. `clock_ahead_s` is a function that returns how many seconds
         the servers' clock is ahead of this host's; the workers receive this offset with each ping. `group` is as in
         `WorkerDirectory`. The supervisors of a host share their `metrics`. `broker` provides the sockets of other
-        network namespaces, and the supervisor runs it. With `storage`, the configuration is also kept on disk.
+        network namespaces, and the supervisor runs it. `former` has what an earlier release stored.
         With `scales`, `workers` is the maximum, and the number follows the load if the proxies have `scale_workers`.
         """
         self._clock_ahead_s = clock_ahead_s
@@ -107,12 +110,17 @@ class WorkerSupervisor:
         self.usage = ServiceUsage()
         self._metrics = metrics or WorkerMetrics()
         self._drainer = Drainer(drain_time_s, self._metrics, before_drain)
-        self._stored = None if storage is None else StoredConfig(storage, group)
-        self._configurator = Configurator(
-            self._places, self._sockets, self._drainer, broker.path if broker else "", self._stored
-        )
+        self._group, self._former = group, former
+        self._host_secret = host_secret or HostSecret()
+        self._configurator = Configurator(self._places, self._sockets, self._drainer, broker.path if broker else "")
         self._adoption = Adoption(
-            self._directory, self._places, self._sockets, self._configurator, self._drainer, self.usage
+            self._directory,
+            self._places,
+            self._sockets,
+            self._configurator,
+            self._drainer,
+            self.usage,
+            self._host_secret,
         )
         self._scaler = Scaler(
             self._places, self._sockets, self._configurator, self._drainer, scales=scales, group=group
@@ -195,7 +203,13 @@ class WorkerSupervisor:
             self._wake_waiters()
         await self._wait_ready()
         async with self._configurator.lock:
+            await self._discard_former()
             return await self._configurator.configure(config)
+
+    async def _discard_former(self) -> None:
+        if self._former is not None:
+            await trio.to_thread.run_sync(self._former.discard, self._group)
+            self._former = None
 
     async def replace_workers(self) -> int:
         """Replace the workers one by one without dropping connections, and return how many were replaced.
@@ -229,8 +243,7 @@ class WorkerSupervisor:
             for place in self._places:
                 for worker in filter(None, (place.worker, place.predecessor)):
                     nursery.start_soon(self._drainer.drain, worker)
-        if self._stored is not None:
-            await self._stored.discard()
+        await self._discard_former()
         await self.stop(drain=True)
         self._directory.discard()
 
@@ -262,8 +275,6 @@ class WorkerSupervisor:
             with trio.move_on_after(STOP_PATIENCE_S):
                 while any(place.worker is None for place in self._places):
                     await self._ready.wait()
-        if self._stored is not None and self._nursery is not None:
-            await self._stored.flush()
         with trio.move_on_after(CONFIGURE_TIMEOUT_S):  # a worker that is joining may have connections already
             while any(place.is_extra and self._sockets.of(place.number) for place in self._places):
                 await self._ready.wait()
@@ -312,9 +323,15 @@ class WorkerSupervisor:
                     self._subscribers.tell()
                     async with trio.open_nursery() as places:
                         places.start_soon(self._keep_files)
-                        if (stored := self._stored) is not None:
-                            places.start_soon(stored.run)
-                            places.start_soon(restore, stored, self._configurator, self._places, self._start_restored)
+                        if self._former is not None:
+                            places.start_soon(
+                                restore,
+                                self._former,
+                                self._group,
+                                self._configurator,
+                                self._places,
+                                self._start_restored,
+                            )
                         await self._scaler.run(lambda one: places.start_soon(self._keep, one, nursery), self._replacing)
                 finally:
                     self._nursery = None
@@ -454,6 +471,10 @@ class WorkerSupervisor:
         nursery.start_soon(self.usage.follow_started, client)
         self._relay(client)
         _LOG.info("started worker %d", client.pid)
+        with suppress(Unreachable):  # its first configuration reports the failure
+            await client.call(
+                Ping(self._clock_ahead_s(), host_secret=self._host_secret.value), timeout_s=PING_TIMEOUT_S
+            )
         return Worker(client, path, grants=Grants(path, self._directory.data_dir))
 
     def _relay(self, client: ControlClient) -> None:
@@ -470,7 +491,10 @@ class WorkerSupervisor:
             if worker.grants is not None:
                 worker.grants.flush()
             ping = Ping(
-                self._clock_ahead_s(), self._tickets.current(trio.current_time()), reports_load=self._scaler.is_enabled
+                self._clock_ahead_s(),
+                self._tickets.current(trio.current_time()),
+                reports_load=self._scaler.is_enabled,
+                host_secret=self._host_secret.value,
             )
             pong = await worker.client.call(ping, timeout_s=PING_TIMEOUT_S)
             if isinstance(pong, Pong):

@@ -1,4 +1,5 @@
 """The containers, systemd units and commands that root's process enrolls (`mesh.model.host_workloads`).
 
-A workload is an ordinary registration with a transparent sidecar (`definition`). Nothing else is stored.
+A workload is an ordinary registration with a transparent sidecar (`definition`). It attaches to the record of its
+service (`agent.host.services.records`), which outlasts it.
 """

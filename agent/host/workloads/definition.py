@@ -37,7 +37,9 @@ def require_id(workload_id: str) -> None:
         raise InvalidRequest(f"invalid workload ID {workload_id[:200]!r}: use up to 128 letters, digits and _.@-")
 
 
-def workload_definition(workload_id: str, spec: WorkloadSpec, outbound_port: int) -> ServiceDefinition:
+def workload_definition(
+    workload_id: str, spec: WorkloadSpec, outbound_port: int, sidecar_port: int = 0
+) -> ServiceDefinition:
     """Return the registration of a workload. Raise InvalidRequest if `spec` is invalid."""
     require_id(workload_id)
     _validate(spec)
@@ -65,7 +67,7 @@ def workload_definition(workload_id: str, spec: WorkloadSpec, outbound_port: int
         "Name": spec.service,
         "Meta": spec.meta | {KIND_KEY: spec.kind, NAME_KEY: spec.name} | ({CLOSED_PORTS_KEY: closed} if closed else {}),
         "Checks": _checks(workload_id, spec),
-        "Connect": {"SidecarService": {"Check": alias, "Proxy": proxy}},
+        "Connect": {"SidecarService": {"Port": sidecar_port, "Check": alias, "Proxy": proxy}},
     }
     if len(spec.ports) == 1:
         body["Port"] = spec.ports[0]

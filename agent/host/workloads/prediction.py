@@ -5,6 +5,7 @@ from functools import partial
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
 from mesh.effective.compiler import ConfigCompiler
+from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import Proxy
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.host_workloads import KIND_KEY, WorkloadSpec
@@ -16,14 +17,15 @@ from mesh.resources.names import labels_of
 from mesh.traffic.graph import by_name
 
 
-async def would_enforce_egress(backend: Backend, spec: WorkloadSpec) -> bool:
-    """Read the rules from the servers, because the agent follows only those of its sidecars. Raises MeshError."""
+async def would_enforce_egress(backend: Backend, spec: WorkloadSpec, config: EffectiveConfig | None) -> bool:
+    """Read the rules from the servers, unless the agent has them in `config`. Raises MeshError."""
     if spec.egress_hosts:
         return True
     labels = labels_of(spec.service, spec.meta | {KIND_KEY: spec.kind})
-    entries: list[ConfigEntry] = []
-    for scope in (MESH_WIDE, *(label_scope(*pair) for pair in labels.pairs)):
-        entries += (await backend.read(ListScopedEntries(scope), ReadOptions())).value
-    config = await offload({}, partial(ConfigCompiler().compile, by_name(entries)), rows=len(entries))
+    if config is None:
+        entries: list[ConfigEntry] = []
+        for scope in (MESH_WIDE, *(label_scope(*pair) for pair in labels.pairs)):
+            entries += (await backend.read(ListScopedEntries(scope), ReadOptions())).value
+        config = await offload({}, partial(ConfigCompiler().compile, by_name(entries)), rows=len(entries))
     settings = ProxySettings(with_defaults(Proxy(spec.service), config).config)
     return settings.workload_egress and config.workload(spec.service, labels).mesh_only.value

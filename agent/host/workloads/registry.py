@@ -1,18 +1,20 @@
 """The life cycle of this host's workloads: enrollment, health, draining and removal."""
 
+import logging
 import math
 import socket
 import zlib
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import chain
-from typing import Final, cast
+from typing import Final, Protocol, cast
 
 import trio
 
+from agent.cluster.state.contact import ServerContact
 from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.checks.runner import CheckRunner
 from agent.host.services.local_state import LocalState
+from agent.host.services.records import ServiceRecords
 from agent.host.sidecars import SidecarManager
 from agent.host.workers.views import WorkerViews
 from agent.host.workloads.definition import (
@@ -28,6 +30,7 @@ from agent.system.polling import poll_until
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import TRANSPARENT_PORT, declared_ports
 from mesh.acl.tenants import AGENT
+from mesh.effective.config import EffectiveConfig
 from mesh.errors import LimitExceeded, NotFound, Refused, Unreachable
 from mesh.model.catalog import Proxy
 from mesh.model.check import CheckDefinition, CheckStatus
@@ -47,6 +50,8 @@ from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.neighbours import admits_only_neighbours, served_neighbours
 from mesh.proxyconfig.unavailable import unavailable_ports
 
+_LOG = logging.getLogger("mesh.workloads")
+
 SERVED_S: Final = 20.0  # for a certificate, and for the host's first worker to start
 DRAIN_S_MAX: Final = 8.0  # less than the 10 s after which Docker kills a container
 QUIET_S: Final = 1.0  # without new calls, if some callers cannot confirm that they have moved
@@ -54,6 +59,7 @@ DRAIN_POLL_S: Final = 0.1
 LOOK_S: Final = 2.0  # not every problem of a sidecar is announced
 ANNOUNCE_S: Final = 1.0  # for a probe, and for callers to learn its result
 RULES_S: Final = 3.0  # for root's process, which may be stopped
+STORED_RULES_S: Final = 4.0  # after the agent's start, until a server has responded or the host counts as cut off
 FAILURES_MAX: Final = 256
 _RANGE_FULL: Final = "new names may not resolve, because no address is left; set connect.virtual_ip_cidr_v4 to a /16"
 _UNHEALTHY: Final = "It is not running, or its own health check does not pass"
@@ -65,6 +71,14 @@ _OUTPUTS: Final = {
 OUTBOUND_PORTS: Final = range(15100, 16000)  # of the workloads in the host's network namespace
 
 
+class Callers(Protocol):
+    """The waits of `agent.host.propagation.HostPropagation` for the callers of this host's services."""
+
+    async def announce(self) -> bool: ...
+
+    async def wait_for_callers(self) -> bool: ...
+
+
 class Workloads:
     """The workloads among the agent's registrations, and the reports of those that could not be enrolled."""
 
@@ -74,8 +88,9 @@ class Workloads:
         checks: CheckRunner,
         sidecars: SidecarManager,
         views: WorkerViews,
-        written: Callable[[], Awaitable[None]],
-        wait_for_callers: Callable[[], Awaitable[bool]],
+        callers: Callers,
+        records: ServiceRecords,
+        contact: ServerContact,
         failed_calls: FailedCallLog,
     ) -> None:
         self.failed_calls = failed_calls
@@ -83,8 +98,10 @@ class Workloads:
         self._checks = checks
         self._sidecars = sidecars
         self._views = views
-        self._written = written
-        self._wait_for_callers = wait_for_callers
+        self._callers = callers
+        self.records = records
+        self._contact = contact
+        self._enrollments: dict[str, tuple[WorkloadSpec, str, AclAuthorizer]] = {}  # by ID
         self._failures: dict[str, WorkloadStatus] = {}  # by folded ID, oldest first
         self._warnings: dict[str, tuple[str, ...]] = {}  # by folded ID
         self._applied: dict[str, EgressMode | None] = {}  # the modes in root's rules, by ID
@@ -92,6 +109,24 @@ class Workloads:
         self._changed = trio.Event()
         state.subscribe(self._wake)
         sidecars.deliveries.add(self._wake)
+
+    def attach_restored(self) -> None:
+        """Attach the previous agent's workloads to their records. This creates those after an upgrade from 0.6.0."""
+        for service in self._state.services():
+            if self._proxy_of(service.service_id) is not None:
+                self._attach(service.service_id)
+
+    def _attach(self, workload_id: str) -> None:
+        if (sidecar := self._state.service(workload_id + SIDECAR_SUFFIX)) is not None:
+            self.records.attach(sidecar, self._state.token_of(sidecar.service_id))
+
+    async def known_config(self, service: str) -> EffectiveConfig | None:
+        """Return the rules that can select the workloads of a recorded service, or None for any other service."""
+        if service not in self.records.by_name:
+            return None
+        with trio.move_on_after(STORED_RULES_S):
+            await poll_until(self._sidecars.workload_config)
+        return self._sidecars.workload_config()
 
     def _wake(self) -> None:
         self._changed.set()
@@ -175,13 +210,15 @@ class Workloads:
 
     async def enroll(self, workload_id: str, spec: WorkloadSpec, token: str, rights: AclAuthorizer) -> WorkloadStatus:
         """Register or update a workload, and wait until its sidecar serves. Raise Unreachable after SERVED_S."""
-        if spec.health == "critical" and self._proxy_of(workload_id) is not None:  # before any wait for the disk
+        if spec.health == "critical" and self._proxy_of(workload_id) is not None:  # before any wait
             self._state.update_check(health_check_id(workload_id), status="critical", output=_UNHEALTHY)
-        former = self._status(workload_id)
+        former, deadline = self._status(workload_id), trio.current_time() + SERVED_S
+        if former is None and spec.service not in self.records.by_name:
+            await self._require_servers(spec.service, deadline)
         async with self._lock:
             await self._register(workload_id, spec, token, rights)
             self._applied[workload_id] = spec.egress_mode
-        with trio.move_on_after(SERVED_S):
+        with trio.move_on_at(deadline):
             while self._proxy_of(workload_id) is not None and not self._is_serving(workload_id):
                 await self.wait_for_change()
         status = self._status(workload_id)
@@ -192,6 +229,7 @@ class Workloads:
             if self._sidecars.awaits_servers(status.id + SIDECAR_SUFFIX):
                 reasons = "the servers have not sent its certificate or its rules; check them with `mesh check`"
             raise Unreachable(f"the sidecar of {spec.service} did not start within {SERVED_S:g} s: {reasons}")
+        self._attach(workload_id)
         health: CheckStatus = "passing" if spec.health == "passing" else "critical"
         await self._checks.heartbeat(health_check_id(workload_id), status=health, output=_OUTPUTS[spec.health])
         if spec.kind == "container" and spec.ports and former is not None and former.run == spec.run:
@@ -200,6 +238,13 @@ class Workloads:
             self._wake()
         latest = self._status(workload_id)
         return latest if latest and latest.egress_mode else status  # a start depends on the mode
+
+    async def _require_servers(self, service: str, deadline: float) -> None:
+        """Keep a new service unregistered during an outage, because its neighbours would wait for its rules too."""
+        with trio.move_on_at(deadline):
+            await poll_until(lambda: not self._contact.is_cut_off)
+            return
+        raise Unreachable(f"{service} is new on this host, so it needs a server, and none responds; run `mesh check`")
 
     async def _announce(self, workload_id: str, spec: WorkloadSpec) -> None:
         """Probe a container whose port has opened or closed, and wait until its callers can use an open one."""
@@ -211,8 +256,9 @@ class Workloads:
                 spec.health != "critical"
                 and spec.closed_ports != spec.ports
                 and not self._has_only_neighbours(workload_id)
+                and await self._callers.announce()
             ):
-                await self._wait_for_callers()
+                await self._callers.wait_for_callers()
 
     def _has_only_neighbours(self, workload_id: str) -> bool:
         config = self._sidecars.accepted.get(workload_id + SIDECAR_SUFFIX)
@@ -223,13 +269,39 @@ class Workloads:
         taken = state.service(workload_id)
         if taken is not None and KIND_KEY not in taken.meta:
             raise Refused(f"this host already has a service with the ID {workload_id}; remove that first")
-        definition = workload_definition(workload_id, spec, self._outbound_port(workload_id, spec, former))
+        ports = self._outbound_port(workload_id, spec, former), self._sidecar_port(workload_id, spec.service)
+        definition = workload_definition(workload_id, spec, *ports)
         is_new_run = former is None or former.run != spec.run
         await state.add_service(definition, replace_checks=is_new_run or not spec.ports, token=token, rights=rights)
         self._warnings[fold(workload_id)] = spec.warnings
+        self._enrollments[workload_id] = spec, token, rights
         if is_new_run:
             for check_id in (health_check_id(workload_id), probe_check_id(workload_id)):
                 state.update_check(check_id, status="critical", output=f"The {spec.kind} is starting")
+
+    def _sidecar_port(self, workload_id: str, service: str) -> int:
+        """Return the port at which other hosts expect a sidecar, or 0 to keep its port or to allocate one.
+
+        During an outage they learn of no other. A sidecar that started beside its predecessor then moves to that port.
+        """
+        record, sidecar = self.records.by_name.get(service), self._state.service(workload_id + SIDECAR_SUFFIX)
+        free = list(filter(self._state.is_free_sidecar_port, record.ports if record else ()))
+        if sidecar is not None:
+            announced = self._sidecars.announced_ports(service) if self._contact.is_cut_off else set()
+            free = [] if sidecar.port in announced else [port for port in free if port in announced]
+        return next(iter(free), 0)
+
+    async def keep_announced_ports(self) -> None:
+        """Move sidecars as `_sidecar_port` decides, until cancelled."""
+        while True:
+            changed = self._changed
+            async with self._lock:
+                for workload_id, enrollment in tuple(self._enrollments.items()) if self._contact.is_cut_off else ():
+                    if self._proxy_of(workload_id) and (port := self._sidecar_port(workload_id, enrollment[0].service)):
+                        _LOG.info("moving the sidecar of %s to port %d, which other hosts know", workload_id, port)
+                        await self._register(workload_id, *enrollment)
+                        self._attach(workload_id)
+            await changed.wait()
 
     def _outbound_port(self, workload_id: str, spec: WorkloadSpec, former: WorkloadStatus | None) -> int:
         if spec.network_namespace:
@@ -271,8 +343,11 @@ class Workloads:
         await self._state.add_check(check, source="config")  # this source is not persisted
         if self._has_only_neighbours(workload_id):
             return
-        with trio.move_on_after(DRAIN_S_MAX), suppress(Unreachable):  # without a worker, there are no calls
-            quiet_s = DRAIN_POLL_S if await self._wait_for_callers() else QUIET_S
+        with trio.move_on_after(DRAIN_S_MAX) as limit, suppress(Unreachable):  # without a worker, there are no calls
+            if await self._callers.announce():
+                quiet_s = DRAIN_POLL_S if await self._callers.wait_for_callers() else QUIET_S
+            else:  # other hosts keep calling, so a longer wait would not help
+                quiet_s, limit.deadline = DRAIN_POLL_S, trio.current_time() + QUIET_S
             await self._wait_until_idle(workload_id + SIDECAR_SUFFIX, quiet_s)
 
     async def _wait_until_idle(self, proxy_id: str, quiet_s: float) -> None:
@@ -296,10 +371,15 @@ class Workloads:
         async with self._lock:
             self._warnings.pop(fold(workload_id), None)
             self._applied.pop(workload_id, None)
-            if self._proxy_of(workload_id) is None:
+            self._enrollments.pop(workload_id, None)
+            proxy = self._proxy_of(workload_id)
+            announced = self._sidecars.announced_ports(proxy.destination_service_name) if proxy else ()
+            self.records.detach(workload_id + SIDECAR_SUFFIX, announced)
+            if proxy is None:
                 return
             await self._state.remove_service(workload_id)
-        await self._written()
+        with trio.move_on_after(ANNOUNCE_S), self._contact.until_cut_off():
+            await self._callers.announce()
 
 
 def _is_free(port: int) -> bool:

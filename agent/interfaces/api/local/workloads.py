@@ -27,7 +27,8 @@ from mesh.model.host_workloads import (
     WorkloadSpec,
     WorkloadStatus,
 )
-from mesh.model.workload_identity import acl_name, declared_identity
+from mesh.model.workload_identity import required_names
+from mesh.names import fold
 
 _BodyT = TypeVar("_BodyT", bound=msgspec.Struct)
 _WRITE: Final = by_agent("agent", "write", AGENT)
@@ -100,9 +101,7 @@ class AgentWorkloadsApi(Endpoints):
     async def _enroll(self, request: ApiRequest) -> ApiResponse:
         workload_id, spec = request.captures["id"], _body(request, WorkloadSpec)
         workload_definition(workload_id, spec, TRANSPARENT_PORT)  # a claim is permanent, so validate first
-        identity = declared_identity(spec.service, spec.meta)
-        names = (spec.service, *([acl_name(identity)] if identity.namespace else []))
-        rights = await self._claim(request, names, spec.kind)
+        rights = await self._claim(request, required_names(spec.service, spec.meta), spec.kind)
         return json_response(await self._workloads.enroll(workload_id, spec, request.token, rights))
 
     @route(
@@ -114,7 +113,9 @@ class AgentWorkloadsApi(Endpoints):
         answer=bool,
     )
     async def _predict_egress(self, request: ApiRequest) -> ApiResponse:
-        return json_response(await would_enforce_egress(self._state, _body(request, WorkloadSpec)))
+        spec = _body(request, WorkloadSpec)
+        config = await self._workloads.known_config(spec.service)
+        return json_response(await would_enforce_egress(self._state, spec, config))
 
     @route(
         "PUT /v1/agent/workload/:id/drain",
@@ -151,4 +152,13 @@ class AgentWorkloadsApi(Endpoints):
     @route("DELETE /v1/agent/workload/:id", "Remove a workload, if it exists", _WRITE)
     async def _remove(self, request: ApiRequest) -> ApiResponse:
         await self._workloads.remove(request.captures["id"])
+        return empty_response()
+
+    @route(
+        "DELETE /v1/agent/service-record/:name",
+        "Delete the rules and ports that this host stores for a service, once its last workload has ended",
+        _WRITE,
+    )
+    def _remove_record(self, request: ApiRequest) -> ApiResponse:
+        self._workloads.records.remove(fold(request.captures["name"]))
         return empty_response()

@@ -1,0 +1,56 @@
+"""The names that this host owns (`mesh.acl.owners`), followed in order to notice when it loses one."""
+
+import logging
+import random
+from collections.abc import Awaitable, Callable, Set
+from typing import Final
+
+import trio
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.follow import follow_reads
+from agent.cluster.state.stored_inputs import StoredInputs
+from mesh.acl.owners import FORMER, owned
+from mesh.model.acl import AclMode, AclOwner
+from mesh.model.query import GetAclMode, IndexedResult, ListAcl, ReadOptions
+from mesh.names import fold
+from mesh.wire import Codec
+
+_LOG = logging.getLogger("mesh.acl")
+
+_KEY: Final = b"owned names"
+_NAMES: Final[Codec[tuple[str, ...]]] = Codec(tuple[str, ...])
+
+
+class OwnedNames:
+    """A task that reads the host's names after each change of ACLs, and passes the revoked ones to `on_loss`."""
+
+    def __init__(
+        self, backend: Backend, stored: StoredInputs, node: str, on_loss: Callable[[Set[str]], Awaitable[None]]
+    ) -> None:
+        self._backend = backend
+        self._stored = stored
+        self._node = fold(node)
+        self._on_loss = on_loss
+
+    async def run(self, has_token: trio.Event, rng: random.Random) -> None:
+        """Follow the names until cancelled. Only a host that has its own token can have any."""
+        await has_token.wait()
+        await follow_reads(self._read, lambda _: None, name="the names of this host", rng=rng, query=GetAclMode())
+
+    async def _read(self, options: ReadOptions) -> IndexedResult[AclMode]:
+        known = self._stored.get(_KEY, _NAMES, ())
+        result = await self._backend.read(GetAclMode(), options)
+        if result.meta.index != options.min_index:
+            names = await self._names_of(self._node)
+            missing = set(known) - names
+            # A name is also missing after the restore of an older backup, which must not stop its service.
+            if lost := missing and missing & await self._names_of(FORMER):
+                _LOG.warning("this host has lost %s, and stops any proxies for that", ", ".join(sorted(lost)))
+                await self._on_loss(lost)
+            self._stored.put(_KEY, tuple(sorted(names)), "rule" if lost else "setting")
+        return result
+
+    async def _names_of(self, node: str) -> set[str]:
+        rows = (await self._backend.read(ListAcl("owner", node), ReadOptions())).value
+        return {name for row in rows if isinstance(row, AclOwner) for name in owned(row)}

@@ -1,0 +1,79 @@
+"""The decision that a host is cut off from its servers, so that it stops waiting for them and uses what it has stored.
+
+The rules may have changed while the host was off. A starting agent therefore gives the servers a moment first.
+"""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import trio
+
+from agent.system.subscribers import Subscribers
+from agent.system.ticks import tick_after
+
+_LOG = logging.getLogger("mesh.agent")
+
+WITHOUT_SERVERS_S: Final = 1.5  # enough to join over a WAN
+WITHOUT_LEADER_S: Final = 3.0  # while gossip knows a live server; enough for an election
+_CHECK_S: Final = 1.0
+_DOUBTFUL_CHECK_S: Final = 0.1
+
+
+class ServerContact:
+    """The state of an agent's contact with its leader. `changes` is notified of `is_cut_off` and `is_rejected`."""
+
+    def __init__(
+        self,
+        has_leader: Callable[[], bool] = lambda: True,
+        has_servers: Callable[[], bool] = bool,
+        is_rejected: Callable[[], bool] = bool,
+    ) -> None:
+        self.has_leader = has_leader
+        self._has_servers = has_servers
+        self._is_rejected = is_rejected
+        self._is_cut_off = False
+        self._waits: set[trio.CancelScope] = set()
+        self.is_rejected = False  # the agent was revoked or replaced
+        self.has_met_leader = False
+        self.changes = Subscribers[[]]()
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self._is_cut_off and not self.has_leader()
+
+    @contextmanager
+    def until_cut_off(self) -> Iterator[None]:
+        """Cancel a block that waits for the servers, as soon as the host is cut off."""
+        with trio.CancelScope() as scope:
+            self._waits.add(scope)
+            if self.is_cut_off:
+                scope.cancel()
+            try:
+                yield
+            finally:
+                self._waits.remove(scope)
+
+    async def run(self) -> None:
+        """Follow the contact until cancelled."""
+        absent_s = 0.0  # counted in checks, so that the agent's own delays do not count
+        while True:
+            has_leader = self.has_leader()
+            self.has_met_leader |= has_leader
+            absent_s = 0.0 if has_leader else absent_s + _DOUBTFUL_CHECK_S
+            patience_s = WITHOUT_LEADER_S if self._has_servers() else WITHOUT_SERVERS_S
+            self._update(is_cut_off=self.is_cut_off or absent_s > patience_s)
+            await trio.sleep_until(tick_after(_CHECK_S if has_leader or self._is_cut_off else _DOUBTFUL_CHECK_S))
+
+    def _update(self, *, is_cut_off: bool) -> None:
+        former = self._is_cut_off, self.is_rejected
+        if is_cut_off and not self._is_cut_off:
+            _LOG.info("no leader responds, so this host uses its last known rules and instances")
+        elif self._is_cut_off and not is_cut_off:
+            _LOG.info("a leader responds, so this host receives changes again")
+        self._is_cut_off, self.is_rejected = is_cut_off, self._is_rejected()
+        for scope in self._waits if is_cut_off else ():
+            scope.cancel()
+        if former != (self._is_cut_off, self.is_rejected):
+            self.changes.tell()

@@ -1,0 +1,99 @@
+"""This host's own sidecars as instances for its proxies. The catalog has them late, and not at all without a server."""
+
+from collections.abc import Callable, Iterable, Sequence, Set
+
+import trio
+from msgspec.structs import replace
+
+from agent.host.services.local_state import LocalState
+from agent.host.services.owners import ProxyOwners
+from agent.system.subscribers import Subscribers
+from mesh.model.catalog import SIDECAR_KIND, AddressedService, Node, Service, ServiceAddresses, VirtualIp
+from mesh.model.check import ServiceHealth
+from mesh.model.neighbours import service_behind
+from mesh.model.owners import OWNER
+from mesh.names import fold
+from mesh.proxyconfig.plain_names import name_address
+from mesh.proxyconfig.upstreams import are_unmeshed
+from mesh.subscriptions.topics import sidecar_instance
+
+
+class LocalInstances:
+    """The sidecars in the local state. `changes` receives the folded names of the services whose rows may differ.
+
+    `is_excluded` selects the sidecars that the servers do not accept. Call `refresh` when its result may have changed.
+    """
+
+    def __init__(
+        self, state: LocalState, owners: ProxyOwners, node: Callable[[], Node], is_excluded: Callable[[Service], bool]
+    ) -> None:
+        self.changes = Subscribers[[Set[str]]]()
+        self._state = state
+        self._owners = owners
+        self._node = node
+        self._is_excluded = is_excluded
+        self._updates = state.track()
+        self._names: dict[str, str] = {}  # by folded proxy ID
+        self._by_name: dict[str, set[str]] = {}
+        self._stale = trio.Event()
+        state.subscribe(lambda: self._stale.set())
+        owners.subscribe(lambda service: self.refresh(fold(service.service_id)))
+
+    def refresh(self, key: str) -> None:
+        """Report the sidecar with this folded ID as changed, or all for an empty one."""
+        self._updates[key] = None
+        self._stale.set()
+
+    async def run(self) -> None:
+        """Follow the local state until cancelled."""
+        while True:
+            self._stale = trio.Event()
+            keys = {*self._updates, *(self._names if "" in self._updates else ())}
+            self._updates.clear()
+            if names := {name for key in keys for name in self._index(key)}:
+                self.changes.tell(names)
+            await self._stale.wait()
+
+    def _index(self, key: str) -> Iterable[str]:
+        if former := self._names.pop(key, ""):
+            self._by_name[former].remove(key)
+            if not self._by_name[former]:
+                del self._by_name[former]
+            yield former
+        service = self._state.service(key)
+        if service is not None and service.kind == SIDECAR_KIND and (name := service_behind(service)):
+            self._names[key] = name
+            self._by_name.setdefault(name, set()).add(key)
+            yield name
+
+    def is_own(self, row: ServiceHealth) -> bool:
+        return row.service.kind == SIDECAR_KIND and fold(row.node.node) == fold(self._state.node_name)
+
+    def merged(self, service: str, rows: tuple[ServiceHealth, ...]) -> tuple[ServiceHealth, ...]:
+        """Return a service's rows in the catalog, with this host's sidecars as they are now."""
+        listed = {fold(row.service.service_id): row for row in rows if self.is_own(row)}
+        keys = self._by_name.get(fold(service), ())
+        if not (listed or keys) or are_unmeshed(rows):
+            return rows
+        sidecars = (sidecar for sidecar in map(self._state.service, keys) if sidecar and not self._is_excluded(sidecar))
+        own = [self._row(sidecar, listed.get(fold(sidecar.service_id))) for sidecar in sidecars]
+        return _in_catalog_order([*own, *(row for row in rows if not self.is_own(row))])
+
+    def with_unlisted(self, rows: tuple[VirtualIp, ...], is_known: Callable[[str], bool]) -> tuple[VirtualIp, ...]:
+        """Add the known services that have started here to the catalog's list of services."""
+        unlisted = filter(is_known, sorted(self._by_name.keys() - {fold(row.service) for row in rows}))
+        return (*rows, *(AddressedService(name, name_address(name), addresses=ServiceAddresses()) for name in unlisted))
+
+    def _row(self, sidecar: Service, listed: ServiceHealth | None) -> ServiceHealth:
+        """Return a sidecar's row. A check that has not run since the agent started keeps its last known result."""
+        state, known = self._state, {check.check_id: check for check in listed.checks} if listed else {}
+        checks = (*state.checks_of(""), *state.checks_of(sidecar.service_id))
+        current = (check if state.is_proven(check.check_id) else known.get(check.check_id, check) for check in checks)
+        row, proxy = sidecar_instance(ServiceHealth(self._node(), sidecar, tuple(current))), sidecar.proxy
+        # Callers choose a local address by the proxy's settings and its current data plane.
+        owner = {OWNER: "external" if self._owners.is_external(sidecar.service_id) else "worker"}
+        return replace(row, service=replace(sidecar, proxy=proxy and replace(proxy, config=proxy.config | owner)))
+
+
+def _in_catalog_order(rows: Sequence[ServiceHealth]) -> tuple[ServiceHealth, ...]:
+    return tuple(sorted(rows, key=lambda row: (fold(row.node.node), fold(row.service.service_id))))

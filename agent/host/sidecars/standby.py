@@ -1,0 +1,67 @@
+"""The inputs of the services that have a record on this host, kept up to date even while no workload runs."""
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from agent.cluster.ca.declarations import LeafKey, declaration_of
+from agent.cluster.ca.leaves import LeafManager
+from agent.host.services.records import ServiceRecord, ServiceRecords
+from agent.host.sidecars.certificates import SidecarCertificates
+from agent.host.sidecars.inputs import ClusterInputs
+from agent.host.sidecars.registered import registered_sidecar
+from agent.system.turn import Turn
+from mesh.model.neighbours import Neighbour
+from mesh.proxyconfig.inputs import HostInputs
+
+PAUSE_S_MIN: Final = 0.5
+PAUSE_FACTOR: Final = 10  # so that running sidecars get most of the agent's time
+_USER: Final = "\0record "  # before a service name; no proxy ID has it
+
+
+class Standby:
+    """A task that follows the queries, and holds the leaves, that each record's next sidecar will need."""
+
+    def __init__(
+        self, records: ServiceRecords, cluster: ClusterInputs, leaves: LeafManager, host: Callable[[], HostInputs]
+    ) -> None:
+        self._records = records
+        self._cluster = cluster
+        self._certificates = SidecarCertificates(leaves)
+        self._host = host
+        self._stale = trio.Event()
+
+    def refresh(self) -> None:
+        """Note that the records, or the services that they may call, may have changed."""
+        self._stale.set()
+
+    async def run(self) -> None:
+        """Follow the inputs until cancelled."""
+        followed: set[str] = set()
+        try:
+            while True:
+                self._stale, started, turn = trio.Event(), trio.current_time(), Turn()
+                records = dict(self._records.by_name)
+                for name, record in records.items():
+                    self._follow(name, record)
+                    await turn.share()
+                for name in followed - records.keys():
+                    self._cluster.follow(_USER + name, ())
+                    self._certificates.assign(name, None)
+                self._certificates.settle()
+                followed = set(records)
+                await trio.sleep(max(PAUSE_S_MIN, PAUSE_FACTOR * (trio.current_time() - started)))
+                await self._stale.wait()
+        finally:
+            self._certificates.clear()
+
+    def _follow(self, name: str, record: ServiceRecord) -> None:
+        service = replace(record.sidecar, service_id=_USER + name)
+        itself = Neighbour(sidecar=service, addresses=())  # adds the queries with which others on this host call it
+        sidecar = registered_sidecar(
+            service.service_id, {service.service_id: service}, self._cluster, self._host(), (), neighbours=(itself,)
+        )
+        self._cluster.follow(service.service_id, () if sidecar is None else sidecar.queries(self._cluster.chains))
+        self._certificates.assign(name, LeafKey(name, declaration_of(service.meta, self._records.token_for(name))))
