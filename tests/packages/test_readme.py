@@ -12,7 +12,9 @@ from tests.packages.workload_hosts import INSTALL, LOCAL_ISSUER, write
 RETRY_S = 60.0
 IMAGES = "systemctl enable --now docker && /opt/sources/tests/packages/stacks/images.sh"
 # The hosts have no registry. Like WordPress, this image responds with an error unless it reaches its database.
-WORDPRESS = """echo '<?php new mysqli(getenv("WORDPRESS_DB_HOST"), "root");' >index.php
+WORDPRESS = """echo '<?php
+new mysqli(getenv("WORDPRESS_DB_HOST"), getenv("WORDPRESS_DB_USER"), getenv("WORDPRESS_DB_PASSWORD"), "wordpress");
+' >index.php
 docker create --name building debian true && docker cp index.php building:/tmp
 docker commit --change 'CMD ["php", "-S", "0.0.0.0:80", "-t", "/tmp"]' building wordpress && docker rm building"""
 

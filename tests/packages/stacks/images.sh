@@ -3,7 +3,7 @@
 set -euo pipefail
 install -dm 1777 /root/empty/{tmp,run}
 tar -c --exclude={'*/docker*','*/containerd*',usr/lib/mesh,etc/mesh.d,'usr/share/'{doc,man,locale},'libLLVM*','libz3*'} \
-    -C / bin sbin lib lib64 etc usr var/lib/{mysql,nginx,postgresql} -C /root/empty tmp run |
+    -C / bin sbin lib lib64 etc usr var/lib/{mysql,nginx,postgresql} -C /root/empty tmp run -C "$(dirname "$(realpath "$0")")" mariadb.sh |
     docker import --change 'ENV PATH=/usr/sbin:/usr/bin' - debian
 
 derive() { # NAME COMMAND INSTRUCTION...
@@ -15,7 +15,6 @@ derive() { # NAME COMMAND INSTRUCTION...
 }
 
 derive python true 'EXPOSE 8000'
-derive mariadb true 'EXPOSE 3306' \
-    'CMD ["mariadbd", "--no-defaults", "--datadir=/var/lib/mysql", "--user=mysql", "--skip-grant-tables", "--skip-name-resolve", "--socket=/tmp/db"]'
+derive mariadb true 'EXPOSE 3306' 'CMD ["/mariadb.sh"]'
 derive postgres 'runuser -u postgres -- /usr/lib/postgresql/*/bin/initdb -N /tmp/db; echo host all all samenet trust >/tmp/db/pg_hba.conf' \
     'EXPOSE 5432' 'USER postgres' 'STOPSIGNAL SIGINT' 'CMD exec /usr/lib/postgresql/*/bin/postgres -F -D /tmp/db -h "*" -k /tmp'

@@ -1,6 +1,7 @@
 services:
   db:
     image: mariadb
+    environment: {MARIADB_ROOT_PASSWORD: change-me}
     healthcheck: {test: [CMD, mariadb-admin, -h127.0.0.1, ping], interval: 500ms, retries: 200}
   php:
     image: debian

@@ -1,1 +1,1 @@
-<?php echo (new mysqli("mysql", "root"))->query("select 'blog'")->fetch_row()[0];
+<?php echo (new mysqli("mysql", "root", "change-me"))->query("select 'blog'")->fetch_row()[0];
