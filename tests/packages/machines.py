@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+from tests.support.agents.processes import wait_until
 from tests.support.host import namespaces
 
 ROOT = Path(__file__).parents[2]
@@ -24,24 +25,39 @@ DEBIAN_ROOT = ROOT / ".tools/debian-root"
 WORKLOADS_ROOT = DEBIAN_ROOT.with_name("workloads-root")  # from `.ci/install workloads_root`
 COMPOSE_ROOT = DEBIAN_ROOT.with_name("compose-root")  # likewise
 DEADLINE_S = 600.0
+DATA_DISK = "/mnt/data"
 _ENVIRONMENT = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root", "LANG=C.UTF-8")
 _CGROUPS = Path("/sys/fs/cgroup")
 SOURCES = {ROOT: "/opt/sources", Path(sysconfig.get_path("purelib")): "/opt/dependencies"}  # not in DEBIAN_ROOT
 # The arguments are the lower layer, the work folder and the network namespace, and then the command. It exits with 133
-# for a reboot, which the namespace and the engines' folders outlive.
+# for a reboot, which the namespace and the engines' folders outlive. While the pipe `power` exists, the host stays off.
 _BOOT = """mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work,volatile" "$2/root"
 for engine in docker containers; do mount -t tmpfs -o mode=710 tmpfs "$2/$engine"; done
-network=$3; shift 3
-until setpriv --pdeathsig=TERM "$@"; do [ $? = 133 ] || exit; ip netns exec "$network" nft flush ruleset; done
+[ ! -e "$2/disk.img" ] || mount -o loop,nobarrier "$2/disk.img" "$2/disk"
+power=$2/power network=$3; shift 3
+until setpriv --pdeathsig=TERM "$@"; do
+    [ $? = 133 ] || [ -p "$power" ] || exit
+    ip netns exec "$network" nft flush ruleset
+    [ ! -p "$power" ] || read -r _ <"$power"
+done
 """
 
 
 class Machine:
     """A booted host."""
 
-    def __init__(self, name: str, network: namespaces.Host, find_init: Callable[[int], int]) -> None:
+    def __init__(self, name: str, network: namespaces.Host, find_init: Callable[[int], int], power: Path) -> None:
         self.name, self.network, self.address = name, network, network.address
         self._find_init, self.init_pid = find_init, find_init(0)
+        self._power = power
+
+    @property
+    def is_on(self) -> bool:
+        return not self._power.exists()
+
+    def path(self, inside: str) -> Path:
+        """Return the path at which this process finds a file of the running host."""
+        return Path(f"/proc/{self.init_pid}/root{inside}")
 
     @property
     def enter(self) -> list[str]:
@@ -50,6 +66,29 @@ class Machine:
     def reboot(self) -> None:
         """Shut down in order, and return once the new systemd runs. The nftables rules are lost."""
         self.run("systemctl reboot")
+        self._wait_for_boot()
+
+    def power_off(self, *, is_clean: bool = False) -> None:
+        """Shut down in order, or else end all processes unnoticed by other hosts. Unsynced writes are not lost."""
+        os.mkfifo(self._power)
+        if is_clean:
+            self.run("systemctl reboot")
+        else:
+            self.network.set_link(is_connected=False)
+            os.kill(self.init_pid, signal.SIGKILL)
+        wait_until(lambda: not Path(f"/proc/{self.init_pid}").exists(), timeout_s=DEADLINE_S)
+        self.network.set_link(is_connected=False)
+        with self.network.entered():
+            bridges = subprocess.check_output(["ip", "-brief", "link", "show", "type", "bridge"], text=True)
+            namespaces.ip(*(f"link delete {line.split()[0]}" for line in bridges.splitlines()))
+
+    def power_on(self) -> None:
+        self.network.set_link(is_connected=True)
+        self._power.write_text("on\n")
+        self._power.unlink()
+        self._wait_for_boot()
+
+    def _wait_for_boot(self) -> None:
         self.init_pid = self._find_init(self.init_pid)
         self.eventually("systemctl is-active basic.target")
 
@@ -111,8 +150,17 @@ def _init_pid(nspawn: subprocess.Popen, log: Path, former: int) -> int:
     raise AssertionError(f"systemd did not start:\n{log.read_text()}")
 
 
+def _create_data_disk(work: Path) -> list[str]:
+    """Create a small filesystem for Mesh's data directories, and return nspawn's options that mount it."""
+    disk, folders = work / "disk", ("mesh", "mesh-workloads")
+    for folder in folders:
+        (disk / folder).mkdir(parents=True)
+    subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", "-d", disk, work / "disk.img", "256M"], check=True)
+    return [f"--bind={disk}:{DATA_DISK}", *(f"--bind={disk / folder}:/var/lib/{folder}" for folder in folders)]
+
+
 @contextmanager
-def _booted(name: str, network: namespaces.Host, packages: Path, root: Path) -> Iterator[Machine]:
+def _booted(name: str, network: namespaces.Host, packages: Path, root: Path, has_data_disk: bool) -> Iterator[Machine]:
     with tempfile.TemporaryDirectory(prefix="mesh-host-") as folder, _own_cgroups(Path(folder).name) as groups:
         work = Path(folder)
         for part in ("upper/etc", "work", "root", "docker", "containers"):
@@ -126,6 +174,7 @@ def _booted(name: str, network: namespaces.Host, packages: Path, root: Path) -> 
             *("--link-journal=no", "--resolv-conf=off", "--timezone=off", f"--bind-ro={packages.resolve()}:/packages"),
             f"--network-namespace-path=/run/netns/{network.namespace}",
             "--system-call-filter=landlock_create_ruleset landlock_add_rule landlock_restrict_self",  # as on a host
+            *(_create_data_disk(work) if has_data_disk else ()),
         ]
         environment = dict(os.environ)
         if root != DEBIAN_ROOT:  # units and container engines need these, and a folder that is no overlay
@@ -136,22 +185,28 @@ def _booted(name: str, network: namespaces.Host, packages: Path, root: Path) -> 
         with (work / "log").open("w") as log:
             nspawn = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
         try:
-            machine = Machine(name, network, partial(_init_pid, nspawn, work / "log"))
+            machine = Machine(name, network, partial(_init_pid, nspawn, work / "log"), work / "power")
             try:
                 yield machine
             finally:
-                os.kill(machine.init_pid, signal.SIGKILL)  # and with it, every process of the host
-                nspawn.wait(DEADLINE_S)
+                if machine.is_on:
+                    os.kill(machine.init_pid, signal.SIGKILL)  # and with it, every process of the host
+                    nspawn.wait(DEADLINE_S)
         finally:
             nspawn.terminate()
             nspawn.wait(DEADLINE_S)
 
 
 @contextmanager
-def machines(names: Sequence[str], packages: Path, root: Path = DEBIAN_ROOT) -> Iterator[dict[str, Machine]]:
-    """Boot a host for each name, at 10.78.0.1 and upwards."""
+def machines(
+    names: Sequence[str], packages: Path, root: Path = DEBIAN_ROOT, *, has_data_disk: bool = False
+) -> Iterator[dict[str, Machine]]:
+    """Boot a host for each name, at 10.78.0.1 and upwards. A data disk is mounted at DATA_DISK, for a test to fill."""
     with namespaces.hosts(len(names)) as networks, ExitStack() as stack:
-        booted = [stack.enter_context(_booted(*pair, packages, root)) for pair in zip(names, networks, strict=True)]
+        booted = [
+            stack.enter_context(_booted(*pair, packages, root, has_data_disk))
+            for pair in zip(names, networks, strict=True)
+        ]
         for machine in booted:
             machine.eventually("systemctl is-active multi-user.target")
         yield {machine.name: machine for machine in booted}

@@ -21,10 +21,16 @@ needs_namespaces = needs("ip", "nft", as_root=True)
 class Host:
     """A network namespace whose interface eth0 is on the link."""
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, number: int, switch: "Host | None" = None) -> None:
         self.namespace = f"mesh-test-{os.getpid()}-{next(_NUMBERS)}"
         self.address = f"10.78.0.{number}"
         self.address_v6 = f"fd78::{number}"
+        self._switch, self._port = switch, f"port{number - 1}"
+
+    def set_link(self, *, is_connected: bool) -> None:
+        """Cut or restore the link at the switch. The host keeps its address, and its packets vanish."""
+        with self._switch.entered():
+            ip(f"link set {self._port} {'master hub' if is_connected else 'nomaster'}")
 
     @contextmanager
     def entered(self) -> Iterator[None]:
@@ -73,7 +79,8 @@ def ip(*commands: str) -> None:
 @contextmanager
 def hosts(count: int) -> Iterator[list[Host]]:
     """So many hosts on one link, which is where all their traffic goes."""
-    switch, *made = [Host(number) for number in range(count + 1)]
+    switch = Host(0)
+    made = [Host(number + 1, switch) for number in range(count)]
     try:
         ip(*(f"netns add {host.namespace}" for host in (switch, *made)))
         with switch.entered():

@@ -1,0 +1,29 @@
+"""The table of results, in Markdown."""
+
+import math
+
+import msgspec
+
+_LINE = "| {:30} | {:26} | {:>12} | {:>9} | {:>7} | {} |"
+HEADER = (
+    _LINE.format("Test", "Step", "Without Mesh", "With Mesh", "Later", "Where Mesh is worse"),
+    _LINE.format(*["---"] * 6),
+)
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True):
+    """A step's result: how long each stack took to work again, and the longest delay of a route or a command."""
+
+    step: str
+    plain_s: float | None = None
+    mesh_s: float | None = None
+    later_s: float | None = None
+    faults: list[str]
+
+    def line(self, test: str) -> str:
+        times = map(_seconds, (self.plain_s, self.mesh_s, self.later_s))
+        return _LINE.format(test, self.step, *times, "; ".join(self.faults))
+
+
+def _seconds(value: float | None) -> str:
+    return "" if value is None else "never" if value == math.inf else f"{value:.1f} s"
