@@ -414,7 +414,7 @@ def test_containers_return_after_a_restart_of_docker(hosts):
 def test_containers_return_after_a_restart_of_docker_even_if_the_agent_is_late(hosts):
     app, db = hosts
     app.require("systemctl stop mesh && systemctl restart docker")
-    assert app.require("docker ps --quiet --filter label=mesh.service") == ""
+    assert "the start is deferred" in app.run("docker exec root_web_1 true")[1]
     app.require("systemctl start mesh")
     wait_for_site(app, db)
 

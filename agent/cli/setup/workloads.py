@@ -60,13 +60,16 @@ def enable(*, dry_run: bool) -> None:
 def disable(*, dry_run: bool) -> None:
     """Stop the containers of the runtime `mesh`, and remove it from Docker and Podman."""
     from agent.integrations.workloads.container import RECORDS, Record
+    from agent.integrations.workloads.deferred_starts import deferred_starts
     from agent.integrations.workloads.engine import decode
 
     local_agent.require_root()
     with transaction(dry_run=dry_run) as changes:
         records = [decode(path.read_bytes(), Record) for path in RECORDS.glob("*.json")]
-        for engine in sorted({one.engine for one in records}):  # without its runtime, a container cannot be stopped
-            names = {one.id: one.name for one in records if one.engine == engine}
+        found = [(start.state.engine, start.state.id, start.state.id[:12]) for start in deferred_starts()]
+        found += [(record.engine, record.id, record.name) for record in records]
+        for engine in sorted({row[0] for row in found}):  # without its runtime, a container cannot be stopped
+            names = {container_id: name for owner, container_id, name in found if owner == engine}
             stop = partial(run_program, engine.lower(), "stop", *names, timeout_s=_STOP_S)
             changes.make(f"Stop {', '.join(sorted(names.values()))}", stop)
             changes.keep("The containers stay stopped.")

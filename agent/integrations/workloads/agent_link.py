@@ -198,6 +198,11 @@ class AgentLink:
             raise Refused(error.body) from error
 
 
+def is_outage(error: Exception) -> bool:
+    """Return whether a call has failed because of the agent or the servers, and not because of its content."""
+    return isinstance(error, Unreachable) or (isinstance(error.__cause__, ApiError) and error.__cause__.status >= 500)
+
+
 async def _retry_until(deadline: float, call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:

@@ -13,7 +13,7 @@ import trio
 
 from agent.integrations.workloads.container_names import ContainerNames
 from agent.integrations.workloads.egress import WorkloadEgress
-from agent.integrations.workloads.engine import Details
+from agent.integrations.workloads.engine import Bundle, Details, Engine, RuntimeState
 from agent.integrations.workloads.resolvers import container_resolvers, host_resolvers
 from agent.integrations.workloads.source import RUN_DIR
 from agent.system.netns.network import Network
@@ -25,7 +25,7 @@ from mesh.redirection import OUTBOUND_PORT
 from mesh.workloads.bypasses import HAS_NET_RAW
 from mesh.workloads.container_rules import Reachability, container_rules
 from mesh.workloads.hosts import RANGE_CHANGED
-from mesh.workloads.labels import CONTAINER_TABLE, OPEN_PORTS, PORT, SERVICE, Labels
+from mesh.workloads.labels import CONTAINER_TABLE, OPEN_PORTS, PORT, SERVICE, Labels, sidecar_port
 
 RECORDS: Final = RUN_DIR / "containers"
 EGRESS_FILE: Final = "mesh-egress"  # beside the hosts file, so that the engine removes it
@@ -59,6 +59,7 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     outbound_port: int = OUTBOUND_PORT
     bypasses: tuple[str, ...] = (HAS_NET_RAW,)
     resolvers: tuple[str, ...] = ()
+    has_missed_checks: bool = False  # its HEALTHCHECK could not run while it was deferred, and has not passed since
 
 
 def instance_meta(labels: Labels) -> dict[str, str]:
@@ -70,6 +71,32 @@ def start_time(pid: int) -> str:
     return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19].decode()
 
 
+async def new_record(
+    engine: Engine, state: RuntimeState, bundle: Bundle, details: Details, virtual_network: str
+) -> Record:
+    """Return the record of a container whose first process waits. Raises MeshError or OSError."""
+    record = Record(
+        id=state.id,
+        engine=engine.name,
+        name=details.name.lstrip("/") or state.id[:12],
+        pid=state.pid,
+        started=start_time(state.pid),
+        labels=await engine.labels(details, bundle.hosts_file().parent),
+        hosts_file=str(bundle.hosts_file()),
+        hostname=bundle.hostname,
+        has_host_dns=details.host_config.has_host_dns,
+        health="starting" if details.config.has_healthcheck else "",
+        stop_signal=str(details.config.stop_signal),
+        closes_udp=True,
+        has_pending_labels=True,
+        bypasses=bundle.bypasses(may_drop=not (engine.name == "Podman" or details.host_config.adds_net_raw)),
+        resolvers=container_resolvers(Path(bundle.source_of("/etc/resolv.conf")), details.host_config.dns or ()),
+        virtual_network=virtual_network,
+    )
+    record.outbound_port = sidecar_port(record.labels)
+    return record
+
+
 class Container:
     """An open container. The constructor raises OSError if its process has exited."""
 
@@ -77,10 +104,10 @@ class Container:
         self.record = record
         self.service = record.labels.service
         self.workload_id = f"{record.labels.service}-{record.id[:12]}"
+        self.run = f"{record.pid}-{record.started}"
         self.namespace = f"{record.id[:12]}-{record.pid}"
         self.virtual_network = record.virtual_network  # in its rules
         self.changed = trio.Event()  # the engine has reported an event
-        self.drained_at: float | None = None
         self.stored = b""  # the record in its file
         self.names = ContainerNames(record.hosts_file, record.hostname)
         self.conflicts: tuple[str, ...] = ()  # the warnings about names that its neighbours have
@@ -178,6 +205,7 @@ class Container:
         """Take over the result of `inspect`."""
         record, health = self.record, details.state.health
         record.health = (health.status if health else "") or "starting" if details.config.has_healthcheck else ""
+        record.has_missed_checks &= record.health != "healthy"
         if details.state.paused:  # the kernel still accepts its connections
             record.health = "paused"
         record.has_host_dns = details.host_config.has_host_dns
@@ -198,11 +226,12 @@ class Container:
         """
         record, labels = self.record, self.record.labels
         listening = {*self.listening.get(self.address, ()), *self.bound}
+        is_excused = record.has_missed_checks and record.health == "unhealthy"
         return WorkloadSpec(
             service=labels.service,
             kind="container",
             name=record.name,
-            run=f"{record.pid}-{record.started}-{record.resumed}",
+            run=f"{self.run}-{record.resumed}",
             ports=labels.ports,
             closed_ports=tuple(port for port in labels.ports if port not in listening),
             optional_ports=labels.infers_ports,
@@ -216,7 +245,7 @@ class Container:
             meta=instance_meta(labels),
             check_path=labels.check_path,
             network_namespace=self.namespace,
-            health=_HEALTH.get(record.health, "critical"),
+            health="starting" if is_excused else _HEALTH.get(record.health, "critical"),
             warnings=self._warnings(),
         )
 

@@ -4,6 +4,7 @@ import logging
 import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -63,6 +64,10 @@ class WorkloadEgress:
                 replace_file(self._path, msgspec.json.encode(lasting))
                 self._stored = lasting
         except OSError as error:  # a full disk must not delay the rules
+            if self.mode == "enforce":
+                with suppress(OSError):
+                    self._path.write_bytes(b"")  # this needs no space, and is read as `enforce`
+                    self._stored = "enforce", ()
             if self.mode != former:
                 _LOG.error("cannot store the egress mode in %s, retrying: %s", self._path, error)
 

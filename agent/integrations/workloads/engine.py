@@ -22,6 +22,7 @@ from agent.integrations.workloads.unused_names import engine_has_own_dns
 from agent.system.files import replace_file
 from mesh.errors import LimitExceeded, MeshError, NotFound, ProtocolError, Refused, Unreachable
 from mesh.workloads.bypasses import container_bypasses
+from mesh.workloads.container_life import Seen, Start
 from mesh.workloads.labels import (
     RUNTIME,
     Labels,
@@ -92,6 +93,11 @@ class _State(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     health: _Health | None = None
 
 
+class _StopMarks(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    has_been_manually_stopped: bool = False  # in Docker's file
+    state: dict[str, object] = {}  # in Podman's own API
+
+
 class _RestartPolicy(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     name: str = ""
 
@@ -104,6 +110,7 @@ class _HostConfig(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     dns_search: list[str] | None = None
     cap_add: list[str] | None = None
     privileged: bool = False
+    auto_remove: bool = False
 
     @property
     def adds_net_raw(self) -> bool:
@@ -148,6 +155,15 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     state: _State = msgspec.field(default_factory=_State)
     host_config: _HostConfig = msgspec.field(default_factory=_HostConfig)
     network_settings: _NetworkSettings | None = None
+    hosts_path: str = ""
+    has_been_started_before: bool = False  # only in Docker's file
+
+    @property
+    def start(self) -> Start:
+        """The kind of its held start."""
+        if self.host_config.auto_remove:
+            return Start.JOB
+        return Start.LATER if self.has_been_started_before else Start.FIRST
 
     def published_ports(self, protocol: str) -> set[int]:
         """Return the container's `tcp` or `udp` ports that the engine publishes on the host."""
@@ -232,6 +248,10 @@ class RuntimeState(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
     bundle: str
     annotations: dict[str, str] | None = None
+
+    @property
+    def engine(self) -> str:
+        return "Podman" if (self.annotations or {}).get("io.container.manager") == "libpod" else "Docker"
 
     def read_bundle(self) -> "Bundle":
         """Return the container's configuration. Raises MeshError or OSError."""
@@ -425,7 +445,8 @@ class Engine:
             has_image = details.image and not (folder and (folder / _NO_IMAGE_FILE).exists())
             of_image = await self._image_labels(details.image) if has_image else {}
             if folder:
-                replace_file(folder / _IMAGE_LABELS_FILE, msgspec.json.encode(of_image), durable=False)
+                with suppress(OSError):  # on a full disk, the next start asks the engine again
+                    replace_file(folder / _IMAGE_LABELS_FILE, msgspec.json.encode(of_image), durable=False)
         return details.with_ports(parse_labels(operator_labels(details.config.labels or {}, of_image)))
 
     async def _image_labels(self, image: str) -> dict[str, str]:
@@ -444,6 +465,21 @@ class Engine:
     async def inspect(self, container_id: str) -> Details:
         """Return a container's details. This waits while the container starts or gets a signal."""
         return decode(await self._call("GET", f"/containers/{container_id}/json"), Details)
+
+    async def view_of(self, container_id: str, details: Details) -> Seen:
+        """Return the state of a container whose start has failed."""
+        if details.state.running:
+            return Seen.ACTIVE
+        if await self._is_stopped_by_user(container_id, details):
+            return Seen.STOPPED_BY_USER
+        policy = details.host_config.restart_policy or _RestartPolicy()
+        return Seen.WITHOUT_POLICY if policy.name in ("", "no") else Seen.WITH_POLICY
+
+    async def _is_stopped_by_user(self, container_id: str, details: Details) -> bool:
+        """Docker records a stop only while the container runs or restarts, and its API does not show that."""
+        with suppress(OSError):
+            return _read(Path(details.hosts_path).parent / _DOCKER_FILE, _StopMarks).has_been_manually_stopped
+        return False
 
     async def start(self, container_id: str) -> None:
         """Start a container."""
@@ -525,9 +561,15 @@ class Podman(Engine):
             if events := (await self._call("GET", "/events", {"stream": "false", "filters": filters})).splitlines():
                 labels = decode(events[-1], _Event).actor.attributes
                 config = Config(labels=labels, healthcheck=_Healthcheck(test=["CMD"]))
-                return Details(name=labels.get("name", ""), config=config, image=self._read_storage(state))
+                is_job = (state.annotations or {}).get("io.podman.annotations.autoremove") == "TRUE"
+                host_config, image = _HostConfig(auto_remove=is_job), self._read_storage(state)
+                return Details(name=labels.get("name", ""), config=config, image=image, host_config=host_config)
             await trio.sleep(_JOURNAL_RETRY_S)
         raise NotFound("Podman logged no event with its labels; set events_logger to journald or file")
+
+    async def _is_stopped_by_user(self, container_id: str, details: Details) -> bool:
+        marks = decode(await self._call("GET", f"/v4.0.0/libpod/containers/{container_id}/json"), _StopMarks)
+        return bool(marks.state.get("StoppedByUser"))
 
     def _read_storage(self, state: RuntimeState) -> str:
         """Return the ID of a container's image, or "" for `--rootfs`. An event has only its name, which can move."""

@@ -35,9 +35,21 @@ def write_hosts(
         own = (base.read_bytes() if base else former).decode("ascii", "surrogateescape")
         text, kept = add_names(own, names, network, chosen)
         if (wanted := text.encode("ascii", "surrogateescape")) != former:
+            _extend(file.fileno(), len(former), len(wanted))
             os.pwrite(file.fileno(), wanted.ljust(len(former), b"\n"), 0)  # no reader sees the rest of a line
             file.truncate(len(wanted))
     return conflict_warnings(kept.difference(denied), "an entry in its /etc/hosts")
+
+
+def _extend(descriptor: int, size: int, wanted_size: int) -> None:
+    """Append empty lines, so that a full disk fails the write before any name is overwritten."""
+    end = size
+    try:
+        while end < wanted_size:
+            end += os.pwrite(descriptor, b"\n" * (wanted_size - end), end)
+    except OSError:
+        os.ftruncate(descriptor, size)
+        raise
 
 
 def require_small(data: bytes) -> None:

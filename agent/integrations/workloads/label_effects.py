@@ -6,6 +6,7 @@ its callers keep their names during a restart. A later start without the label r
 """
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -16,7 +17,7 @@ import yaml
 
 from agent.common.http.api_client import AgentClient
 from agent.integrations.workloads.engine import decode
-from agent.integrations.workloads.systemd import run_program
+from agent.integrations.workloads.systemd import IN_OWN_UNIT, run_program
 from agent.system.files import replace_file
 from mesh.errors import Refused
 from mesh.gateways.sites import SITE_PREFIX
@@ -24,6 +25,7 @@ from mesh.names import fold
 from mesh.workloads.labels import ALLOW, PORT, Labels
 
 _SITES: Final = Path("/var/lib/mesh-workloads/sites")  # a file for each service, with the host names from its label
+_CALLERS: Final = _SITES.with_name("callers")  # likewise, with the callers that have got their intentions
 _INTENTIONS: Final = "/v1/connect/intentions"
 _MARK: Final = f"Created by the label {ALLOW}"
 _EXPOSE_S: Final = 180.0  # it may restart the agent, and waits for the gateway
@@ -66,6 +68,8 @@ class LabelEffects:
                 await self._client.call("PUT", f"{_INTENTIONS}/exact", {"Action": "allow", "Description": _MARK}, pair)
             elif (existing[source].get("Description"), existing[source].get("Action")) == (_MARK, "allow"):
                 await self._client.call("DELETE", f"{_INTENTIONS}/exact", None, pair)
+        with suppress(OSError):  # without the file, a start only waits a little longer
+            _store_names(_CALLERS / service, set(callers))
 
     async def _expose(self, labels: Labels, hosts: Collection[str]) -> None:
         """Make the label's host names match `hosts`. One that `mesh expose` has published keeps its settings."""
@@ -73,7 +77,7 @@ class LabelEffects:
         if not hosts and not path.exists():
             return
         async with self._exposing:
-            own = set(path.read_text().split()) if path.exists() else set()
+            own = _stored_names(path)
             for host in sorted(own.union(hosts), key=hosts.__contains__):
                 backend, port = await self._backend_of(host)
                 if host not in hosts:
@@ -87,8 +91,7 @@ class LabelEffects:
                     own.add(host)
                 elif backend != service:
                     raise Refused(f"{host} leads to {backend}; run `mesh expose {backend} -host {host} -remove`")
-                _SITES.mkdir(parents=True, exist_ok=True)
-                replace_file(path, "\n".join(sorted(own)).encode())
+                _store_names(path, own)
 
     async def _backend_of(self, host: str) -> tuple[str, int]:
         """Return the service that is published at a host name, or "", and its port."""
@@ -103,9 +106,24 @@ class LabelEffects:
         return "", 0
 
 
+def has_new_callers(labels: Labels) -> bool:
+    """Return whether the labels name a caller that no earlier container of the service has allowed."""
+    return not _stored_names(_CALLERS / labels.service).issuperset(labels.callers)
+
+
+def _stored_names(path: Path) -> set[str]:
+    return set(path.read_text().split()) if path.exists() else set()
+
+
+def _store_names(path: Path, names: set[str]) -> None:
+    if names != _stored_names(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(path, "\n".join(sorted(names)).encode())
+
+
 async def _run_expose(service: str, host: str, *flags: str) -> None:
     """Run the command in its own unit, because this process lacks the capabilities for it."""
-    command = "systemd-run", "--quiet", "--wait", "--pipe", "--collect", "mesh", "expose", service, "-host", host
+    command = *IN_OWN_UNIT, "mesh", "expose", service, "-host", host
     try:
         await trio.to_thread.run_sync(partial(run_program, *command, *flags, timeout_s=_EXPOSE_S))
     except Refused as error:

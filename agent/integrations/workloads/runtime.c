@@ -4,22 +4,36 @@
  * It lets that process edit the capabilities at `create` and `exec` (capabilities.py).
  * Then, and for every other command, it executes the real runtime. `mesh-runtime call COMMAND [ARGUMENT...]` only sends
  * a request. agent/system/netns/requests.py describes the messages.
+ *
+ * During an outage it defers a start (mesh/workloads/container_life.py): it closes the container's network, writes a
+ * file for deferred_starts.py, and reports success. That module later runs `proceed PID ID` or `reject REASON PID ID`.
  */
+#define _GNU_SOURCE
+#include <dirent.h>
 #include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/time.h>
 #include <sys/un.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
+#define RUN_DIR "/run/mesh-workloads/"
 #ifndef SOCKET_PATH
-#define SOCKET_PATH "/run/mesh-workloads/control.sock"
+#define SOCKET_PATH RUN_DIR "control.sock"
 #endif
-#define MARKERS "/run/mesh-workloads/without-net-raw/"
+#define WITHOUT_NET_RAW RUN_DIR "without-net-raw"
+#define DEFERRED RUN_DIR "deferred"
+#define REJECTED RUN_DIR "rejected"
+#define MISSED_STARTS RUN_DIR "missed-starts"
+#define DEFERRAL "Mesh: the start is deferred"
 
 /* The times to connect cover a restart of the process. A signal is sent even if the drain fails. */
 enum { START_CONNECT_S = 10, START_S = 60, KILL_CONNECT_S = 2, KILL_S = 15, ATTEMPTS_PER_S = 20 };
@@ -30,11 +44,22 @@ static const char *const OPTIONS_WITH_VALUE[] = {
     "--root", "--log", "--log-format", "--log-level", "--criu", "--rootless", "--cgroup-manager", NULL,
 };
 
+/* Another container can join the network of a deferred one, which does not have its rules yet. */
+static const char CLOSE_NETWORK[] =
+    "table inet mesh-deferred {\n"
+    "chain closed { tcp flags & rst == rst accept; meta l4proto tcp reject with tcp reset; drop; }\n"
+    "chain input { type filter hook input priority 0; jump closed; }\n"
+    "chain output { type filter hook output priority 0; jump closed; }\n}";
+static const char OPEN_NETWORK[] = "add table inet mesh-deferred; delete table inet mesh-deferred";
+
 static char request[65536];
 static size_t length;
 static const char *log_path;
+static int is_unanswered; /* the latest request has got no response */
 
 static int equal(const char *one, const char *other) { return !strcmp(one, other); }
+
+static int begins(const char *text, const char *prefix) { return !strncmp(text, prefix, strlen(prefix)); }
 
 static int has_value(const char *option) {
     for (const char *const *one = OPTIONS_WITH_VALUE; *one; one++)
@@ -72,9 +97,14 @@ static int append(const char *field) {
     return 1;
 }
 
+static int succeeds(pid_t child) {
+    int status;
+    return child > 0 && waitpid(child, &status, 0) == child && !status;
+}
+
 /* Append the output of the runtime's `state`. The first `count` arguments are its name and its global options. */
 static int append_state(char **arguments, int count, char *id) {
-    int ends[2], status;
+    int ends[2];
     pid_t child = pipe(ends) ? -1 : fork();
     if (child < 0) return 0;
     if (!child) {
@@ -85,13 +115,73 @@ static int append_state(char **arguments, int count, char *id) {
     close(ends[1]);
     for (ssize_t got; (got = read(ends[0], request + length, sizeof request - 1 - length)) > 0;) length += got;
     close(ends[0]);
-    return waitpid(child, &status, 0) == child && !status && append("");
+    return succeeds(child) && append("");
+}
+
+static pid_t pid_in(const char *state) {
+    const char *key = strstr(state, "\"pid\":");
+    return key ? atoi(key + strlen("\"pid\":")) : 0;
+}
+
+/* The results of these two functions last until their next call. */
+static const char *file_in(const char *folder, const char *name) {
+    static char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/%s", folder, name);
+    return path;
+}
+
+static const char *process_file(pid_t pid, const char *name) {
+    static char path[64];
+    snprintf(path, sizeof path, "/proc/%d/%s", pid, name);
+    return path;
+}
+
+static int exists(const char *folder, const char *name) { return !access(file_in(folder, name), F_OK); }
+
+/* Write a file atomically. Root's process may not have run since the boot, so this also creates the folders. */
+static int store(const char *folder, const char *name, const char *data, size_t size) {
+    char temporary[PATH_MAX];
+    snprintf(temporary, sizeof temporary, "%s/%s.tmp", folder, name);
+    mkdir(RUN_DIR, 0755);
+    mkdir(folder, 0700);
+    int file = open(temporary, O_WRONLY | O_CREAT | O_TRUNC, 0600);
+    if (file < 0) return 0;
+    int is_complete = write(file, data, size) == (ssize_t)size;
+    return !close(file) && is_complete && !rename(temporary, file_in(folder, name));
+}
+
+/* Write to the standard error of a waiting process, which `docker logs` shows. */
+static void log_in_container(pid_t pid, const char *message) {
+    int file = open(process_file(pid, "fd/2"), O_WRONLY | O_APPEND | O_NONBLOCK | O_NOCTTY);
+    if (file < 0) return;
+    dprintf(file, "%s\n", message);
+    close(file);
+}
+
+/* Return whether no other process is in a process's network namespace, unlike with `network_mode: host`. */
+static int has_own_network(pid_t pid) {
+    struct stat own, other;
+    DIR *processes = stat(process_file(pid, "ns/net"), &own) ? NULL : opendir("/proc");
+    if (!processes) return 0;
+    int members = 0;
+    for (struct dirent *entry; (entry = readdir(processes));)
+        members += !stat(process_file(atoi(entry->d_name), "ns/net"), &other) && other.st_ino == own.st_ino;
+    closedir(processes);
+    return members == 1;
+}
+
+static int run_nft(pid_t pid, const char *script) {
+    pid_t child = fork();
+    if (child) return succeeds(child);
+    if (!setns(open(process_file(pid, "ns/net"), O_RDONLY), CLONE_NEWNET)) {
+        execl("/usr/sbin/nft", "nft", script, (char *)NULL);
+        execlp("nft", "nft", script, (char *)NULL);
+    }
+    _exit(1);
 }
 
 /* End the waiting process of a container that must not start. While it exists, Docker 20.10 cannot start it again. */
-static void kill_container(const char *state) {
-    const char *key = strstr(state, "\"pid\":");
-    pid_t pid = key ? atoi(key + strlen("\"pid\":")) : 0;
+static void kill_container(pid_t pid) {
     if (pid <= 1 || kill(pid, SIGKILL)) return;
     for (int attempts = ATTEMPTS_PER_S; attempts; attempts--) {
         usleep(1000000 / ATTEMPTS_PER_S);
@@ -117,6 +207,7 @@ static const char *call(int connect_s, int response_s) {
         if (received > 0) return equal(response, "ok") ? NULL : response;
         if (error == EACCES) return "Mesh enrolls only the workloads that root starts; rootless containers cannot join";
         if (error == EAGAIN || --attempts <= 0) {
+            is_unanswered = 1;
             snprintf(response, sizeof response,
                      "Mesh cannot reach mesh-workloads.service (%s: %s); run `mesh workloads enable`, or see "
                      "`journalctl -u mesh-workloads`",
@@ -134,6 +225,55 @@ static const char *call_with_option(const char *name, const char *id, char **arg
     return "Mesh cannot find the process's capabilities in the runtime's arguments";
 }
 
+/* Leave a container waiting. `state` is the request's last field. The first `count` arguments are global. */
+static int defer(char **arguments, int count, const char *id, const char *state, const char *reason) {
+    pid_t pid = pid_in(state);
+    if (!has_own_network(pid) || !run_nft(pid, CLOSE_NETWORK)) return 0;
+    for (char **variable = environ; *variable; variable++) /* these select the runtime and its folder */
+        if ((begins(*variable, "PATH=") || begins(*variable, "XDG_RUNTIME_DIR=")) && !append(*variable)) return 0;
+    for (int at = 0; at < count; at++)
+        if (!append(arguments[at])) return 0;
+    char message[4096];
+    snprintf(message, sizeof message, "%s%s. The container starts by itself once that is fixed.",
+             is_unanswered ? DEFERRAL ": " : "", reason);
+    log_in_container(pid, message);
+    fprintf(stderr, "%s\n", message);
+    unlink(file_in(REJECTED, id));
+    return store(DEFERRED, id, state, request + length - state);
+}
+
+/* Handle `proceed` or `reject`, which is the argument `at`. */
+static int end_deferral(char **arguments, int count, int at) {
+    char *id = arguments[count - 1];
+    pid_t pid = atoi(arguments[count - 2]);
+    if (!exists(DEFERRED, id) || !append_state(arguments, at, id) || pid_in(request) != pid)
+        return fail("the container no longer waits");
+    if (equal(arguments[at], "reject")) {
+        log_in_container(pid, arguments[at + 1]);
+        kill_container(pid);
+        return 0;
+    }
+    if (!run_nft(pid, OPEN_NETWORK)) return fail("cannot delete the nftables table mesh-deferred");
+    if (unlink(file_in(DEFERRED, id))) return fail("the container no longer waits");
+    arguments[at] = "start", arguments[at + 1] = id, arguments[at + 2] = NULL;
+    pid_t child = fork();
+    if (!child) _exit(execute_runtime(arguments));
+    if (succeeds(child)) return 0;
+    kill_container(pid);
+    return fail("the runtime cannot start the container");
+}
+
+/* Send the fields as a request. A unit's start that gets no response leaves a file for missed_starts.py. */
+static int forward(char **fields) {
+    const char *unit = equal(fields[0], "start-unit") && fields[1] && strstr(fields[1], ".service") ? fields[1] : NULL;
+    for (; *fields; fields++)
+        if (!append(*fields)) return fail("the request is too long");
+    if (unit) store(MISSED_STARTS, unit, "", 0); /* first, because systemd's timeout can end this process */
+    const char *problem = call(START_CONNECT_S, START_S);
+    if (unit && !is_unanswered) unlink(file_in(MISSED_STARTS, unit));
+    return problem ? fail(problem) : 0;
+}
+
 int main(int count, char **arguments) {
     int at = 1; /* the command, after the global options */
     for (; at < count && arguments[at][0] == '-'; at += 1 + has_value(arguments[at]))
@@ -141,28 +281,36 @@ int main(int count, char **arguments) {
     if (at + 1 >= count) return execute_runtime(arguments);
     const char *command = arguments[at], *problem = NULL;
 
-    if (equal(command, "call")) {
-        while (++at < count)
-            if (!append(arguments[at])) return fail("the request is too long");
-        return (problem = call(START_CONNECT_S, START_S)) ? fail(problem) : 0;
-    }
+    if (equal(command, "call")) return forward(arguments + at + 1);
+    if (equal(command, "proceed") || equal(command, "reject")) return end_deferral(arguments, count, at);
     if (equal(command, "run") || equal(command, "restore"))
         return fail("Mesh cannot hold a container that is started by `run` or `restore`; use another runtime for it");
-    char marker[256], *id = arguments[count - 1];
-    snprintf(marker, sizeof marker, MARKERS "%s", id);
-    if (equal(command, "create") || equal(command, "delete")) unlink(marker);
+    char *id = arguments[count - 1];
+    if (equal(command, "create") || equal(command, "delete")) {
+        unlink(file_in(WITHOUT_NET_RAW, id));
+        unlink(file_in(DEFERRED, id));
+    }
+    if ((equal(command, "exec") || equal(command, "pause")) && exists(DEFERRED, id))
+        return fail(DEFERRAL "; see the container's log, or run `mesh check`");
     if (equal(command, "create")) /* `start` reports a failure */
         call_with_option("create-container", id, arguments + at, "--bundle", KILL_CONNECT_S);
-    if (equal(command, "exec") && !access(marker, F_OK) &&
+    if (equal(command, "exec") && exists(WITHOUT_NET_RAW, id) &&
         (problem = call_with_option("exec-container", id, arguments + at, "--process", START_CONNECT_S)))
         return fail(problem);
     if (equal(command, "start")) {
         if (!append("start-container") || !append_state(arguments, at, id))
             return fail("Mesh cannot read the container's state from the runtime");
         if ((problem = call(START_CONNECT_S, CONTAINER_S))) {
-            kill_container(request + sizeof "start-container");
+            const char *state = request + sizeof "start-container";
+            if ((is_unanswered || begins(problem, DEFERRAL)) && defer(arguments, at, id, state, problem)) return 0;
+            kill_container(pid_in(state));
             return fail(problem);
         }
+    }
+    if (equal(command, "kill") && exists(DEFERRED, arguments[count - 2])) { /* no application handles signals yet */
+        int number = atoi(arguments[count - 1]);
+        if (number != SIGTERM && number != SIGINT && number != SIGQUIT && number != SIGKILL) return 0;
+        arguments[count - 1] = "9";
     }
     if (equal(command, "kill") && count - at > 2 && !equal(arguments[count - 1], "9") &&
         append("signal-container") && append(arguments[count - 2]) && append(arguments[count - 1]))

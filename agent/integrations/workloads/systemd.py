@@ -33,6 +33,7 @@ _LOG = logging.getLogger("mesh.workloads")
 _FOLDER: Final = Path("/etc/systemd/system")
 _DROP_IN: Final = "mesh.conf"
 _OF_0_5: Final = "-c 'mesh-runtime call"  # those drop-ins mount the hosts file of every unit
+IN_OWN_UNIT: Final = "systemd-run", "--quiet", "--wait", "--pipe", "--collect"  # with all of root's capabilities
 _LISTEN: Final = "0A"  # a socket's state in /proc/net/tcp
 
 
@@ -42,6 +43,8 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     id: str
     load_state: str = ""
     active_state: str = ""
+    sub_state: str = ""
+    result: str = ""
     control_group: str = ""
     invocation: str = msgspec.field(name="InvocationID", default="")
     main_pid: str = msgspec.field(name="MainPID", default="0")
@@ -90,6 +93,11 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     @property
     def is_active(self) -> bool:
         return self.active_state in ("active", "reloading", "refreshing")
+
+    @property
+    def has_failed_start(self) -> bool:
+        """True if it is down after a failure. A start that `systemctl stop` has ended has the result `signal`."""
+        return self.sub_state in ("failed", "auto-restart") and self.result != "signal"
 
     @property
     def sockets(self) -> list[str]:

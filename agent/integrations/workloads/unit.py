@@ -13,7 +13,7 @@ from agent.integrations.workloads.source import RUN_DIR
 from agent.integrations.workloads.systemd import UnitState, mounts_hosts_file
 from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import Listener
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, Refused
 from mesh.model.host_workloads import WorkloadFailure, WorkloadKind, WorkloadSpec, WorkloadStatus
 from mesh.workloads.hosts import RANGE_CHANGED
 from mesh.workloads.unit_life import UnitLife
@@ -45,7 +45,7 @@ class Unit:
         self.egress = WorkloadEgress(EGRESS_FOLDER / Path(self.hosts_file).name)
         self.state = UnitState(id=name)
         self.lacks_hosts_file = self.has_outdated_addresses = False
-        self.label_problem = self.apparmor_problem = self.drop_in_problem = ""
+        self.label_problem = self.apparmor_problem = self.drop_in_problem = self._write_problem = ""
         self.has_own_intention = False  # one that names it, unlike those for `*`
         self.cgroup: Cgroup | None = None
         self.activators: tuple[Cgroup, ...] = ()
@@ -121,7 +121,7 @@ class Unit:
                 *self._egress_warnings(),
                 *self._hosts_warnings(),
                 *self._port_warnings,
-                *filter(None, [self.drop_in_problem]),
+                *filter(None, [self.drop_in_problem, self._write_problem]),
             ),
         )
 
@@ -188,11 +188,23 @@ class Unit:
         """Return whether it has a hosts file, which it gets at its first enrollment."""
         return os.path.exists(self.hosts_file)
 
+    def require_names(self) -> None:
+        """Raise Refused if its first hosts file could not be written. With an earlier one, it can start."""
+        if self._write_problem and not self.has_names():
+            raise Refused(self._write_problem)
+
     def write_names(self, names: dict[str, str], denied: dict[str, str], virtual_network: str) -> None:
-        """Make its hosts file a copy of the host's, with these names. Raises MeshError or OSError."""
+        """Make its hosts file a copy of the host's, with these names. A failed write becomes a warning."""
         version = HOSTS.stat().st_ctime_ns, names, denied
         if version != self._hosts_version:
-            self._name_warnings = write_hosts(self.hosts_file, denied | names, HOSTS, virtual_network, denied)
+            had_names, self._write_problem, self._hosts_version = self.has_names(), "", None
+            try:
+                self._name_warnings = write_hosts(self.hosts_file, denied | names, HOSTS, virtual_network, denied)
+            except OSError as error:
+                self._write_problem = f"cannot write its names to {self.hosts_file}: {error.strerror}"
+                if not had_names:
+                    Path(self.hosts_file).unlink(missing_ok=True)
+                return
             self.has_outdated_addresses |= self._virtual_network not in ("", virtual_network)
             self._hosts_version, self._names, self._virtual_network = version, names, virtual_network
         self.label_problem = copy_selinux_label(HOSTS, self.hosts_file)  # restorecon resets it

@@ -14,11 +14,11 @@ from typing import Final
 
 import trio
 
-from agent.common.http.api_client import ApiError
-from agent.integrations.workloads.agent_link import AgentLink
+from agent.integrations.workloads.agent_link import AgentLink, is_outage
 from agent.integrations.workloads.confinement import apparmor_problem
 from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.hosts_file import write_hosts
+from agent.integrations.workloads.missed_starts import repeat_missed_starts
 from agent.integrations.workloads.resolvers import host_resolvers
 from agent.integrations.workloads.systemd import (
     UnitState,
@@ -32,7 +32,7 @@ from agent.integrations.workloads.unit import EGRESS_FOLDER, HOSTS, PORTS_FOLDER
 from agent.system.net.owned_table import OwnedTable
 from agent.system.netns.network import Network
 from agent.system.netns.requests import Request, RequestHandler
-from mesh.errors import ConfigError, MeshError, NotFound, ProtocolError, Refused, Unreachable
+from mesh.errors import ConfigError, MeshError, NotFound, ProtocolError, Refused
 from mesh.workloads.bypasses import bypass_problem
 from mesh.workloads.unit_rules import OWNED_TABLE, TABLE, unit_rules
 from mesh.workloads.units import (
@@ -87,7 +87,9 @@ class Units:
             await self._apply()  # at boot, the agent opens the units' ports next
         await self._update_drop_ins(*self._definitions)
         task_status.started()
-        await self._reporter.follow(self._network)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(repeat_missed_starts, self._definition_of)
+            await self._reporter.follow(self._network)
 
     async def repair(self) -> None:
         await self._apply()
@@ -115,6 +117,7 @@ class Units:
             await self._agent.enroll(unit.id, unit.spec())
         await self._apply()
         for unit in units:
+            unit.require_names()
             if unit.label_problem and unit.definition.hosts_mode != "never":
                 raise Refused(f"cannot add {name}: {unit.label_problem}")
         await self._update_drop_ins(name, is_added=True)
@@ -130,6 +133,7 @@ class Units:
             await self._update_drop_ins(unit.defined_by)
         if unit.life.failure:
             raise Refused(unit.life.failure)
+        unit.require_names()
         unit.lacks_hosts_file = bool(unit.defined_by) and not mounts_hosts_file(unit.defined_by)
         unit.has_outdated_addresses = False
 
@@ -139,7 +143,7 @@ class Units:
             unit.egress.follow(await self._agent.enroll(unit.id, unit.spec()))
         except MeshError as error:
             # With its rules and its earlier names, a unit is safe. Failing would keep it stopped after the outage.
-            if not (unit.defined_by and _is_outage(error) and unit.has_names()):
+            if not (unit.defined_by and is_outage(error) and unit.has_names()):
                 return str(error) or "the agent has rejected it"
             _LOG.warning("%s starts with its earlier names, and is enrolled later: %s", unit.name, error)
         bypasses = unit.bypasses if unit.egress.mode == "enforce" else ()
@@ -200,7 +204,10 @@ class Units:
         used = {hosts_file(definition.service, name) for name, definition in self._definitions.items()}
         used |= {unit.hosts_file for unit in self._units.values()}
         for path in {*map(str, Path(HOSTS_FOLDER).iterdir())} - used:
-            write_hosts(path, {}, HOSTS)  # a unit that has left the mesh may still have it mounted
+            if path == hosts_file(Path(path).stem):  # the service's next command may find the disk full
+                continue
+            with suppress(OSError):
+                write_hosts(path, {}, HOSTS)  # a unit that has left the mesh may still have it mounted
             os.unlink(path)
             (EGRESS_FOLDER / Path(path).name).unlink(missing_ok=True)
 
@@ -321,7 +328,3 @@ def _argument(request: Request) -> str:
     if len(request.arguments) != 1:
         raise ProtocolError(f"{request.command} takes the name of one unit")
     return request.arguments[0]
-
-
-def _is_outage(error: MeshError) -> bool:
-    return isinstance(error, Unreachable) or (isinstance(error.__cause__, ApiError) and error.__cause__.status >= 500)

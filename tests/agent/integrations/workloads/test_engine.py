@@ -9,6 +9,7 @@ import trio
 from agent.integrations.workloads.engine import Engine, Podman, RuntimeState
 from mesh.errors import NotFound
 from mesh.proxyconfig.plain_names import NameAddresses, name_address
+from mesh.workloads.container_life import Seen
 
 CACHE = {"mesh.service": "cache", "mesh.port": "80"}
 WEB = RuntimeState(id="web", pid=1, bundle="")
@@ -103,3 +104,24 @@ async def test_a_labelled_container_that_podman_runs_outside_the_mesh_keeps_its_
     async with serving(tmp_path, {"/containers/json": [row]}, Podman) as engine:
         await engine.containers()
         assert await cache_is_in_mesh(engine, tmp_path / "web/userdata/hosts") == is_in_mesh
+
+
+@pytest.mark.parametrize("kind", [Engine, Podman])
+@pytest.mark.parametrize(
+    ("policy", "is_running", "is_stopped", "seen"),
+    [
+        ("on-failure", False, False, Seen.WITH_POLICY),
+        ("no", False, False, Seen.WITHOUT_POLICY),
+        ("always", True, False, Seen.ACTIVE),
+        ("always", False, True, Seen.STOPPED_BY_USER),
+    ],
+)
+async def test_a_recorded_stop_overrides_the_restart_policy(tmp_path, kind, policy, is_running, is_stopped, seen):
+    (tmp_path / "config.v2.json").write_text(json.dumps({"HasBeenManuallyStopped": is_stopped and kind is Engine}))
+    details = {"Name": "web", "Config": {}, "State": {"Running": is_running}, "HostsPath": str(tmp_path / "hosts")}
+    responses = {
+        "/containers/web/json": details | {"HostConfig": {"RestartPolicy": {"Name": policy}}},
+        "/v4.0.0/libpod/containers/web/json": {"State": {"StoppedByUser": is_stopped}},
+    }
+    async with serving(tmp_path, responses, kind) as engine:
+        assert await engine.view_of("web", await engine.inspect("web")) is seen

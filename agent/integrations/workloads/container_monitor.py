@@ -1,0 +1,82 @@
+"""Keeps a running container's record, rules and registration up to date."""
+
+import logging
+from pathlib import Path
+from typing import Final, NoReturn
+
+import msgspec
+import trio
+
+from agent.integrations.workloads.agent_link import AgentLink
+from agent.integrations.workloads.connectivity import Connectivity
+from agent.integrations.workloads.container import RECORDS, Container
+from agent.integrations.workloads.container_lives import ContainerLives
+from agent.integrations.workloads.engine import Engine
+from agent.system.backoff import Backoff
+from agent.system.files import replace_file
+from mesh.errors import MeshError
+from mesh.workloads.labels import (
+    CONTAINER_TABLE,
+)
+
+_LOG = logging.getLogger("mesh.workloads")
+
+CHECK_INTERVAL_S: Final = 5.0  # of a container's rules, which only a privileged process inside it can change
+_INSPECT_BACKOFF_S: Final = 0.01, 2.0  # a container chooses how often its health changes
+_CHECK_INTERVAL_S_MAX: Final = 60.0  # while its rules keep changing, or cannot be set
+_INSPECT_RETRY_S: Final = 1.0
+
+
+class ContainerMonitor:
+    """The periodic checks and the inspections of all containers."""
+
+    def __init__(self, agent: AgentLink, lives: ContainerLives, connectivity: Connectivity) -> None:
+        self._agent, self._lives, self._connectivity = agent, lives, connectivity
+        self._checking = trio.Lock()  # all checks are due after a restart, and must leave threads for starts and units
+
+    def publish(self, container: Container) -> None:
+        if container.scan():
+            self._connectivity.wake()
+        record = container.record
+        path, data = RECORDS / f"{record.id}.json", msgspec.json.encode(record)
+        if data != container.stored:
+            replace_file(path, data, durable=False)
+            container.stored = data
+        self._agent.keep(container.workload_id, container.spec())
+
+    async def check_often(self, container: Container) -> NoReturn:
+        logged, record = "", container.record
+        backoff = Backoff(CHECK_INTERVAL_S, _CHECK_INTERVAL_S_MAX)
+        while True:
+            await backoff.sleep()
+            with self._lives.changing(record.id) as life:
+                if life.end_drain(trio.current_time()):
+                    record.resumed += 1
+            try:
+                async with self._checking:
+                    if await container.set_rules(self._agent.virtual_network):
+                        _LOG.warning("restored the nftables rules of the container %s", record.name)
+                    else:
+                        backoff.reset()
+                container.egress.scan(container.network, CONTAINER_TABLE)
+                self.publish(container)
+                logged = ""
+            except (MeshError, OSError) as error:
+                if str(error) != logged:
+                    _LOG.warning("cannot check the container %s: %s", record.name, error)
+                logged = str(error)
+
+    async def inspect_on_events(self, container: Container, engine: Engine) -> NoReturn:
+        record, backoff = container.record, Backoff(*_INSPECT_BACKOFF_S, steady_s=_INSPECT_BACKOFF_S[1])
+        while True:
+            container.changed = trio.Event()
+            try:
+                container.update(details := await engine.inspect(record.id))
+                container.label_warnings = await engine.label_warnings(details, Path(record.hosts_file).parent)
+                self.publish(container)
+            except (MeshError, OSError):
+                await trio.sleep(_INSPECT_RETRY_S)
+            else:
+                inspected_at = trio.current_time()
+                await container.changed.wait()
+                await trio.sleep_until(inspected_at + backoff.fail(inspected_at))

@@ -1,0 +1,153 @@
+"""Follows an engine's API: reports the containers that run outside the mesh, and repeats rejected starts."""
+
+import logging
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Final, NoReturn
+
+import trio
+
+from agent.integrations.workloads.agent_link import AgentLink
+from agent.integrations.workloads.container import Container
+from agent.integrations.workloads.container_lives import ContainerLives, Subject
+from agent.integrations.workloads.deferred_starts import (
+    deferred_start,
+    is_alive,
+)
+from agent.integrations.workloads.engine import Engine, Summary
+from agent.integrations.workloads.projects import AddedProject, added_projects
+from mesh.errors import MeshError, Unreachable
+from mesh.workloads.container_life import Phase, Seen
+from mesh.workloads.labels import (
+    SERVICE,
+    is_labelled,
+    mesh_labels,
+)
+
+_LOG = logging.getLogger("mesh.workloads")
+
+SWEEP_INTERVAL_S: Final = 1.0, 10.0  # the shortest and the longest time between two lists of an engine's containers
+_REPEAT_POLL_S: Final = 0.5
+_RECONNECT_S: Final = 1.0
+_NO_RUNTIME: Final = (
+    "it has labels for Mesh, but runs outside the mesh; add `runtime: mesh` (or --runtime mesh), and create it again"
+)
+_HAS_LEFT: Final = (
+    "its project was added to the mesh, but it was created without Mesh's override file, as with `docker compose -f`; "
+    "run `mesh compose add` with the project's folder and flags, and then the command that it prints"
+)
+_PENDING: Final = "its project was added to the mesh, and it joins at the next `docker compose up -d`"
+
+
+class EngineWatcher:
+    """The tasks for one engine, which need not be installed. `running` are the enrolled containers by ID."""
+
+    def __init__(
+        self, engine: Engine, agent: AgentLink, lives: ContainerLives, running: Mapping[str, Container]
+    ) -> None:
+        self._engine, self._agent, self._lives, self._running = engine, agent, lives, running
+        self._changed = trio.Event()
+        self._repeating: set[str] = set()
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_events)
+            nursery.start_soon(self._sweep_often)
+            while True:
+                for container_id in set(self._lives.failed(self._engine.name)) - self._repeating:
+                    if self._agent.is_connected and self._lives[container_id].is_due(
+                        Phase.REJECTED, trio.current_time()
+                    ):
+                        self._repeating.add(container_id)
+                        nursery.start_soon(self._repeat, container_id)
+                await trio.sleep(_REPEAT_POLL_S)
+
+    async def _repeat(self, container_id: str) -> None:
+        run = self._lives[container_id].run
+        with suppress(MeshError):  # it was removed, or the engine is stopped
+            details = await self._engine.inspect(container_id)
+            seen = await self._engine.view_of(container_id, details)
+            with self._lives.changing(container_id) as life:
+                repeats = life.decide_repeat(run, seen, trio.current_time())
+            if repeats:
+                await self._start(container_id, details.name.lstrip("/"), run)
+        self._repeating.remove(container_id)
+
+    async def _start(self, container_id: str, name: str, rejected_run: str) -> None:
+        try:
+            await self._engine.start(container_id)
+            _LOG.info("repeated the failed start of the container %s", name)
+        except MeshError as error:
+            if self._lives[container_id].run == rejected_run:  # otherwise Mesh has rejected it, and reports that
+                _LOG.warning("%s cannot start the container %s: %s", self._engine.name, name, error)
+
+    async def _follow_events(self) -> NoReturn:
+        def changed(container_id: str) -> None:
+            self._changed.set()
+            for container in self._running.values():
+                if container_id in ("", container.record.id):
+                    container.changed.set()
+
+        while True:
+            with suppress(MeshError):  # the engine is stopped or not installed
+                await self._engine.follow(changed)
+            await trio.sleep(_RECONNECT_S)
+
+    async def _sweep_often(self) -> NoReturn:
+        shortest_s, longest_s = SWEEP_INTERVAL_S
+        logged = ""
+        while True:
+            self._changed = trio.Event()
+            try:
+                await self._sweep()
+                logged = ""
+            except Unreachable:
+                pass  # the engine is stopped or not installed
+            except MeshError as error:
+                if str(error) != logged:
+                    _LOG.warning(
+                        "cannot list the containers of %s, so names may be outdated: %s", self._engine.name, error
+                    )
+                logged = str(error)
+            await trio.sleep(shortest_s)
+            with trio.move_on_after(longest_s):
+                await self._changed.wait()
+
+    async def _sweep(self) -> None:
+        """Look for failures among the listed containers, and forget those of removed ones."""
+        failed = self._lives.failed(self._engine.name)  # the list may lack a container that fails after this
+        listed = {summary.id: summary for summary in await self._engine.containers()}
+        projects = added_projects().values()
+        for container_id in failed:
+            with self._lives.changing(container_id) as life:
+                if container_id not in listed:
+                    life.remove()
+                elif not _reason_if_outside(listed[container_id], projects):
+                    life.observe_outside("")
+        for summary in listed.values():
+            if mesh_labels(summary.labels or {}) and self._lives[summary.id].phase is Phase.STOPPED:
+                with suppress(MeshError):  # it was removed meanwhile
+                    await self._examine(summary, _reason_if_outside(summary, projects))
+
+    async def _examine(self, summary: Summary, reason_if_outside: str) -> None:
+        if not (reason_if_outside or summary.state == "exited"):
+            return
+        details = await self._engine.inspect(summary.id)
+        should_run = details.should_run and await self._engine.view_of(summary.id, details) is Seen.WITH_POLICY
+        service = (summary.labels or {}).get(SERVICE, "")
+        subject = Subject(engine=self._engine.name, name=details.name.lstrip("/"), service=service)
+        with self._lives.changing(summary.id, subject) as life:
+            if should_run:
+                life.recall_rejection(details.state.error)
+            elif details.state.running and is_alive(details.state.pid) and not deferred_start(summary.id):
+                life.observe_outside(reason_if_outside)
+
+
+def _reason_if_outside(listed: Summary, projects: Iterable[AddedProject]) -> str:
+    """Return the failure to report if this container is not enrolled, or ""."""
+    if listed.state != "running":
+        return ""
+    for project in projects:
+        if project.includes(listed.labels or {}):
+            return _PENDING if listed.created < project.written_at else _HAS_LEFT
+    return _NO_RUNTIME if is_labelled(listed.labels or {}) else ""

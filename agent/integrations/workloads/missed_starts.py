@@ -1,0 +1,46 @@
+"""Repeats the starts of units that have failed because this process was down.
+
+runtime.c creates a file before it sends `start-unit`, and removes it when it gets any response.
+"""
+
+import logging
+from collections.abc import Callable
+from typing import Final, NoReturn
+
+import trio
+
+from agent.integrations.workloads.source import RUN_DIR
+from agent.integrations.workloads.systemd import run_program, show_units
+from mesh.errors import MeshError
+
+_LOG = logging.getLogger("mesh.workloads")
+
+_FOLDER: Final = RUN_DIR / "missed-starts"  # also in runtime.c
+_INTERVAL_S: Final = 1.0
+
+
+async def repeat_missed_starts(is_in_mesh: Callable[[str], object]) -> NoReturn:
+    logged = ""
+    while True:
+        try:
+            if names := [path.name for path in _FOLDER.glob("*.service")]:
+                await trio.to_thread.run_sync(_repeat, names, set(filter(is_in_mesh, names)))
+            logged = ""
+        except (MeshError, OSError) as error:
+            if str(error) != logged:
+                _LOG.error("cannot repeat the start of a unit: %s", error)
+            logged = str(error)
+        await trio.sleep(_INTERVAL_S)
+
+
+def _repeat(names: list[str], in_mesh: set[str]) -> None:
+    for name, state in show_units(names).items():
+        path = _FOLDER / name
+        if state.has_failed_start and name in in_mesh and path.exists():
+            _LOG.info("starting %s again, because its start has failed while this process was down", name)
+            path.unlink(missing_ok=True)
+            run_program("systemctl", "reset-failed", "--", name)  # also its start limit
+            # Only `restart` cuts RestartSec= short.
+            run_program("systemctl", "start" if state.active_state == "failed" else "restart", "--no-block", "--", name)
+        elif state.active_state not in ("activating", "deactivating"):
+            path.unlink(missing_ok=True)
