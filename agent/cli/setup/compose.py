@@ -14,8 +14,9 @@ import msgspec
 
 from agent.cli.common.client import Api
 from agent.cli.common.flags import F, GoCommand, GoGroup, api_flags
+from agent.cli.common.installation import host_token, stored_token
 from agent.cli.common.output import print_table, printable
-from agent.cli.setup import intentions, local_agent, owners, workloads
+from agent.cli.setup import intentions, leftovers, local_agent, owners, workloads
 from agent.cli.setup.changes import Changes, dry_run_flag, transaction
 from agent.integrations.workloads.engine import decode
 from agent.integrations.workloads.projects import PROJECTS, REMOVED_PROJECTS, AddedProject, added_projects
@@ -141,6 +142,9 @@ def remove(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_r
         _write(changes, override, text)
         for record in records:
             _store(changes, REMOVED_PROJECTS, msgspec.structs.replace(record, written_at=time.time()))
+        shared = {service for other in added_projects().values() if other not in records for service in other.services}
+        services = {service for record in records for service in record.services} - shared
+        leftovers.delete_records(changes, local_agent.connect_new(host_token() or stored_token()), sorted(services))
     if not dry_run:
         click.echo(f"To apply this, run: {given.up()}")
 

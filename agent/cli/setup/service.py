@@ -3,7 +3,7 @@
 import re
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import click
 
-from agent.cli.common.client import Api, connect, segment
+from agent.cli.common.client import Api, CallFailed, connect, segment
 from agent.cli.common.flags import FreeCommand, GoCommand, GoGroup, Pair, api_flags
 from agent.cli.common.installation import CONFIG_DIR
 from agent.cli.common.propagation import waits_for_proxies
-from agent.cli.setup import callees, contents, host_checks, intentions, local_agent, owners, units
+from agent.cli.setup import callees, contents, host_checks, intentions, leftovers, local_agent, owners, units
 from agent.cli.setup.changes import HIDDEN, Changes, dry_run_flag, transaction
 from agent.cli.setup.workloads import start_root_process
 from agent.common.config.documents import read_file
@@ -264,7 +264,7 @@ def remove(*, name: str, dry_run: bool, service_id: str = "", unit: str = "", **
     """Remove the service NAME from this host, with its sidecar and ACL token.
 
     Removing its last instance also deletes the intentions that `mesh service add` has created for it. The host keeps
-    the name until `mesh service revoke`.
+    the name until `mesh service revoke`. Without a server, the command removes the service, and lists what remains.
     """
     if unit or (not service_id and not added_service(name) and units.units_of(name)):
         _remove_units(name, unit, dry_run=dry_run)
@@ -276,18 +276,22 @@ def remove(*, name: str, dry_run: bool, service_id: str = "", unit: str = "", **
             raise Refused(f"there is no {_file(service_id)}; `mesh status` lists this host's services")
         if former.get("name") != name:
             raise Refused(f"{service_id} is an instance of {former.get('name')}; name that service, with -id")
-        own, instances = (_node(api), service_id), api.attempt("GET", f"/v1/catalog/service/{name}").json()
-        is_last = all((one["Node"], one["ServiceID"]) == own for one in instances)
-        ports = _upstream_ports(api.attempt("GET", "/v1/agent/services").json(), service_id)
+        ports: set[int] = set()
+        with suppress(CallFailed):  # without a server, the agent may not know the token
+            ports = _upstream_ports(api.attempt("GET", "/v1/agent/services").json(), service_id)
         with local_agent.reloading(changes):
             changes.remove(_file(service_id))
         if not dry_run:
             with suppress(Refused):  # an Envoy, or another program, may have the ports
                 local_agent.wait_for("its ports to close", lambda: ports.isdisjoint(_listening_ports()), _CLOSING_S)
-        if is_last:
-            intentions.delete_created(changes, api, name)
+        steps = _intentions_step(changes, api, name, [service_id])
         if former.get("token"):
-            changes.make(f"Delete the ACL token of {service_id}", partial(_delete_token, former["token"]))
+            leftover = f"the ACL token of {service_id}; later, see `mesh acl token list` and `mesh acl token delete`"
+            delete = partial(_delete_token, former["token"])
+            steps[leftover] = partial(changes.make, f"Delete the ACL token of {service_id}", delete)
+        leftovers.tidy(steps)
+        if not _has_other_file(name, service_id) and not units.units_of(name):
+            leftovers.delete_records(changes, api, [name])
     if not dry_run:
         click.echo(f"{service_id} is removed from this host.")
 
@@ -298,14 +302,30 @@ def _remove_units(name: str, given: str, *, dry_run: bool) -> None:
         chosen = [unit_name(given) if unit_name(given) in known else units.find_unit(given)] if given else known
         if chosen[0] not in known:
             raise Refused(f"{chosen[0]} does not run {name}; `mesh status` lists this host's units")
-        own = {(_node(api), one) for unit in chosen for one in units.instance_ids(name, unit)}
-        instances = api.attempt("GET", f"/v1/catalog/service/{name}").json()
+        removed = [instance_id for unit in chosen for instance_id in units.instance_ids(name, unit)]
         for unit in chosen:
             units.remove_unit(changes, unit)
-        if chosen == known and all((one["Node"], one["ServiceID"]) in own for one in instances):
-            intentions.delete_created(changes, api, name)
+        if chosen == known:
+            leftovers.tidy(_intentions_step(changes, api, name, removed))
+            leftovers.delete_records(changes, api, [name])
     if not dry_run:
         click.echo(f"Removed from the mesh: {', '.join(chosen)}")
+
+
+def _intentions_step(changes: Changes, api: Api, name: str, removed: Sequence[str]) -> dict[str, Callable[[], object]]:
+    """Return the step that deletes a service's intentions, unless it has instances other than the `removed` ones."""
+
+    def delete() -> None:
+        node, instances = _node(api), api.attempt("GET", f"/v1/catalog/service/{name}").json()
+        if all(row["Node"] == node and row["ServiceID"] in removed for row in instances):
+            intentions.delete_created(changes, api, name)
+
+    return {f"any intentions of {name}; later, see `mesh intention list` and `mesh intention delete`": delete}
+
+
+def _has_other_file(name: str, service_id: str) -> bool:
+    ids = {path.stem.removeprefix("service-") for path in CONFIG_DIR.glob(_file("*").name)}
+    return any(added_service(other).get("name") == name for other in ids - {service_id})
 
 
 def _file(name: str) -> Path:
