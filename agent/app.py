@@ -15,7 +15,8 @@ import trio
 
 from agent.cluster.client import ClientCluster
 from agent.cluster.gossip.copies import CopyDetector
-from agent.cluster.gossip.join import Joining, knows_peers, lan_joining, wan_joining
+from agent.cluster.gossip.join import Joining, lan_joining, wan_joining
+from agent.cluster.gossip.last_run import knows_peers
 from agent.cluster.gossip.servers import ENVOY_TAG
 from agent.cluster.gossip.user_events import UserEvents
 from agent.cluster.joining import joined_by_token
@@ -296,7 +297,7 @@ class Agent:
         config = await joined_by_token(self._config, self._runtime)
         self._rejoins = config.rejoin_after_leave
         self._cluster = await self._make_cluster(config)
-        joining = lan_joining(config, self._cluster.gossip)
+        joining = lan_joining(config, self._cluster.gossip, self._cluster.is_cut_off, self._cluster.seeds)
         self._cluster.look_first(lambda: joining.may_find_others)
         if isinstance(self._cluster, ClientCluster) and not self._cluster.suspension:
             self._cluster.backend.is_alone = lambda: joining.is_alone

@@ -98,6 +98,7 @@ class Cluster:
             config.acl.tokens, data_dir=config.data_dir, is_kept=config.acl.enable_token_persistence
         )
         self._saved = load_identity(config.identity_folder)
+        self.seeds = self._saved.seeds
         self.port = PortTls(
             first_shown(self._saved, config.node_name, runtime.unix_time_s()),
             AgentTrust(required=True) if config.bootstrap_secure and not self._saved.trust.roots else self._saved.trust,

@@ -13,8 +13,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.ca.agent_certificate import SavedIdentity, first_shown, load_identity, save_identity
-from agent.cluster.gossip.join import knows_peers
 from agent.cluster.gossip.keyring_file import KeyringFile
+from agent.cluster.gossip.last_run import knows_peers
 from agent.cluster.gossip.lookups import look_up
 from agent.cluster.gossip.servers import is_own_address
 from agent.common.config import AgentConfig

@@ -480,7 +480,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "add_state_gauges": "agent.server.gauges:add_state_gauges",
         "sample_contact": "agent.server.gauges:sample_contact",
     },
-    "agent.cluster.gossip.join": {"pauses": "agent.cluster.gossip.join:retry_delays"},
+    "agent.cluster.gossip.join": {
+        "FIRST_PAUSE_S": "agent.cluster.gossip.last_run:FIRST_PAUSE_S",
+        "SNAPSHOT_INTERVAL_S": "agent.cluster.gossip.last_run:SNAPSHOT_INTERVAL_S",
+        "knows_peers": "agent.cluster.gossip.last_run:knows_peers",
+        "pauses": "agent.cluster.gossip.last_run:retry_delays",
+    },
     "agent.cluster.gossip.streams": {"BrokenOff": "agent.cluster.gossip.streams:TruncatedStream"},
     "agent.cluster.jwks.fetch": {
         "ask_address": "agent.cluster.jwks.fetch:request_url",

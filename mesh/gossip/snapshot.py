@@ -14,12 +14,14 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     peers: Mapping[str, str] = {}
     clocks: Clocks = Clocks()
+    servers: Mapping[str, str] = {}  # also the failed ones; Serf and earlier releases ignore their lines
 
 
 def encode_snapshot(snapshot: Snapshot) -> str:
     """Return the contents of a snapshot file."""
     clocks = snapshot.clocks
     lines = [f"alive: {name} {address}" for name, address in snapshot.peers.items()]
+    lines += [f"server: {name} {address}" for name, address in snapshot.servers.items()]
     lines += [f"clock: {clocks.members}", f"event-clock: {clocks.events}", f"query-clock: {clocks.queries}", ""]
     return "\n".join(lines)
 
@@ -27,19 +29,21 @@ def encode_snapshot(snapshot: Snapshot) -> str:
 def decode_snapshot(text: str) -> Snapshot:
     """Replay the lines of a snapshot file and return the resulting state. Unknown lines are ignored."""
     peers: dict[str, str] = {}
+    servers: dict[str, str] = {}
     times: dict[str, int] = {}
     for line in text.split("\n", LINES_MAX)[:LINES_MAX]:
         kind, _, value = line.partition(": ")
         match kind:
-            case "alive":
+            case "alive" | "server":
                 name, _, address = value.rpartition(" ")
                 if name and address:
-                    peers[name] = address
+                    (peers if kind == "alive" else servers)[name] = address
             case "not-alive":
                 peers.pop(value, None)
             case "clock" | "event-clock" | "query-clock":
                 if value.isascii() and value.isdigit() and len(value) <= 19:
                     times[kind] = min(int(value), LAMPORT_MAX)
             case "leave":
-                peers, times = {}, {}
-    return Snapshot(peers, Clocks(times.get("clock", 0), times.get("event-clock", 0), times.get("query-clock", 0)))
+                peers, servers, times = {}, {}, {}
+    clocks = Clocks(times.get("clock", 0), times.get("event-clock", 0), times.get("query-clock", 0))
+    return Snapshot(peers, clocks, servers)

@@ -21,12 +21,13 @@ from agent.system.gate import Gate
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import join_address
 from agent.system.net.endpoints import bind_sockets, resolve
+from agent.system.subscribers import Subscribers
 from mesh.causes import Cause, Caused, as_caused, restate
 from mesh.coordinate import Coordinate
 from mesh.errors import Code, ConfigError, ProtocolError, Unreachable
 from mesh.gossip.admission import AdmissionRule, admit_all
 from mesh.gossip.config import GossipConfig
-from mesh.gossip.events import GossipEvent, MemberEvent, NameConflicted, QueryReceived
+from mesh.gossip.events import GossipEvent, MemberEvent, MemberJoined, NameConflicted, QueryReceived
 from mesh.gossip.fields import host_of
 from mesh.gossip.internal_queries import KeepKeys, skip_saving
 from mesh.gossip.keyring import NONCE_BYTES, Keyring
@@ -126,7 +127,8 @@ class GossipDriver:
         self._retention = retention
         self._keep_keys = keep_keys
         self.join_error = ""
-        """The error for each address of the latest join, or "" if that join succeeded."""
+        """The error for each address of the latest join, or "" if that join succeeded or a member has appeared."""
+        self.member_events = Subscribers[[MemberEvent]]()
         self._clocks = Clocks()
         self._node = self._make_node(advertise[1] or bind[1] or 1)
         self._udp: socket.socket | None = None
@@ -534,6 +536,9 @@ class GossipDriver:
         elif isinstance(event, MemberEvent):
             member = event.member
             _LOG.info("%s: %s %s:%d", type(event).__name__, member.name, member.address, member.port)
+            if isinstance(event, MemberJoined) and not is_linked(self.local_member()):
+                self.join_error = ""
+            self.member_events.tell(event)
         self._on_event(event)
 
     def _log(self, reason: str, text: str) -> None:

@@ -1,47 +1,41 @@
-"""Joining a gossip pool through the configured addresses and through the peers saved by the previous run."""
+"""Joining a gossip pool through the configured addresses and through the peers saved by the previous run.
+
+An agent that is cut off from its servers tries all of them again, for as long as that lasts.
+"""
 
 import itertools
 import logging
-import math
-from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+import random
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from agent.cluster.gossip.driver import GossipDriver
+from agent.cluster.gossip.last_run import PEERS_MAX, LastRun, retry_delays
 from agent.cluster.gossip.lookups import look_up
+from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.common.config import AgentConfig
 from agent.common.config.join_lookups import JoinLookup
-from agent.system.backoff import backoff_s
-from agent.system.files import replace_file
 from agent.system.net.addresses import join_address, split_address
 from agent.system.ticks import tick_after
 from mesh.causes import as_caused, restate
 from mesh.errors import ConfigError, Unreachable
-from mesh.gossip.members import Member
-from mesh.gossip.snapshot import Snapshot, decode_snapshot, encode_snapshot
+from mesh.gossip.events import MemberEvent
 
 _LOG = logging.getLogger("mesh.agent")
 
-FIRST_PAUSE_S = 1.0  # doubles with each attempt until it reaches the configured interval
-PEERS_MAX = 256  # peers saved for the next start; enough that one of them will respond
-SNAPSHOT_INTERVAL_S = 5.0  # coalesces a burst of changes into one write
+REDIAL_S = 2.0  # between the attempts of a cut-off agent to reach its servers
+REDIALS_PER_S = 4  # of all live members together, since one success reconnects them all
 
 
 def without_own(addresses: Sequence[str], own: Sequence[tuple[str, int]], *, default_port: int) -> tuple[str, ...]:
     """Return `addresses` without those in `own`, this agent's addresses, so that all agents can share one join list."""
     # Invalid addresses stay in the list so that `join` reports them.
     return tuple(address for address in addresses if split_address(address, default_port=default_port) not in own)
-
-
-def retry_delays(interval_s: float) -> Iterator[float]:
-    """Yield the delays in seconds between join attempts: 1, 2, 4 and so on, capped at `interval_s`.
-
-    The first delays are short because agents often start at the same time.
-    """
-    return (backoff_s(one, rng=None, first_s=FIRST_PAUSE_S, last_s=interval_s) for one in itertools.count(1))
 
 
 async def join_at_start(gossip: GossipDriver, addresses: Sequence[str], *, key: str = "start_join") -> None:
@@ -121,122 +115,6 @@ async def _join_once(gossip: GossipDriver, addresses: Sequence[str], lookups: Se
     return count, len(found)
 
 
-def _snapshot_path(data_dir: str, pool: str) -> Path | None:
-    return Path(data_dir) / "serf" / f"{pool}.snapshot" if data_dir else None
-
-
-def _load_snapshot(path: Path | None) -> Snapshot:
-    if path is None:
-        return Snapshot()
-    try:
-        return decode_snapshot(path.read_text("utf-8", "replace"))
-    except FileNotFoundError:
-        return Snapshot()
-    except OSError as error:
-        _LOG.warning("%s cannot be read, so this agent cannot rejoin its previous peers: %s", path, error)
-        return Snapshot()
-
-
-def knows_peers(data_dir: str) -> bool:
-    """Return whether the agent's previous run saved any LAN peers that it can rejoin."""
-    return bool(_load_snapshot(_snapshot_path(data_dir, "local")).peers)
-
-
-def peers_to_save(members: Sequence[Member], name: str, own: Sequence[tuple[str, int]]) -> list[Member]:
-    """Return up to PEERS_MAX live members, evenly spread over `members`, which is sorted by name.
-
-    The list starts after the agent's `name`, so that after a mass restart each agent rejoins through another member.
-    """
-    first = bisect_right(members, name, key=lambda member: member.name)
-    rotated = (*members[first:], *members[:first])
-    live = [member for member in rotated if member.status == "alive" and (member.address, member.port) not in own]
-    return live[:: math.ceil(len(live) / PEERS_MAX) or 1]
-
-
-class LastRun:
-    """Serf's snapshot file: the live members and the Lamport clocks of the previous run.
-
-    A restarted agent uses the members to rejoin, and the clocks to skip events that it has already seen. The file is
-    deleted after a graceful leave, so that the agent does not rejoin automatically.
-    """
-
-    def __init__(self, gossip: GossipDriver, data_dir: str, pool: str, own: Sequence[tuple[str, int]]) -> None:
-        """Load the Serf snapshot file from `data_dir`, and restore its Lamport clocks in the driver `gossip`.
-
-        The driver must not be running yet. `pool` is "local" for the LAN pool or "remote" for the WAN pool, or
-        "linked" for a linked agent, whose peers are the servers' RPC addresses. `own` is the list of this agent's
-        own addresses, which are never saved as peers.
-        """
-        self._gossip = gossip
-        self._path = _snapshot_path(data_dir, pool)
-        self._own = own
-        self._known = _load_snapshot(self._path)
-        gossip.resume(self._known.clocks)
-
-    @property
-    def peers(self) -> tuple[str, ...]:
-        """The gossip addresses of the members that are saved in the snapshot file, as `host:port`."""
-        return tuple(self._known.peers.values())[:PEERS_MAX]
-
-    async def rejoin(self, *, interval_s: float) -> None:
-        """Try to join the members saved by the previous run, repeating until this agent knows another member.
-
-        It tries at least once: a member that came first may have just restarted too, and know no server. User events
-        that the agent missed while it was down are replayed.
-        """
-        waits, peers = retry_delays(interval_s), self.peers
-        while peers:
-            try:
-                await self._gossip.rejoin(peers)
-            except Unreachable as error:
-                wait_s = next(waits)
-                _LOG.debug("cannot rejoin any previous peer, trying again in %g s: %s", wait_s, error)
-                await trio.sleep(wait_s)
-                if len(self._gossip.members()) > 1:
-                    return
-            else:
-                _LOG.info("rejoined the gossip pool through members saved before this agent restarted")
-                return
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Save the live members and the Lamport clocks to the snapshot file every 5 seconds, and when cancelled."""
-        task_status.started()
-        try:
-            while self._path is not None:
-                await trio.sleep_until(tick_after(SNAPSHOT_INTERVAL_S))
-                if (snapshot := self._now_known()) != self._known:
-                    await trio.to_thread.run_sync(self._write, snapshot)
-        finally:
-            self._write(self._now_known())
-
-    def _now_known(self) -> Snapshot:
-        chosen = peers_to_save(self._gossip.members(), self._gossip.local_member().name, self._own)
-        peers = {member.name: join_address((member.address, member.port)) for member in chosen}
-        # With no live peers, keep the previous list as the best guess.
-        return Snapshot(peers or self._known.peers, self._gossip.clocks())
-
-    def _write(self, snapshot: Snapshot) -> None:
-        path = self._path
-        if path is None or snapshot == self._known:
-            return
-        try:
-            path.parent.mkdir(mode=0o700, exist_ok=True)
-            replace_file(path, encode_snapshot(snapshot).encode(), durable=False)
-            self._known = snapshot
-            if self._path is None:
-                path.unlink()  # the agent has left meanwhile
-        except OSError as error:
-            _LOG.warning(
-                "%s cannot be written; this agent may not rejoin automatically after a restart: %s", path, error
-            )
-
-    def forget(self) -> None:
-        """Delete the snapshot file and stop updating it, because this agent is leaving the pool."""
-        if self._path is not None:
-            self._path.unlink(missing_ok=True)
-            self._path = None
-
-
 class Joining:
     """The steps by which an agent joins one gossip pool: `start_join`, `retry_join` and rejoining saved peers.
 
@@ -254,12 +132,15 @@ class Joining:
         attempts_max: int,
         key_suffix: str = "",
         lookups: Sequence[JoinLookup] = (),
+        redial_s: float = 0.0,
+        seeds: Sequence[str] = (),
     ) -> None:
         """Store the join settings.
 
         `at_start` is the list of `start_join` addresses, and `again` is the list of `retry_join` addresses.
         `key_suffix` is "_wan" for the WAN pool, so that messages name the settings `start_join_wan` and
-        `retry_join_wan`.
+        `retry_join_wan`. Unless `redial_s` is 0, a cut-off agent dials its last servers at that interval, or the
+        `seeds` if it has saved none.
         """
         self._gossip = gossip
         self._last_run = last_run
@@ -271,6 +152,11 @@ class Joining:
         self._key_suffix = key_suffix
         self._has_no_peers = False
         self._looking = trio.CancelScope()
+        self._redial_s = redial_s
+        self._seeds = seeds
+        self._rng = random.Random(gossip.local_member().name)
+        self._departed: deque[tuple[str, int]] = deque(maxlen=PEERS_MAX)  # dialling would bring these servers back
+        gossip.member_events.add(self._handle_event)
 
     async def start(self, nursery: trio.Nursery) -> None:
         """Join through the `start_join` addresses, then start the background join retries in `nursery`.
@@ -290,6 +176,49 @@ class Joining:
                 nursery.start_soon(self._retry)
                 if not has_joined:
                     nursery.start_soon(partial(self._last_run.rejoin, interval_s=self._interval_s))
+                if self._redial_s:
+                    nursery.start_soon(self._while_cut_off, self._redial_s, self._dial_servers)
+                    nursery.start_soon(self._while_cut_off, self._interval_s, self._dial_peers)
+
+    async def _while_cut_off(self, interval_s: float, dial: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            await trio.sleep_until(tick_after(interval_s))
+            if not self._needs_redial():
+                continue
+            others = sum(member.status == "alive" for member in self._gossip.members()) - 1
+            await trio.sleep(self._rng.uniform(0, 2 * others / REDIALS_PER_S))
+            if self._needs_redial():
+                with suppress(Unreachable):  # `mesh check` shows the driver's `join_error`
+                    await dial()
+
+    def _needs_redial(self) -> bool:
+        return self._gossip.local_member().status == "alive" and self._last_run.is_cut_off()
+
+    def _handle_event(self, event: MemberEvent) -> None:
+        if event.member.tags.get("role") == SERVER_ROLE and event.member.status == "left":
+            self._departed.append((event.member.address, event.member.port))
+
+    def _without_departed(self, addresses: Sequence[str]) -> tuple[str, ...]:
+        return without_own(addresses, self._departed, default_port=self._gossip.address[1])
+
+    async def _dial_servers(self) -> None:
+        known = self._last_run.missing(only_servers=True).values()
+        if addresses := tuple(known) or self._without_departed(self._seeds):
+            await self._gossip.rejoin(addresses)
+
+    async def _dial_peers(self) -> None:
+        """Join the former peers that respond under their names. After weeks, an address may be another host's."""
+        own = self._gossip.local_member()
+        peers = [
+            replace(own, name=name, address=address[0], port=address[1])
+            for name, text in self._last_run.missing(only_servers=False).items()
+            if (address := split_address(text))
+        ]
+        if found := await self._gossip.responding(peers):
+            await self._gossip.rejoin([join_address((peer.address, peer.port)) for peer in found])
+
+    async def _dial_configured(self) -> None:
+        await _join_once(self._gossip, self._without_departed(self._again), self._lookups)
 
     def stop_looking(self) -> None:
         """Stop join retries. A join during a graceful leave would announce this agent as a new member."""
@@ -324,24 +253,30 @@ class Joining:
             on_nobody_else=self._record_no_peers,
             lookups=self._lookups,
         )
+        if self._redial_s:
+            await self._while_cut_off(self._interval_s, self._dial_configured)
 
     def forget(self) -> None:
         """Delete the saved peers, because this agent is leaving the pool."""
         self._last_run.forget()
 
 
-def lan_joining(config: AgentConfig, gossip: GossipDriver) -> Joining:
+def lan_joining(
+    config: AgentConfig, gossip: GossipDriver, is_cut_off: Callable[[], bool] = bool, seeds: Sequence[str] = ()
+) -> Joining:
     """Return a Joining for the LAN gossip pool, set up from the agent's `start_join` and `retry_join` settings."""
     port = config.ports.serf_lan
     own = (config.advertise_address, port), (config.bind_address, port)
     return Joining(
         gossip,
-        LastRun(gossip, config.data_dir, "linked" if config.is_linked else "local", own),
+        LastRun(gossip, config.data_dir, "linked" if config.is_linked else "local", own, is_cut_off),
         at_start=without_own(config.start_join, own, default_port=port),
         again=without_own(config.retry_join, own, default_port=port),
         interval_s=config.retry_interval_s,
         attempts_max=config.retry_max,
         lookups=config.retry_join_lookups,
+        redial_s=0.0 if config.is_linked else min(REDIAL_S, config.retry_interval_s),  # heartbeats never stop
+        seeds=() if config.server else seeds,
     )
 
 
@@ -350,13 +285,20 @@ def wan_joining(config: AgentConfig, gossip: GossipDriver) -> Joining:
     port = config.ports.serf_wan
     addresses = config.advertise_address_wan, config.advertise_address, config.bind_address
     own = tuple((address, port) for address in addresses)
+
+    def is_cut_off() -> bool:
+        return all(
+            member.tags.get("dc") == config.datacenter for member in gossip.members() if member.status == "alive"
+        )
+
     return Joining(
         gossip,
-        LastRun(gossip, config.data_dir, "remote", own),
+        LastRun(gossip, config.data_dir, "remote", own, is_cut_off),
         at_start=without_own(config.start_join_wan, own, default_port=port),
         again=without_own(config.retry_join_wan, own, default_port=port),
         interval_s=config.retry_interval_wan_s,
         attempts_max=config.retry_max_wan,
         key_suffix="_wan",
         lookups=config.retry_join_wan_lookups,
+        redial_s=config.retry_interval_wan_s,
     )

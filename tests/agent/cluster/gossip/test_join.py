@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from agent.cluster.gossip.driver import GossipDriver
-from agent.cluster.gossip.join import PEERS_MAX, Joining, LastRun, peers_to_save, retry_delays, retry_join, without_own
+from agent.cluster.gossip.join import Joining, retry_join, without_own
+from agent.cluster.gossip.last_run import PEERS_MAX, LastRun, peers_to_save, retry_delays
 from mesh.errors import ConfigError
 from mesh.gossip.config import LAN
 from mesh.gossip.events import UserEventReceived
