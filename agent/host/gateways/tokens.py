@@ -1,4 +1,8 @@
-"""The ACL tokens of this host's gateways: obtained at registration, watched, and deleted at deregistration."""
+"""The ACL tokens of this host's gateways: obtained at registration, watched, and deleted at deregistration.
+
+A lost token is obtained again with the host's token, unless that could give the gateway more permissions than it had.
+When the host's token itself is replaced, all that it has registered passes to the new one.
+"""
 
 import logging
 import math
@@ -15,10 +19,11 @@ from agent.common.rpc.calls import DeleteGatewayTokenCall, GatewayTokenCall
 from agent.host.services.local_state import LocalState
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
-from mesh.errors import MeshError
+from mesh.errors import MeshError, StorageFailed, Unreachable
 from mesh.model.acl import GatewayScope
-from mesh.model.catalog import GATEWAY_KINDS, Service
+from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, Service
 from mesh.model.workload_identity import declared_identity
+from mesh.names import fold
 
 _LOG = logging.getLogger("mesh.gateways")
 
@@ -39,6 +44,10 @@ class GatewayTokens:
     ) -> None:
         self._state = state
         self._host_token = host_token
+        self._host_secret = host_token.secret if host_token else ""  # as the registrations have it
+        self._failures: dict[str, str] = {}  # the last logged one, by lost token
+        if host_token is not None:
+            host_token.replacements.add(lambda: self._stale.set())
         self._backend = backend
         self._requests = requests
         self._acls_enforced = acls_enforced
@@ -63,17 +72,19 @@ class GatewayTokens:
                 await self.delete(unused)
 
     async def _request(self, service: Service, token: str, current: str) -> str:
+        try:
+            return await self._ask(service, token, current)
+        except MeshError as error:
+            text = "gateway %s has no ACL token of its own, and uses the caller's until it is registered again: %s"
+            _LOG.warning(text, service.service_id, error)
+            return ""
+
+    async def _ask(self, service: Service, token: str, current: str) -> str:
         account = declared_identity(service.service, service.meta).service_account
         scope = GatewayScope(self._state.node_name, service.service, service.kind, account)
-        reason = "the servers do not respond"
         with trio.move_on_after(CALL_S_MAX):
-            try:
-                return await self._backend.on_behalf(token).ask(GatewayTokenCall(scope, current))
-            except MeshError as error:
-                reason = str(error)
-        text = "gateway %s has no ACL token of its own, and uses the caller's until it is registered again: %s"
-        _LOG.warning(text, service.service_id, reason)
-        return ""
+            return await self._backend.on_behalf(token).ask(GatewayTokenCall(scope, current))
+        raise Unreachable("the servers do not respond")
 
     async def delete(self, secret: str) -> None:
         """Delete a token that no gateway uses any more. Do nothing if `secret` is empty."""
@@ -104,11 +115,49 @@ class GatewayTokens:
         """Look the tokens up whenever ACLs or the gateways change, until cancelled."""
         while True:
             self._stale = trio.Event()
+            is_current = await self._follow_host_token()
             with ExitStack() as watches:
                 if self._requests is not None:
                     await self._look_up(self._requests, self._secrets, watches)
-                with trio.move_on_at(tick_after(LOOK_S if self._secrets else math.inf)):
+                for service in filter(self._is_replaceable, self._state.services() if self._lost else ()):
+                    await self._replace(service)
+                with trio.move_on_at(tick_after(LOOK_S if self._secrets or not is_current else math.inf)):
                     await self._stale.wait()
+
+    async def _follow_host_token(self) -> bool:
+        """Put the host's new token in the place of its former one. Return False if that must be tried again."""
+        former, secret = self._host_secret, self._host_token.secret if self._host_token else ""
+        if former and secret not in ("", former):
+            try:
+                await self._state.replace_token(former, secret)
+            except StorageFailed as error:
+                _LOG.warning("cannot pass this host's new ACL token to its services; retrying: %s", error)
+                return False
+        self._host_secret = secret or former
+        return True
+
+    def _is_replaceable(self, service: Service) -> bool:
+        if not self._host_secret or self._state.gateway_token_of(service.service_id) not in self._lost:
+            return False
+        tenant = self._state.tenants.get(fold(service.service_id))
+        # A mesh gateway's token also inherits mesh:write, which `writes_all` does not imply.
+        is_operators = tenant is not None and tenant.grant.writes_all and service.kind != MESH_GATEWAY_KIND
+        return is_operators or self._state.is_registrant(service.service_id, self._host_secret)
+
+    async def _replace(self, service: Service) -> None:
+        service_id = service.service_id
+        lost, new = self._state.gateway_token_of(service_id), ""
+        try:
+            new = await self._ask(service, self._host_secret, "")
+            await self._state.replace_token(lost, new)
+        except MeshError as error:
+            if self._failures.get(lost) != str(error):
+                _LOG.warning("gateway %s has lost its ACL token, and cannot obtain another: %s", service_id, error)
+            self._failures[lost] = str(error)
+        if self._state.gateway_token_of(service_id) != new:  # it may also have been deregistered meanwhile
+            await self.delete(new)
+        elif new:
+            _LOG.warning("gateway %s had lost its ACL token, and has obtained another", service_id)
 
     async def _look_up(self, requests: OpenRequests, secrets: set[str], watches: ExitStack) -> None:
         lost = set()
@@ -119,4 +168,5 @@ class GatewayTokens:
                 lost.add(secret)
         if lost != self._lost:
             self._lost = lost
+            self._failures.clear()
             self.changes.tell()

@@ -16,14 +16,15 @@ from agent.cluster.gossip.servers import PIN_TAG, parse_server
 from agent.server.ca.node_names import is_revoked
 from agent.system.gate import Gate
 from agent.system.turn import Turn
-from mesh.acl.gateway_tokens import gateway_tokens
+from mesh.acl.gateway_tokens import gateway_tokens, tokens_of_node
 from mesh.acl.host_addresses import contests_address
-from mesh.acl.host_tokens import host_tokens, tokens_of_host
+from mesh.acl.host_tokens import host_tokens, is_pod, tokens_of_host
 from mesh.anti_entropy import same_service
 from mesh.errors import MeshError, NotLeader, OutcomeUnknown
 from mesh.gossip.config import LAN
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
 from mesh.gossip.members import Member
+from mesh.model.acl import AclToken
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, CheckStatus
 from mesh.model.command import AclDelete, Command, Deregister, Register
@@ -43,8 +44,10 @@ UNKNOWN_NODE_GRACE_S = 300.0
 # After this long, a server knows all gossip members. A node that is not among them (as after a restore) is down.
 SETTLED_S = 60.0
 # A node that gossip forgot without a leave may be behind a partition, or not have joined a rebuilt cluster yet. Its
-# gateways would not recover without their tokens.
-LOST_NODE_TOKENS_S = 72 * 3600.0
+# services would not recover without their tokens. Those that a host has created for names that it owns stay for good:
+# they are valid only while it owns the names, and it could create them again.
+LOST_NODE_TOKENS_S = 90 * 86400.0
+UNNEEDED_TOKENS_S = 72 * 3600.0  # a lost pod never returns, and a host obtains its own token again
 TOKENS_AT_ONCE_MAX = 256
 CONCURRENT_UPDATES_MAX = 32  # their writes share a disk sync and a round trip to the followers
 
@@ -125,7 +128,8 @@ class CatalogReconciler:
         self._own_name = own_name
         self._settled_at = trio.current_time() + SETTLED_S
         self._unknown_since: dict[str, float] = {}
-        self._tokens_end_at: dict[str, float] = {}  # by the folded name of a node that gossip no longer lists
+        self._unlisted_since: dict[str, float] = {}  # by the folded name of a node that has tokens
+        self._has_left: set[str] = set()  # those of them that have left
         self._pending: dict[str, Member | None] = {}  # member name -> latest state; None if reaped
         self._event_arrived = trio.Event()
 
@@ -137,7 +141,8 @@ class CatalogReconciler:
             case MemberReaped(member):
                 self._pending[member.name] = None
                 if member.status == "left":  # not at the leave itself, which is also how a client agent restarts
-                    self._tokens_end_at[fold(member.name)] = trio.current_time() + UNKNOWN_NODE_GRACE_S
+                    self._unlisted_since[fold(member.name)] = trio.current_time()
+                    self._has_left.add(fold(member.name))
             case _:
                 return
         self._event_arrived.set()
@@ -145,7 +150,8 @@ class CatalogReconciler:
     async def run(self) -> None:
         """Update the catalog after each gossip event, and compare it with all members every minute, until cancelled."""
         self._pending.clear()  # left from an earlier term; the first full pass covers them
-        self._tokens_end_at.clear()
+        self._unlisted_since.clear()
+        self._has_left.clear()
         full_pass_at = -math.inf
         while True:
             self._event_arrived = trio.Event()
@@ -219,16 +225,26 @@ class CatalogReconciler:
     async def _delete_gateway_tokens(self, known: set[str]) -> None:
         """Delete the tokens, also the gateways', of the nodes that gossip has not listed for long enough."""
         now = trio.current_time()
-        nodes = {token.accessor: fold(scope.node) for token, scope in gateway_tokens(self._store.acl)}
-        nodes |= {token.accessor: fold(scope.node) for token, scope in host_tokens(self._store.acl)}
-        ends_at = {
-            node: self._tokens_end_at.get(node, now + LOST_NODE_TOKENS_S) for node in set(nodes.values()) - known
-        }
-        self._tokens_end_at = ends_at
-        due = [accessor for accessor, node in nodes.items() if ends_at.get(node, math.inf) <= now][:TOKENS_AT_ONCE_MAX]
+        tokens = [(token, fold(scope.node)) for token, scope in gateway_tokens(self._store.acl)]
+        tokens += [(token, fold(scope.node)) for token, scope in host_tokens(self._store.acl)]
+        since = {node: self._unlisted_since.get(node, now) for _, node in tokens if node not in known}
+        self._unlisted_since = since
+        self._has_left &= since.keys()
+        due = [
+            token.accessor
+            for token, node in tokens
+            if node in since and now >= since[node] + self._grace_s(token, node)
+        ][:TOKENS_AT_ONCE_MAX]
         if due:
             _LOG.info("deleting %d ACL tokens of nodes that are no longer members", len(due))
             await self._commit(AclDelete("token", tuple(due)))
+
+    def _grace_s(self, token: AclToken, node: str) -> float:
+        if node in self._has_left:
+            return UNKNOWN_NODE_GRACE_S
+        if token.gateway is None or is_pod(node):
+            return UNNEEDED_TOKENS_S
+        return math.inf if token.gateway.is_of_host else LOST_NODE_TOKENS_S
 
     async def reconcile(self, member: Member) -> None:
         """Register a live gossip member in the catalog, mark a failed one critical, or remove one that has left.
@@ -256,6 +272,9 @@ class CatalogReconciler:
     async def _register(self, member: Member, names_by_id: _NamesById) -> None:
         existing = queries.run(self._store, GetNodeServices(member.name)).value
         node_id = member.tags.get("id", "")
+        is_certified = fold(member.name) in self._store.agent_keys.rows
+        if existing is None and member.name in self._store.agent_tls.revoked and not is_certified:
+            return  # its key was forgotten when the certificate expired; a readmitted host renews that first
         if existing is not None and node_id and existing.node.node_id not in ("", node_id):
             # Names are unique among live members, so the host that the catalog has under this name is gone.
             _LOG.warning("node %s rejoined with a new ID; removing its old ID %s", member.name, existing.node.node_id)
@@ -360,9 +379,13 @@ class CatalogReconciler:
             await self._commit(AclDelete("token", tokens))
 
     async def remove_unknown(self, name: str) -> bool:
-        """Deregister an agent's node that gossip does not list, and return whether there was one."""
-        if self._is_external(name) or any(fold(member.name) == fold(name) for member in self._members()):
+        """Remove an agent's node that gossip does not list, and return whether it was in the catalog or has tokens."""
+        if any(fold(member.name) == fold(name) for member in self._members()):
             return False
+        if has_tokens := bool(tokens_of_node(self._store.acl, name)):
+            self._has_left.add(fold(name))
+        if self._is_external(name):
+            return has_tokens
         await self.deregister(name, "it was forced to leave")
         return True
 

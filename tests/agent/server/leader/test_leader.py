@@ -570,6 +570,34 @@ async def test_a_gateways_token_is_deleted_once_its_node_is_gone_for_good(autoju
     assert await tokens_after(LOST_NODE_TOKENS_S) == {"operator", "restarting", "returns"}
 
 
+async def test_the_tokens_of_a_failed_hosts_own_services_stay_until_it_is_removed(autojump_clock):
+    catalog, pod = Catalog(SERVER), "edge-0123456789ab-k01234567"
+    for node in ("host", "operators", pod):
+        scope = GatewayScope(node, "web", "connect-proxy", is_of_host=node == "host")
+        await catalog.commit(AclSet(AclToken(node, f"{node}-secret", gateway=scope)))
+
+    async def tokens_after(days):
+        await trio.sleep(days * 86400)
+        await catalog.reconciler.reconcile_all()
+        return {accessor for accessor, _ in catalog.store.acl.of_kind("token")}
+
+    assert await tokens_after(0) == {"host", "operators", pod}
+    assert await tokens_after(70) == {"host", "operators"}
+    assert await tokens_after(400) == {"host"}
+    assert await catalog.reconciler.remove_unknown("host")
+    assert not await tokens_after(0)
+
+
+async def test_a_revoked_host_stays_out_of_the_catalog_after_its_key_is_forgotten():
+    catalog = Catalog(SERVER, member("c1"))
+    catalog.store.agent_tls = AgentTls(revoked={"c1": 1000.0})
+    await catalog.reconciler.reconcile_all()
+    assert "c1" not in catalog.store.catalog.nodes
+    catalog.store.agent_keys.restore_row(AgentKey("c1", "readmitted", 2000.0 + LEAF_LIFE_S))
+    await catalog.reconciler.reconcile_all()
+    assert "c1" in catalog.store.catalog.nodes
+
+
 async def test_a_node_that_gossip_does_not_know_is_critical_once_the_pool_is_known(autojump_clock):
     catalog = Catalog(SERVER)
     await catalog.commit(Register(Node("c1", "10.0.0.3"), None, (Check("c1", "serfHealth", "s", "passing"),)))
