@@ -35,6 +35,7 @@ from agent.interfaces.analysis.checks import (
     workloads,
 )
 from agent.interfaces.analysis.checks.detection import Defaults, suggest_detection, suggest_ejection
+from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding, Level
 from agent.interfaces.analysis.checks.outdated import Outdated, check_outdated
 from agent.interfaces.analysis.traffic_metrics import Level as Style
@@ -113,7 +114,7 @@ def check(*, host_only: bool, data_dir: str, strict: bool, output_format: str, *
             text, _newline, fix = str(error).partition("\n")
             found.append(Finding("agent", "api", "failure", text, fix))
             status = _UNREACHABLE
-    found = cluster.with_node_outages(found)
+    found = cluster.with_node_outages(connection.without_address_effects(found))
     bad = {"failure", "warning"} if strict else {"failure"}
     status = status or int(any(one.level in bad for one in found))
     if output_format == "json":
@@ -161,9 +162,11 @@ def _check_cluster(api: Api) -> Iterator[Finding]:
             members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...]) or members
             yield from (one for one in connection.check_connection(own, members, leader) if one.name == "leader")
             break
+    if own:
+        yield from check_expiry(own, datetime.now(UTC), has_leader=bool(leader))
     if not leader:
         # Every further query would block until a leader is elected.
-        text = "access control, certificates and services cannot be checked without a leader"
+        text = "access control, the CA and services cannot be checked without a leader"
         yield Finding("cluster", "state", "unknown", text)
 
 

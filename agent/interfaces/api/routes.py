@@ -31,6 +31,7 @@ from agent.common.rpc.calls import (
 )
 from agent.common.rpc.failures import is_unknown_to_server
 from agent.common.telemetry.metrics import MergedMetrics, Metrics
+from agent.host.expiry import host_expiry
 from agent.host.host import Host
 from agent.interfaces.analysis.gateway_state import GatewayReader
 from agent.interfaces.analysis.stored_pairs import read_pairs
@@ -240,6 +241,7 @@ class Api:
         return self._cluster.statistics() | {
             "default_policy": policies | {"acl": "" if acl.mode == "off" else acl.default},
             "join": self._cluster.join_statistics(),
+            "expiry": host_expiry(self._host, self._cluster.time.unix_time_s()),
         }
 
     async def _notes(self, backend: Datacenter, token: str) -> tuple[UsageRecord, ...]:

@@ -1,6 +1,6 @@
 """Findings of `mesh check` about an agent's connection to its cluster: joining, the leader and subscriptions."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -13,6 +13,7 @@ from mesh.causes import Cause
 
 _ALIVE, _FAILED = 1, 4
 _REASONS_MAX: Final = 3  # of a join, which has one for each address
+_ADDRESS_EFFECTS: Final = (("agent", "gossip"), ("cluster", "members"))
 # The description of a failed join and its fix, by its cause.
 _JOIN_CAUSES: Final = {
     Cause.GOSSIP_KEY: (
@@ -66,11 +67,25 @@ def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: s
         )
         yield Finding("cluster", "revoked", "failure", revocation, fix)
         return
+    if local := list(_check_own_host(join)):
+        yield from local
+        if not leader:
+            yield Finding(
+                "cluster", "leader", "failure", "no leader is known", f"fix this host's {local[0].name} first"
+            )
+        return
     yield from _check_identities(own, members)
     servers = [one for one in members if one.tags.get("role") == SERVER_ROLE]
     error = join.get("last_error", "")
     # A single server that works is only at fault if it is configured to join others.
     is_meant_to_join = not leader or bool(own and own.debug_config.get("RetryJoinLAN"))
+    has_joined = bool(own and own.stats.get("certificate", {}).get("is_given") == "false")
+    if leader is None and members and not servers and has_joined and join.get("cause", "") in ("", Cause.OTHER):
+        reasons = f" ({_first_reasons(error)})" if error else ""
+        text = f"all servers are down or unreachable from this host{reasons}; the agent keeps trying"
+        fix = "start a server, or restore the network to it; if its address has changed, run `mesh join ADDRESS`"
+        yield Finding("cluster", "leader", "failure", text, fix)
+        return
     if error and is_meant_to_join and len(members) <= 1:
         if own and own.stats.get("serf_lan", {}).get("linked"):
             text = f"this agent cannot join, because no server accepts its heartbeats ({error})"
@@ -85,7 +100,7 @@ def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: s
             yield Finding("cluster", "leader", "failure", "no leader is known", "make this agent join its cluster")
             return
     if leader is None and join.get("rejected") == "true":
-        text = "the servers reject this agent's certificate, for example because it was revoked or has expired"
+        text = "the servers reject this agent's certificate, for example because it was revoked or replaced"
         fix = (
             "see the reason with `mesh monitor`; to readmit a revoked client, run on it what "
             "`mesh join-token create -command` prints on a server"
@@ -98,6 +113,22 @@ def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: s
     else:
         text, fix = _why_no_leader([one for one in servers if one.tags.get(REPLICA_TAG) != "1"])
         yield Finding("cluster", "leader", "failure", f"no leader, so writes fail: {text}", fix)
+
+
+def _check_own_host(join: Mapping[str, str]) -> Iterator[Finding]:
+    if address := join.get("missing_address"):
+        text = f"this host does not have its cluster address {address}, so only calls within the host work"
+        fix = "bring up the VPN or interface that has it; if it has changed for good, run `mesh join -address NEW`"
+        yield Finding("host", "address", "failure", text, fix)
+    if suspension := join.get("suspension"):
+        yield Finding("host", "disk", "failure", suspension, "free up space there; the server resumes by itself")
+
+
+def without_address_effects(found: list[Finding]) -> list[Finding]:
+    """Drop the findings that blame a firewall or other hosts, if this host lacks its own address."""
+    if all((finding.group, finding.name) != ("host", "address") for finding in found):
+        return found
+    return [finding for finding in found if (finding.group, finding.name) not in _ADDRESS_EFFECTS]
 
 
 def check_datacenter_name(members: Sequence[Member], wan_members: Sequence[Member]) -> Iterator[Finding]:
@@ -126,9 +157,13 @@ def _check_identities(own: AgentSelf | None, members: Sequence[Member]) -> Itera
             yield Finding("cluster", "node ID", "failure", text, fix)
 
 
+def _first_reasons(error: str) -> str:
+    return "; ".join(error.split("; ")[:_REASONS_MAX])
+
+
 def _check_join(error: str, sent: str, *, has_leader: bool) -> Finding:
     cause, fix = _JOIN_CAUSES[cause_of(error, JOIN_CAUSES, sent=sent)]
-    text = f"this agent cannot join, because {cause} ({'; '.join(error.split('; ')[:_REASONS_MAX])})"
+    text = f"this agent cannot join, because {cause} ({_first_reasons(error)})"
     if has_leader:
         text += "; it leads a cluster of its own"
         fix += "; if it is the only server, remove retry_join"

@@ -1,0 +1,41 @@
+"""Findings of `mesh check` about how long this host's certificates last if they are not renewed."""
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from typing import Final
+
+from agent.interfaces.analysis.checks.cluster import AgentSelf
+from agent.interfaces.analysis.checks.finding import Finding
+
+_RECONNECT: Final = "restore this host's connection to a server, which renews certificates automatically"
+
+
+def check_expiry(own: AgentSelf, now: datetime, *, has_leader: bool) -> Iterator[Finding]:
+    """Report a missed renewal. Without a leader, also report when calls will stop. `now` is in UTC."""
+    stats = own.stats.get("expiry", {})
+
+    def end_of(kind: str) -> tuple[bool, str]:
+        left_s = float(stats[f"{kind}_left_s"])
+        distance = f"in {_span(left_s)}" if left_s > 0 else f"{_span(-left_s)} ago"
+        return left_s > 0, f"{now + timedelta(seconds=left_s):%Y-%m-%d %H:%M} UTC ({distance})"
+
+    if service := stats.get("overdue" if has_leader else "service"):
+        is_valid, end = end_of("overdue" if has_leader else "service")
+        calls = f"calls between {service} and other hosts {'will stop' if is_valid else 'stopped'} at {end}"
+        text = f"{calls}, when its certificate {'expires' if is_valid else 'expired'}; calls within this host continue"
+        if "overdue" in stats:
+            text = f"a renewal was missed: {text}"
+        fix = "find out why renewal fails: mesh monitor" if has_leader else _RECONNECT
+        yield Finding("certificates", "renewal", "warning" if is_valid else "failure", text, fix)
+    if not has_leader and (name := stats.get("public")):
+        is_valid, end = end_of("public")
+        text = f"{name} {'expires' if is_valid else 'expired'} at {end}, as the first that this host's proxies serve"
+        fix = "restore this host's connection to a server; without one, only certificates in files can be replaced"
+        yield Finding("certificates", "public", "warning" if is_valid else "failure", text, fix)
+
+
+def _span(seconds: float) -> str:
+    for unit, unit_s in (("days", 86400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * unit_s:
+            return f"{seconds // unit_s:.0f} {unit}"
+    return f"{seconds:.0f} s"
