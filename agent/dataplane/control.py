@@ -89,6 +89,10 @@ class _PingOptions(msgspec.Struct, frozen=True, kw_only=True):
     reconnects: bool = False  # the worker asks its HTTP clients to reconnect, which moves them to other workers
     host_secret: bytes = b""  # see `agent.dataplane.tls.host_certificates`
 
+    def __repr__(self) -> str:
+        """Omit the secret."""
+        return f"{type(self).__name__}()"
+
 
 class Ping(_PingOptions, frozen=True, tag=True):
     """A request for the worker's status.

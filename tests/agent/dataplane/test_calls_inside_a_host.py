@@ -4,13 +4,14 @@ import socket
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
 from agent.dataplane.control import Ack, Ping
-from agent.dataplane.io.sockets import HOST_LOOPBACK
+from agent.dataplane.io.sockets import HOST_LOOPBACK, is_from_this_host, is_to_host_loopback
 from agent.dataplane.tls.contexts import client_context, server_context
 from agent.dataplane.tls.host_certificates import HostCa, HostSecret
 from agent.dataplane.tls.identity import SidecarIdentity
@@ -249,6 +250,21 @@ def test_a_local_instance_is_dialed_on_loopback_and_sees_the_hosts_address(host_
     client.close()
     wait_until(lambda: log.exists() and log.read_text())
     assert log.read_text().split() == [missing]
+
+
+@pytest.mark.parametrize(
+    ("peer", "local", "expected"),
+    [
+        ("::ffff:127.0.0.1", f"::ffff:{HOST_LOOPBACK}", (True, True)),
+        ("127.0.0.1", "127.0.0.1", (True, False)),
+        ("10.0.0.1", "10.0.0.1", (True, False)),
+        ("10.0.0.2", "10.0.0.1", (False, False)),
+        ("10.0.0.2", HOST_LOOPBACK, (False, False)),  # through DNAT
+    ],
+)
+def test_a_remote_peer_never_counts_as_the_host(peer, local, expected):
+    sock = SimpleNamespace(getpeername=lambda: (peer, 1), getsockname=lambda: (local, 2))
+    assert (is_from_this_host(sock), is_to_host_loopback(sock, peer)) == expected
 
 
 def test_a_recreated_containers_sidecar_takes_over_the_port_in_one_change(pair):
