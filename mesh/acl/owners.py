@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.names import is_identity_name
-from mesh.errors import InvalidRequest
+from mesh.errors import InvalidRequest, PermissionDenied
 from mesh.model.acl import AclOwner, GatewayScope, Rule
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.remotes import SIDECAR_SUFFIX
@@ -115,6 +115,13 @@ def name_of(service: Service) -> str:
 
 def grant_command(names: Iterable[str], node: str) -> str:
     return shlex.join(("mesh", "service", "grant", *(f"{name}={node}" for name in names)))
+
+
+def require_not_lost(row: AclOwner, name: str) -> None:
+    """Raise PermissionDenied if a name was revoked from a server, and was not granted again."""
+    if name in row.lost and not any(covers(pattern, name) for pattern in row.granted):
+        advice = f"Run on a server: {grant_command([name], row.node)}"
+        raise PermissionDenied(f"Permission denied: {name} was revoked from {row.node}. {advice}")
 
 
 def owner_rules(row: AclOwner) -> Iterator[Rule]:

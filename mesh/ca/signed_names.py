@@ -34,6 +34,11 @@ class SignedNames:
         self._signed.update((fold(node), name) for name in names)
         self._limit(now)
 
+    def names_of(self, node: str) -> set[str]:
+        """Return the names that this leader has signed for a host."""
+        host = fold(node)
+        return {name for holder, name in self._signed if holder == host}
+
     def may_hold(self, node: str, name: str, *, life_s: float, now: float) -> bool:
         """Return False if a host certainly has no certificate for a name. None lasts longer than `life_s`."""
         is_complete = fold(node) in self._new_hosts or now - self._since > life_s

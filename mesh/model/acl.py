@@ -194,6 +194,7 @@ class AclOwner(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     granted: tuple[str, ...] = ()
     create_index: int = 0
     modify_index: int = 0
+    lost: tuple[str, ...] = ()  # the names that were revoked from a server, which may use any other
 
 
 class AclMode(msgspec.Struct, frozen=True, tag=True):

@@ -143,6 +143,7 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "CaRoot.longer_until_s",
     "RemoteCluster.outage_s",
     "RemoteCluster.checks_revocations",
+    "AclOwner.lost",
     "CaRoot.legacy_until_s",  # with it, leaves have the marks of `mesh.ca.holders.Holders`
 )
 

@@ -1,6 +1,8 @@
 """`mesh service revoke` ends a host's calls under that name, whether or not the host follows the order."""
 
 import socket
+import subprocess
+import sys
 from contextlib import closing, suppress
 
 import pytest
@@ -11,6 +13,7 @@ from tests.support.agents.processes import wait_until
 from tests.support.agents.proxies import CALLEE, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.host.deadlines import DEADLINE_S
+from tests.support.host.loopback import free_ports
 from tests.support.peers.socket_peers import get
 
 pytestmark = pytest.mark.extended
@@ -79,3 +82,32 @@ def test_a_caller_closes_its_connections_to_a_revoked_instance(tmp_path):
                 wait_until(lambda: not echoes(stream))
             finally:
                 revoked.thaw()
+
+
+@pytest.mark.parametrize("reason", ["was revoked", "was retired"])
+def test_a_forwarding_command_closes_its_connections_to_a_distrusted_instance(tmp_path, reason):
+    with meshed(tmp_path, "-proxy-workers=1", servers=1) as world:
+        [server], revoked = world.cluster.servers, world.api_on[-1]
+        run_mesh(server, "service", "grant", f"echo={revoked.name}")
+        wait_until(lambda: is_served(world.web))
+        [port] = free_ports(1)
+        flags = f"-http-addr={server.address}:{server.http}", "-service=web", f"-upstream=echo:{port}"
+        command = sys.executable, "-m", "agent", "connect", "proxy", *flags
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as proxy:
+            try:
+                assert "Forwarding" in proxy.stdout.readline()
+                with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as stream:
+                    assert echoes(stream)
+                    revoked.freeze()
+                    if reason == "was revoked":
+                        run_mesh(server, "service", "revoke", f"echo={revoked.name}")
+                    else:
+                        server.put(
+                            "/v1/connect/ca/configuration", {"Provider": "consul", "Config": {"PrivateKeyBits": 384}}
+                        )
+                        server.put("/v1/connect/ca/retire", {"Force": True})
+                    wait_until(lambda: not echoes(stream))
+            finally:
+                revoked.thaw()
+                proxy.terminate()
+            assert reason in proxy.stdout.read()

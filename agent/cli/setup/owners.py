@@ -111,7 +111,7 @@ def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
     """Take names from hosts, with their instances, ACL tokens and certificates there. Run it on a server.
 
     The names stay reserved, so their next host needs a grant. The host's sidecars for them stop, and other sidecars
-    reject their certificates, except those that a server holds or that a release before 0.6.0 signed.
+    reject their certificates, except those that a release before 0.6.0 signed.
     If you no longer trust the host at all, use `mesh tls revoke -compromised` instead.
     """
     api, failures = connect(), {}

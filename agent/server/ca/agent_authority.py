@@ -63,7 +63,7 @@ from mesh.agent_levels import LEVEL_0_6
 from mesh.ca import agents
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
-from mesh.errors import NoLeader, NotFound, Refused, TooNew
+from mesh.errors import Code, NoLeader, NotFound, Refused, TooNew
 from mesh.gossip.members import Member
 from mesh.model.agent_tls import (
     AgentKey,
@@ -358,7 +358,8 @@ class AgentAuthority:
     def _renewal_problem(self, call: JoinCall, csr: x509.CertificateSigningRequest, state: AgentTls) -> str:
         """Return why a certificate renewal is denied, or "" if it is allowed.
 
-        An expired certificate can be renewed, because its key still proves the agent's identity.
+        An expired certificate can be renewed, because its key still proves the agent's identity. Raises Refused
+        if the node was revoked or replaced, with the code on which its agent stops its sidecars.
         """
         try:
             former = x509.load_pem_x509_certificate(call.certificate_pem.encode())
@@ -372,9 +373,9 @@ class AgentAuthority:
         if (identity.role, identity.node, identity.datacenter) != (call.role, call.node, self._datacenter):
             return f"the previous certificate is for {identity.node}, a {identity.role} of {identity.datacenter}"
         if identity.is_revoked(self._trust()):
-            return f"{call.node} was revoked: it can rejoin only with a join token"
+            raise Refused(f"{call.node} was revoked: it can rejoin only with a join token", code=Code.NODE_REPLACED)
         if call.role == "client" and self._store.agent_keys.is_displaced(call.node, agents.pin_of(csr)):
-            return displaced_message(call.node)
+            raise Refused(displaced_message(call.node), code=Code.NODE_REPLACED)
         if self._open_renewal() and (call.role != "client" or call.node not in self._running_clients()):
             return "the previous agent CA is being withdrawn, and only running clients may renew its certificates"
         # Certificates of earlier releases have no recorded key.

@@ -9,10 +9,9 @@ from agent.cluster.gossip.servers import ServerMember, is_below
 from agent.common.rpc.calls import SignLeafCall
 from agent.server.ca.revocations import HOST_MARKS, can_mark, holders_of
 from mesh.acl.host_tokens import is_pod
-from mesh.acl.owners import grant_command, owned, owner_row
+from mesh.acl.owners import owner_row, require_not_lost
 from mesh.agent_levels import LEVEL_0_6, LEVEL_0_7
 from mesh.ca.holders import WHOLE_HOST, epochs_of, holder_of, mark, revocations_of
-from mesh.errors import PermissionDenied
 from mesh.gossip.members import Member
 from mesh.model.formats import knows
 from mesh.model.remotes import SIDECAR_SUFFIX
@@ -46,15 +45,12 @@ def leaf_terms(store: Store, datacenter: str, service: str, call: SignLeafCall) 
         names.append(fold(acl_name(ServiceRef(service, call.namespace, service_account=call.service_account))))
     if token is not None and token.gateway is not None:  # a terminating gateway has the leaves of other services
         names.append(fold(token.gateway.service))
-    is_current, can_be_marked = knows(store.formats, HOST_MARKS), can_mark(store.roots.rows)
-    holder = holders_of(store, datacenter).of if is_current and can_be_marked else partial(holder_of, datacenter)
-    epochs = epochs_of(revocations_of(store.roots.rows))
-    is_for_itself = call.asker.token is None or (token is not None and token.host is not None)
-    for name in names if is_for_itself and not call.asker.agent else ():
-        if holder(node, name) in epochs and name not in owned(owner_row(store.acl, node)):
-            raise PermissionDenied(f"Permission denied: {node} has lost {name}. Run: {grant_command([name], node)}")
-    if not can_be_marked:
+    for name in names:
+        require_not_lost(owner_row(store.acl, node), name)
+    if not can_mark(store.roots.rows):
         return LeafTerms(node=node, names=tuple(names))
+    is_current, epochs = knows(store.formats, HOST_MARKS), epochs_of(revocations_of(store.roots.rows))
+    holder = holders_of(store, datacenter).of if is_current else partial(holder_of, datacenter)
     is_host = is_current and not (is_pod(node) or is_pod(agent))
     holders = [holder(node, name) for name in names]
     holders += (holder(host, WHOLE_HOST) for host in (node, agent) if is_host and is_node_name(host))

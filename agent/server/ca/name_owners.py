@@ -23,6 +23,7 @@ from mesh.gateways.site_access import host_name_reason, running_names
 from mesh.model.acl import AclOwner, HostScope
 from mesh.model.ca import BACKDATE_S
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Deregister, Rejected
+from mesh.model.formats import knows
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
 from mesh.model.users import PORT_GRANT
@@ -207,6 +208,10 @@ class NameOwners:
                     raise Refused(f"no host {call.node[:128]!r} has joined; {fix}")
                 await self._grant(row, names)
                 return
+            is_server = self._is_server(row.node) and knows(self._store.formats, "AclOwner.lost")
+            if is_server:  # root on a server runs services without claiming them
+                used = (name for name in self._used_names(row.node) if any(covers(given, name) for given in names))
+                row = with_names(row, claimed=used)
             rest = owners.without_names(row, names)
             for name in names:
                 if wider := next((one for one in rest.granted if covers(one, name)), ""):
@@ -214,8 +219,21 @@ class NameOwners:
                 if row.node == FORMER or owners.without_names(row, (name,)) == row:
                     note = await self._revoke_again(row.node, name)
                     raise Refused(f"{call.node[:128]} does not have {name}{note}; see `mesh service list`")
+            if is_server:
+                await self._store_row(row)  # the call stays repeatable once the instances are gone
+                rest = replace(rest, lost=tuple(sorted({*row.lost, *filter(is_identity, owned(row) - owned(rest))})))
             if problem := await self._reduce(row, rest):
                 raise Refused(problem)
+
+    def _is_server(self, node: str) -> bool:
+        catalog = self._store.catalog
+        return any(is_server_service(catalog.services[node, key].service) for key in catalog.service_keys_on(node))
+
+    def _used_names(self, node: str) -> set[str]:
+        """Return the names for which a node has an instance, a token, or a certificate from this leader."""
+        minted = (fold(scope.service) for _, scope in gateway_tokens(self._store.acl) if fold(scope.node) == node)
+        names = {*running_names(self._store, node), *minted, *self._signed.names_of(node)}
+        return {name for name in names if is_identity(name) and owners.is_ownable(name)}
 
     async def _revoke_again(self, node: str, name: str) -> str:
         """Revoke the certificates of a name that a host may have lost while that was impossible. Return a note."""
@@ -239,11 +257,9 @@ class NameOwners:
         return added
 
     async def _confine(self) -> None:
-        catalog = self._store.catalog
         for node, token in tuple(confined_tokens(self._store.acl)):
             # Root on a server needs no names for its services. A logout may have deleted the token meanwhile.
-            names = (catalog.services[node, key].service for key in catalog.service_keys_on(node))
-            is_exempt = any(map(is_server_service, names)) and token.grants.service_identities
+            is_exempt = self._is_server(node) and token.grants.service_identities
             if not is_exempt and ("token", token.accessor) in self._store.acl.rows:
                 await self._commit(AclSet(token))
 
@@ -309,7 +325,7 @@ class NameOwners:
 
     async def _store_row(self, row: AclOwner) -> None:
         former = owner_row(self._store.acl, row.node)
-        if (row.claimed, row.granted) != (former.claimed, former.granted):
+        if (row.claimed, row.granted, row.lost) != (former.claimed, former.granted, former.lost):
             await self._commit(AclSet(row))
 
     async def _commit(self, command: Command) -> None:

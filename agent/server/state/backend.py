@@ -199,7 +199,7 @@ class ServerBackend(RpcBackend):
         if self._principal is not OWN:
             call = call.said_by(self._principal)
         if isinstance(call, SignLeafCall):
-            call = replace(call, server=self._node)
+            call = cast(Call[QueryResultT], replace(call, server=self._node))
         handler = self._handlers[type(call)]
         here = cast(Callable[[], Awaitable[QueryResultT]], partial(self._handle_locally, handler.by, call))
         if not isinstance(call, LeaderCall) or call.suits_any_server or handler.has(call):

@@ -157,6 +157,7 @@ class Replication(msgspec.Struct, rename="pascal", frozen=True):
 
 class _RootOptions(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     issuer_chain: tuple[str, ...] = ()
+    outage_tolerance_seconds: int = 0
 
 
 class Root(_RootOptions, rename="pascal", frozen=True):
@@ -463,11 +464,12 @@ def check_roots(answer: Roots, now: datetime) -> Finding:
         return Finding(
             "certificates", "services", "failure", text, "look for the cause in the leader's log: mesh monitor"
         )
+    days_low = ROOT_DAYS_LOW + active.outage_tolerance_seconds // 86400  # no leaf outlasts its root
     if active.issuer_chain:
         fix = "have your CA sign a new request from `mesh connect ca csr`, then run `mesh connect ca import`"
-        return _expiry_finding("services", "the intermediate CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
+        return _expiry_finding("services", "the intermediate CA certificate", active.not_after, now, days_low, fix)
     fix = "run `mesh tls renew-secrets`, or configure a new root of your own"
-    return _expiry_finding("services", "the root CA certificate", active.not_after, now, ROOT_DAYS_LOW, fix)
+    return _expiry_finding("services", "the root CA certificate", active.not_after, now, days_low, fix)
 
 
 def check_own_certificate(own: AgentSelf, now: datetime) -> Iterator[Finding]:

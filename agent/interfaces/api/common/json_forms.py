@@ -364,6 +364,8 @@ def _ca_root(root: CaRoot) -> response_types.CaRoot:
         json_form["RotatedOutAt"] = rfc3339(root.rotated_out_s)
     if root.issuer_chain_pem:
         json_form["IssuerChain"] = list(root.issuer_chain_pem)
+    if root.outage_s:
+        json_form["OutageToleranceSeconds"] = round(root.outage_s)
     if root.is_pending:
         json_form["Pending"] = True
     return json_form

@@ -461,6 +461,7 @@ class CaRoot(TypedDict):
     IntermediateCerts: Annotated[list[Pem] | None, "Intermediate and cross-signed certificates"]
     Active: Annotated[bool, "True for the root that signs new certificates"]
     RotatedOutAt: NotRequired[Annotated[Time, "The time at which another root replaced this one"]]
+    OutageToleranceSeconds: NotRequired[Annotated[int, "The time by which this root extends hosts' certificates"]]
     IssuerChain: NotRequired[
         Annotated[
             list[Pem], "An external CA's certificate for this root's key, and its issuers without the external root"

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from agent.integrations.envoy.records import ProxyRecords
 from mesh.authz import SourceRule
 from mesh.envoy.gateway import chain_key
+from mesh.model.ca import Revocation
+from mesh.model.intention import peer_source
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.proxyconfig.listener import chain_configs
 from tests.support.agents.workers import Authority
@@ -57,3 +59,15 @@ def test_a_root_that_is_removed_before_its_leaves_expire_drains_the_mtls_chains(
         last = replace(signed, trust_roots_pem=(new.root.root_cert_pem,))
         record = ProxyRecords(tmp_path).update(last, now_s + removed_after_s)
         assert [record.revocations[chain_key(one)] for one in chain_configs(last, listener)] == [count, 0]
+
+
+@pytest.mark.parametrize(
+    ("caller", "drains"), [(peer_source("east", "web"), 1), (peer_source("west", "*"), 0), ("*", 0)]
+)
+def test_a_peers_revocation_drains_only_the_listeners_that_admit_that_peer(tmp_path, caller, drains):
+    chain = FilterChain("db", "tcp", mesh_tls=True, intentions=(SourceRule(caller, "allow"),), default_allow=False)
+    sidecar = CA.sidecar("egress", gateway=(GatewayListener("127.0.0.1", 8443, 8443, (chain,)),))
+    records = ProxyRecords(tmp_path)
+    records.update(sidecar)
+    entry = Revocation(holder="a" * 32, name=peer_source("east", "*"), epoch=1, until_s=0.0)
+    assert sum(records.update(replace(sidecar, revoked=(entry,))).revocations.values()) == drains

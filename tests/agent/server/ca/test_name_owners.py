@@ -197,10 +197,13 @@ async def test_only_the_revocable_leaves_of_current_hosts_are_extended():
 async def test_a_server_that_loses_a_name_gets_no_certificate_until_a_new_grant():
     async with two_hosts() as (_, server, good, _other):
         own = Host("s1", server, good.store)
-        await own.claim("db")
         leaf = await own.agent.ask(own.signing("db"))
         await server.backend.ask(GrantNamesCall(node="s1", names=("db",), revokes=True))
         assert is_rejected(own.store, leaf)
+        with pytest.raises(Refused, match="does not have typo"):
+            await server.backend.ask(GrantNamesCall(node="s1", names=("typo",), revokes=True))
+        with pytest.raises(PermissionDenied, match="db was revoked from s1"):
+            await own.mint("db")
         for backend in (own.agent, own.token):
             with pytest.raises(PermissionDenied, match="mesh service grant db=s1"):
                 await backend.ask(own.signing("db"))
