@@ -208,24 +208,7 @@ class Host:
         self._tracing = tracing_from_environment()
         self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
         self.gateways = self._make_gateways(backend, acls_enforced, servers)
-        self.proxies = ProxyMonitor(self.state, self.external, self._sync_state)
-        self._failed_hosts = FailedHosts(lambda: self.workers.workers)
-        self.external_traffic = ExternalTraffic(trio.current_time, self.external.sidecars)
-        self.external.subscribe_status(
-            lambda one: self.external_traffic.set_connected(one, is_connected=bool(self.external.status(one).streams))
-        )
-        self.views = WorkerViews(self.workers, self.external_traffic)
-        self.traffic: TrafficMemory = TrafficMemory(self.workers, self.external_traffic, config.proxy_drain_time_s)
-        self._traffic_metrics = TrafficMetricsReader(
-            self.workers,
-            time.unix_time_s,
-            self.leaves.ends,
-            partial(self.sidecars.silent, config.node_name),
-            self.external_traffic,
-            partial(log_denials, lambda: self.sidecars.accepted),
-        )
-        self.pairs = self._make_pairs(backend, time)
-        self._edges = self._make_edges(polls, cluster_size)
+        self._set_up_monitoring(backend, time, polls, cluster_size)
         self._configured_services: set[str] = set()  # IDs from configuration files
         self._configured_checks: set[str] = set()
         self._is_stopping = False
@@ -244,6 +227,30 @@ class Host:
             self.contact,
             FailedCallLog(self.external_traffic.without_proxy),
         )
+
+    def _set_up_monitoring(
+        self, backend: Datacenter, time: ClusterTime, polls: EdgePolls, cluster_size: Callable[[], int]
+    ) -> None:
+        self.proxies = ProxyMonitor(self.state, self.external, self._sync_state)
+        self._failed_hosts = FailedHosts(lambda: self.workers.workers)
+        self.external_traffic = ExternalTraffic(trio.current_time, self.external.sidecars)
+        self.external.subscribe_status(
+            lambda one: self.external_traffic.set_connected(one, is_connected=bool(self.external.status(one).streams))
+        )
+        self.views = WorkerViews(self.workers, self.external_traffic)
+        self.traffic: TrafficMemory = TrafficMemory(
+            self.workers, self.external_traffic, self._config.proxy_drain_time_s
+        )
+        self._traffic_metrics = TrafficMetricsReader(
+            self.workers,
+            time.unix_time_s,
+            self.leaves.ends,
+            partial(self.sidecars.silent, self._config.node_name),
+            self.external_traffic,
+            partial(log_denials, lambda: self.sidecars.accepted),
+        )
+        self.pairs = self._make_pairs(backend, time)
+        self._edges = self._make_edges(polls, cluster_size)
 
     def _set_up_records(self, backend: Datacenter, time: ClusterTime) -> None:
         """Create the parts with which the host runs its services without a server."""
@@ -290,6 +297,7 @@ class Host:
             check_update_interval_s=self._config.check_update_interval_s,
         )
         self.leaves.revocations.add(synchronizer.server_appeared)  # the leader has also deleted the instances
+        self.contact.changes.add(lambda: synchronizer.server_appeared() if synchronizer.failures else None)
         return synchronizer
 
     def _make_pairs(self, backend: Datacenter, time: ClusterTime) -> PairReporter:

@@ -4,12 +4,10 @@ import json
 import os
 import subprocess
 import tempfile
-import zlib
 from pathlib import Path
 
 import msgspec
 
-from agent.host.workers.config_files import FOLDER, SETTINGS, file_name
 from benchmarks.instructions.cases import Case, HttpApplication
 from benchmarks.instructions.lockstep import START, Lockstep
 from benchmarks.instructions.profiles import Profile
@@ -22,6 +20,19 @@ from tests.support.host.loopback import loopback_address
 CALLS = 500  # in one second of the worker's clock, so they include its periodic work exactly once
 WARM_UP_CALLS = 2 * CALLS
 FIRST_SIDECAR_PORT = 21000
+# The program `mesh`, which also saves each configuration that it sends to its workers.
+_RECORDING_AGENT = """
+import pathlib, msgspec, mesh_command
+from agent.host.workers.supervisor import WorkerSupervisor
+
+async def configure(self, config, configure=WorkerSupervisor.configure):
+    pathlib.Path("config.new").write_bytes(msgspec.msgpack.encode(config))
+    pathlib.Path("config.new").replace("config")
+    return await configure(self, config)
+
+WorkerSupervisor.configure = configure
+mesh_command.main()
+"""
 
 
 def measure(case: Case, installation: Path) -> Profile:
@@ -37,7 +48,9 @@ def measure(case: Case, installation: Path) -> Profile:
             }
         settings = {"connect": {"initial_protocol": "auto"}, "proxy_workers": 1}
         agent = InstalledAgent("host", Path(name), environment=environment, settings=settings)
-        agent.program = str(installation / "bin/mesh")
+        agent.program = f"{name}/recording-agent"
+        Path(agent.program).write_text(f"#!{installation.absolute()}/bin/python{_RECORDING_AGENT}")
+        Path(agent.program).chmod(0o700)
         with agent.serving():
             config = _render(agent, case, access_log)
         worker.start(installation / "bin/python", environment)
@@ -55,7 +68,7 @@ def measure(case: Case, installation: Path) -> Profile:
 
 
 def _render(agent: InstalledAgent, case: Case, access_log: Path) -> dict[str, object]:
-    """Register the services and the rules, and return the configuration that the agent stores for its workers."""
+    """Register the services and the rules, and return the configuration that the agent sends to its workers."""
     logs = {"Enabled": True, "Type": "file", "Path": str(access_log)}
     agent.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "AccessLogs": logs, "Config": MTLS_HOP})
     agent.intend("web", "*", "allow")
@@ -67,19 +80,9 @@ def _render(agent: InstalledAgent, case: Case, access_log: Path) -> dict[str, ob
         sidecar = {"port": port, "check": check, "proxy": {"local_service_address": agent.address}}
         definition = {"name": service, "port": APPLICATION_PORT, "meta": {"tier": "back"}}
         agent.put("/v1/agent/service/register", {**definition, "connect": {"sidecar_service": sidecar}})
-    # The caller comes last, because new endpoints alone do not update its file immediately.
     for service in services:
         wait_until(lambda path=f"/v1/health/connect/{service}?passing": json.loads(agent.get(path) or "[]"))
     agent.register("web", APPLICATION_PORT, sidecar_port=FIRST_SIDECAR_PORT - 1, upstreams={AUTHORITY: TWO_HOPS})
     agent.wait_for_proxies()
-    names = SETTINGS, *(file_name(f"{service}-sidecar-proxy") for service in ("web", *services))
-    paths = [agent.data_dir / FOLDER / "sidecars" / name for name in names]
-    wait_until(lambda: all(map(Path.exists, paths)), why=agent.log.read_text)
-    settings, *proxies = map(_read_stored, paths)
-    return {**settings, "version": 1, "sidecars": [proxy["sidecars"][0] for proxy in proxies]}
-
-
-def _read_stored(path: Path) -> dict:
-    """Decode a file of `ConfigFiles`, which itself rejects those of another release."""
-    record = msgspec.msgpack.decode(zlib.decompress(path.read_bytes()[32:]))
-    return msgspec.msgpack.decode(record["config"])
+    config = msgspec.msgpack.decode(agent.log.with_name("config").read_bytes())
+    return {**config, "version": 1, "sidecars": sorted(config["sidecars"], key=lambda sidecar: sidecar["proxy_id"])}

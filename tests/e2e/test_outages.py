@@ -3,15 +3,17 @@
 import json
 import shutil
 import socket
+from contextlib import closing
+from pathlib import Path
 
 import pytest
 
-from agent.host.workers.config_files import file_name
 from tests.support.agents.meshed_cluster import API_SIDECAR_PORT, ECHO_SIDECAR_PORT, TO_API, TO_ECHO, meshed
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.gateways.gateway_agent import GatewayMesh, listens
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer
+from tests.tools.record_release import checkout
 
 pytestmark = pytest.mark.extended
 
@@ -54,10 +56,6 @@ def test_stopping_every_agent_fails_no_call(world):
     stream.close()
 
 
-def stored_files(agent):
-    return {path.name for path in agent.data_dir.glob("proxy-configs/*/*")}
-
-
 def power_off(agent):
     agent.kill()
     agent.kill_workers()
@@ -72,8 +70,7 @@ def test_hosts_serve_their_last_rules_after_a_reboot_or_a_workers_death_without_
     edge.wait(8000, host="api.test")
     web.intend("web", "api", "deny")
     wait_until(lambda: {world.ask()[0] for _ in range(10)} == {403})
-    wait_until(lambda: {"settings", file_name("edge"), file_name("api-sidecar-proxy")} <= stored_files(web))
-    wait_until(lambda: {file_name("api-sidecar-proxy"), file_name("echo-sidecar-proxy")} <= stored_files(callee))
+    web.wait_for_proxies()
     power_off(server)
     callee.put("/v1/agent/service/deregister/echo", None)
     for agent in (web, callee):
@@ -93,6 +90,37 @@ def test_hosts_serve_their_last_rules_after_a_reboot_or_a_workers_death_without_
     wait_until(web.writes)
     web.intend("web", "api", "allow")
     world.wait_instances(web.name, callee.name)
+
+
+def test_an_upgrade_from_0_6_without_a_server_keeps_the_proxies_even_after_a_reboot(world):
+    (server,), clients = world.cluster.servers, world.cluster.clients
+    for agent in clients:
+        agent.stop()
+        agent.kill_workers()
+        agent.run_from(checkout("fd6d0e17"))
+        agent.start()
+    world.wait_instances(*(agent.name for agent in clients))
+    world.web.intend("web", "api", "deny")  # which the records from before the rollback lack
+    world.web.wait_for_proxies()
+    server.kill()
+    with closing(connect(world)) as stream:
+        for agent in clients:
+            agent.stop()
+            agent.run_from(Path(__file__).parents[2])
+            agent.start()
+        wait_until(lambda: all("will be replaced" in agent.log.read_text() for agent in clients))
+        assert "an earlier release has run" in world.web.log.read_text()
+        assert echoes(stream)
+    for agent in clients:
+        power_off(agent)
+        agent.start()
+    wait_until(lambda: listens(clients[1].address, ECHO_SIDECAR_PORT), why=clients[1].log.read_text)
+    wait_until(lambda: {world.ask()[0] for _ in range(10)} == {403}, why=world.web.log.read_text)
+    with closing(connect(world)) as stream:
+        assert echoes(stream)
+    server.start()
+    wait_until((world.web.data_dir / "service-records").exists)
+    wait_until(lambda: not list(world.web.data_dir.glob("proxy-configs/*")))
 
 
 def test_a_copy_of_a_host_starts_only_once_the_original_is_gone(world, tmp_path):

@@ -371,16 +371,36 @@ def test_workloads_and_their_names_outlive_the_agent(world):
     wait_until(is_restored, why=world.client.agent.log.read_text)
 
 
-def test_a_new_container_of_a_running_service_starts_while_the_server_is_down(world):
+def test_a_stopped_service_starts_on_its_port_after_the_host_has_restarted_without_the_server(world):
+    client = world.client
+
+    def sidecar_port(workload_id):
+        return client.call("GET", f"/v1/agent/service/{workload_id}-sidecar-proxy")["Port"]
+
+    with world.api(0), world.serving(0):
+        port = sidecar_port("api0")
+        wait_until(lambda: client.call("GET", "/v1/health/connect/api?passing"))
+    client.call("GET", "/v1/mesh/propagation")
     world.server.agent.kill()
     try:
-        world.broker.add("web.2", world.spare[1].namespace)
-        assert world.client.enroll("shop-web-2", "web", "web.2")["Hosts"]["db"] == world.names["db"]
-        world.client.remove("shop-web-2")
+        client.agent.stop()
+        client.agent.kill_workers()
+        with world.client_host.entered():
+            client.agent.start()
+        wait_until(lambda: world.call("db", 5432) == (200, b"db"), why=client.agent.log.read_text)
+        assert client.call("PUT", "/v1/agent/workloads/egress", {"Service": "api", "Kind": "unit"}) is False
+        with world.api(1), world.api(0, run="2"):
+            assert sidecar_port("api1") == port != sidecar_port("api0")
+            with world.serving(1):
+                client.call("PUT", "/v1/agent/workload/api1/drain")
+            client.remove("api1")
+            wait_until(lambda: sidecar_port("api0") == port)
+            with world.serving(0):
+                assert client.workloads()["api0"]["Problems"] == []
     finally:
         with world.server_host.entered():
             world.server.agent.start()
-        wait_until(lambda: world.server.agent.get("/v1/status/leader"))
+        wait_until(lambda: client.send("GET", "/v1/catalog/nodes")[0] == 200)
 
 
 def test_a_service_is_unavailable_until_an_instance_listens_even_if_that_is_still_starting(world):

@@ -10,7 +10,7 @@ import trio
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
 from agent.cluster.state.stored_inputs import StoredInputs
-from mesh.acl.owners import FORMER, owned
+from mesh.acl.owners import FORMER, covers, owned
 from mesh.model.acl import AclMode, AclOwner
 from mesh.model.query import GetAclMode, IndexedResult, ListAcl, ReadOptions
 from mesh.names import fold
@@ -32,6 +32,7 @@ class OwnedNames:
         self._stored = stored
         self._node = fold(node)
         self._on_loss = on_loss
+        self._revoked: set[str] = set()  # from a server, which also runs names that it does not own
 
     async def run(self, has_token: trio.Event, rng: random.Random) -> None:
         """Follow the names until cancelled. Only a host that has its own token can have any."""
@@ -42,15 +43,19 @@ class OwnedNames:
         known = self._stored.get(_KEY, _NAMES, ())
         result = await self._backend.read(GetAclMode(), options)
         if result.meta.index != options.min_index:
-            names = await self._names_of(self._node)
+            row = await self._row_of(self._node)
+            names = owned(row)
+            revoked = {name for name in row.lost if not any(covers(pattern, name) for pattern in row.granted)}
             missing = set(known) - names
             # A name is also missing after the restore of an older backup, which must not stop its service.
-            if lost := missing and missing & await self._names_of(FORMER):
-                _LOG.warning("this host has lost %s, and stops any proxies for that", ", ".join(sorted(lost)))
+            lost = (missing and missing & owned(await self._row_of(FORMER))) | (revoked - self._revoked)
+            self._revoked = revoked
+            if lost:
+                _LOG.warning("this host may no longer run %s", ", ".join(sorted(lost)))
                 await self._on_loss(lost)
             self._stored.put(_KEY, tuple(sorted(names)), "rule" if lost else "setting")
         return result
 
-    async def _names_of(self, node: str) -> set[str]:
+    async def _row_of(self, node: str) -> AclOwner:
         rows = (await self._backend.read(ListAcl("owner", node), ReadOptions())).value
-        return {name for row in rows if isinstance(row, AclOwner) for name in owned(row)}
+        return next((row for row in rows if isinstance(row, AclOwner)), AclOwner(node=node))

@@ -2,6 +2,7 @@
 
 import json
 import logging
+from contextlib import suppress
 from pathlib import Path
 from typing import get_args
 
@@ -28,8 +29,11 @@ class SavedMode:
             replace_file(self._path, json.dumps({"Mode": mode}).encode())
         except OSError as error:
             _LOG.error(
-                "cannot store the ACL mode in %s, so it will not survive a restart: %s", self._path, error.strerror
+                "cannot store the ACL mode in %s, so it may not survive a restart: %s", self._path, error.strerror
             )
+            if mode == "deny":  # an empty file needs no space, and counts as damaged
+                with suppress(OSError):
+                    self._path.write_bytes(b"")
 
     def _load(self) -> Mode | None:
         if self._path is None:

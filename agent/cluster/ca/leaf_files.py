@@ -7,6 +7,7 @@ only in the data directory.
 
 import hashlib
 import logging
+from collections.abc import Collection
 from pathlib import Path
 from typing import TypeVar
 
@@ -20,7 +21,7 @@ from mesh.wire import Codec
 _LOG = logging.getLogger("mesh.leaves")
 
 FILE_BYTES_MAX = 256 * 1024  # a leaf, its chain and a key are a few KiB
-FILES_MAX = 8192  # limit on the files that `scan` examines
+FILES_MAX = 8192  # limit on the files that `clear_expired` examines
 
 
 class StoredLeaf(msgspec.Struct, frozen=True):
@@ -47,13 +48,14 @@ _ROOTS: Codec[CaRoots] = Codec(CaRoots)
 class LeafFiles:
     """The directory of cached leaf certificates.
 
-    All methods except `has` and `ends_s` do blocking disk I/O, so call them in a thread. Disk errors and damaged files
-    are logged, not raised, because a certificate can be requested again.
+    All methods except `has` and `serial_number` do blocking disk I/O, so call them in a thread. Disk errors and
+    damaged files are logged, not raised, because a certificate can be requested again.
     """
 
     def __init__(self, data_dir: Path) -> None:
         self._directory = data_dir / "leaves"
-        self._ends_s: dict[str, float] = {}  # the expiry of each leaf on disk, by service
+        self._serials: dict[str, str] = {}  # of the leaves on disk, by service
+        self._unwritten: set[Path] = set()
 
     def _path(self, service: str) -> Path:
         return self._directory / f"{hashlib.sha256(service.encode()).hexdigest()[:32]}.leaf"
@@ -61,13 +63,13 @@ class LeafFiles:
     def has(self, service: str) -> bool:
         """Return True if the in-memory index lists a certificate file for the service. This does not access the disk.
 
-        The index is built by `scan`, so call that method first.
+        The index is built by `clear_expired`, so call that method first.
         """
-        return service in self._ends_s
+        return service in self._serials
 
-    def ends_s(self) -> dict[str, float]:
-        """Return the Unix time at which each certificate in that index expires."""
-        return dict(self._ends_s)
+    def serial_number(self, service: str) -> str | None:
+        """Return the serial number of the service's certificate in that index, or None."""
+        return self._serials.get(service)
 
     def load(self, service: str) -> StoredLeaf | None:
         """Return the service's certificate and key from disk, or None if the file is missing or unusable."""
@@ -80,9 +82,8 @@ class LeafFiles:
 
     def save(self, leaf: StoredLeaf) -> None:
         """Write a service's certificate and private key to disk, replacing the previous file atomically."""
-        path = self._path(leaf.service)
-        self._write(path, _LEAVES.encode(leaf))
-        self._ends_s[leaf.service] = leaf.issued.valid_before_s
+        if self._write(self._path(leaf.service), _LEAVES.encode(leaf)):
+            self._serials[leaf.service] = leaf.issued.serial_number
 
     def save_roots(self, roots: CaRoots) -> None:
         """Write the CA root certificates to disk, replacing the previous file atomically."""
@@ -92,10 +93,13 @@ class LeafFiles:
         """Delete the service's cached certificate and private key from disk."""
         path = self._path(service)
         self._unlink(path)
-        self._ends_s.pop(service, None)
+        self._serials.pop(service, None)
 
-    def scan(self) -> None:
-        """Delete partially written files, and build the in-memory index."""
+    def clear_expired(self, now_s: float, used: Collection[str] = ()) -> None:
+        """Delete partially written files, and the certificates that expired before `now_s` and are not `used`.
+
+        The remaining certificates are added to the in-memory index that `has` reads.
+        """
         try:
             paths = sorted(self._directory.iterdir())[:FILES_MAX]
         except OSError:
@@ -104,7 +108,10 @@ class LeafFiles:
             if path.suffix == ".tmp":
                 self._unlink(path)
             elif path.suffix == ".leaf" and (stored := self._read(path, _LEAVES)) is not None:
-                self._ends_s[stored.service] = stored.issued.valid_before_s
+                if stored.issued.valid_before_s < now_s and stored.service not in used:
+                    self.remove(stored.service)
+                else:
+                    self._serials[stored.service] = stored.issued.serial_number
 
     @staticmethod
     def _read(path: Path, codec: Codec[T]) -> T | None:
@@ -117,12 +124,17 @@ class LeafFiles:
             _LOG.warning("the cached certificate file %s cannot be read and will be replaced: %s", path, error)
             return None
 
-    def _write(self, path: Path, data: bytes) -> None:
+    def _write(self, path: Path, data: bytes) -> bool:
         try:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             replace_file(path, data)  # if the rename is lost, the previous certificate remains
         except OSError as error:
-            _LOG.warning("could not save %s: %s; a restarted agent will ask for a new one", path, error)
+            if path not in self._unwritten:
+                _LOG.warning("could not save %s: %s; a restarted agent will ask for a new one", path, error)
+            self._unwritten.add(path)
+            return False
+        self._unwritten.discard(path)
+        return True
 
     @staticmethod
     def _unlink(path: Path) -> None:

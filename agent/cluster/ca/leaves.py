@@ -186,7 +186,7 @@ class LeafManager:
         self._changed = trio.Event()  # set when `_to_check` gains an entry
         self._due: deque[_Entry] = deque()
         self._renewing = 0  # number of running renewal tasks
-        self._disk = trio.CapacityLimiter(2)
+        self._disk = trio.CapacityLimiter(1)  # keeps a save from overtaking the deletion of its file
 
     # -- public interface
 
@@ -323,7 +323,7 @@ class LeafManager:
         """Watch the CA roots and renew leaves until cancelled."""
         if self._files is not None:
             files = self._files
-            await trio.to_thread.run_sync(files.scan, limiter=self._disk)
+            await trio.to_thread.run_sync(files.clear_expired, -math.inf, limiter=self._disk)
             saved = await trio.to_thread.run_sync(files.load_roots, limiter=self._disk)
             saved = self._stored.get(_ROOTS_KEY, _ROOTS, saved)  # those have every revocation, also on a full disk
             if saved is not None and saved.trust_domain:
@@ -421,9 +421,12 @@ class LeafManager:
     async def _remove_expired(self, files: LeafFiles) -> None:
         await trio.sleep(EXPIRED_FILES_S)
         used = {key.file_key for key in self._entries}
-        for file_key, end_s in files.ends_s().items():
-            if end_s < self._unix_time_s() and file_key not in used:
-                await self._remove_file(file_key)
+        await trio.to_thread.run_sync(files.clear_expired, self._unix_time_s(), used, limiter=self._disk)
+
+    async def _save(self, entry: _Entry, leaf: Leaf) -> None:
+        if self._files is not None and self._files.serial_number(entry.key.file_key) != leaf.issued.serial_number:
+            stored = StoredLeaf(entry.key.file_key, leaf.private_key_pem, leaf.issued)
+            await trio.to_thread.run_sync(self._files.save, stored, limiter=self._disk)
 
     async def _remove_file(self, file_key: str) -> None:
         if self._files is not None and self._files.has(file_key):
@@ -460,6 +463,8 @@ class LeafManager:
                 entry = self._entries.get(key)
                 if entry is not None and not entry.is_due:
                     await self._load(entry)  # not in a renewal task, since all of those may be waiting for a server
+                    if entry.leaf is not None and not entry.leaf.is_withdrawn:
+                        await self._save(entry, entry.leaf)  # in case the disk was full
                     look_at = min(look_at, trio.current_time() + self._queue_if_due(entry, nursery))
                 await turn.share()
             with trio.move_on_at(look_at):
@@ -570,9 +575,7 @@ class LeafManager:
         index = max(previous + 1, self._roots_index, 1)
         issued = replace(issued, create_index=index, modify_index=index)
         leaf = Leaf(issued.certificate_pem, _key_pem(key), issued)
-        if self._files is not None:
-            stored = StoredLeaf(entry.key.file_key, leaf.private_key_pem, issued)
-            await trio.to_thread.run_sync(self._files.save, stored, limiter=self._disk)
+        await self._save(entry, leaf)
         self._store_leaf(entry, leaf, now_s)
         _LOG.info("service %s has a new certificate, serial %s", entry.service, issued.serial_number)
 

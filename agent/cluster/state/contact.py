@@ -17,12 +17,14 @@ _LOG = logging.getLogger("mesh.agent")
 
 WITHOUT_SERVERS_S: Final = 1.5  # enough to join over a WAN
 WITHOUT_LEADER_S: Final = 3.0  # while gossip knows a live server; enough for an election
+LONG_OUTAGE_S: Final = 30.0
+RECOVERY_S: Final = 20.0  # after a long outage, until the other hosts have updated the catalog
 _CHECK_S: Final = 1.0
 _DOUBTFUL_CHECK_S: Final = 0.1
 
 
 class ServerContact:
-    """The state of an agent's contact with its leader. `changes` is notified of `is_cut_off` and `is_rejected`."""
+    """The state of an agent's contact with its leader. `changes` is notified when it changes."""
 
     def __init__(
         self,
@@ -37,6 +39,8 @@ class ServerContact:
         self._waits: set[trio.CancelScope] = set()
         self.is_rejected = False  # the agent was revoked or replaced
         self.has_met_leader = False
+        self.is_catalog_stale = False  # during an outage, and shortly after it
+        self._cut_off_at = self._stale_until = 0.0
         self.changes = Subscribers[[]]()
 
     @property
@@ -67,13 +71,16 @@ class ServerContact:
             await trio.sleep_until(tick_after(_CHECK_S if has_leader or self._is_cut_off else _DOUBTFUL_CHECK_S))
 
     def _update(self, *, is_cut_off: bool) -> None:
-        former = self._is_cut_off, self.is_rejected
+        former, now = (self._is_cut_off, self.is_rejected, self.is_catalog_stale), trio.current_time()
         if is_cut_off and not self._is_cut_off:
             _LOG.info("no leader responds, so this host uses its last known rules and instances")
+            self._cut_off_at = now
         elif self._is_cut_off and not is_cut_off:
             _LOG.info("a leader responds, so this host receives changes again")
+            self._stale_until = now + RECOVERY_S if now >= self._cut_off_at + LONG_OUTAGE_S else self._stale_until
+        self.is_catalog_stale = is_cut_off or now < self._stale_until
         self._is_cut_off, self.is_rejected = is_cut_off, self._is_rejected()
         for scope in self._waits if is_cut_off else ():
             scope.cancel()
-        if former != (self._is_cut_off, self.is_rejected):
+        if former != (self._is_cut_off, self.is_rejected, self.is_catalog_stale):
             self.changes.tell()

@@ -186,7 +186,7 @@ class GatewaySource(Source):
     def _own_inputs(self, service: Service, leaf: Leaf, config: EffectiveConfig) -> SidecarInputs:
         """Return the inputs for rendering a gateway that authorizes its clients."""
         host = self._host
-        allows, is_cut_off = host.intention_default.policy == "allow", host.stored.contact.is_cut_off
+        allows, is_cut_off = host.intention_default.policy == "allow", host.stored.contact.is_catalog_stale
         return SidecarInputs(
             replace(host.facts, default_allow=allows, is_cut_off=is_cut_off), service, 0, host.leaves.roots,
             leaf.certificate_pem, leaf.private_key_pem, (), config, {}, keys=host.key_sets.keys,

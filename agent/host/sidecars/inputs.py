@@ -529,11 +529,11 @@ class ClusterInputs:
                 self._update_answer(key, self._watches[key])
 
     def _with_own_knowledge(self, key: bytes, query: ReadQuery[object], value: object) -> object:
-        is_cut_off = self._stored.inputs.is_in_use
+        is_stale = self._stored.inputs.contact.is_catalog_stale
         if name := _service_of(query):
-            rows = self._stored.with_departed(key, cast(Rows, value)) if is_cut_off else cast(Rows, value)
+            rows = self._stored.with_departed(key, cast(Rows, value)) if is_stale else cast(Rows, value)
             return rows if self._local is None else self._local.merged(name, rows)
-        if is_cut_off and self._local is not None and query == MESH_SERVICES:
+        if is_stale and self._local is not None and query == MESH_SERVICES:
             return self._local.with_unlisted(cast(tuple[VirtualIp, ...], value), self.has_stored)
         return value
 

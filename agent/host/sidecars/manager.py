@@ -404,7 +404,7 @@ class SidecarManager:
         self._stale.set()
 
     def _contact_changed(self) -> None:
-        self._host = self._renderer.host = replace(self._host, is_cut_off=self._stored.contact.is_cut_off)
+        self._host = self._renderer.host = replace(self._host, is_cut_off=self._stored.contact.is_catalog_stale)
         self._usage_changed(None)
 
     def _worker_changed(self) -> None:

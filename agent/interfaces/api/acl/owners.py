@@ -13,7 +13,17 @@ from agent.common.rpc.calls import AdoptNamesCall, ClaimNamesCall, GrantNamesCal
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import FLAG
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.acl.owners import FORMER, SITE, checked_names, grant_command, has_site, has_site_permission, is_service, owned
+from mesh.acl.owners import (
+    FORMER,
+    SITE,
+    checked_names,
+    grant_command,
+    has_site,
+    has_site_permission,
+    is_service,
+    owned,
+    require_not_lost,
+)
 from mesh.errors import InvalidRequest, PermissionDenied, Unreachable
 from mesh.model.acl import AclOwner
 from mesh.model.host_workloads import WorkloadKind
@@ -117,10 +127,12 @@ class NameOwnersApi(Endpoints):
         A server's token may use any name, but a container's label is not root's decision, so it must claim its own.
         """
         names, rights = checked_names(names, patterns=False), request.rights
-        if kind == "container" and rights.actual.host and rights.actual.allows("mesh", "write"):
-            rows = (await self._backend.read(ListAcl("owner"), ReadOptions(consistency="stale"))).value
-            own = (owned(row) for row in rows if isinstance(row, AclOwner) and row.node == rights.actual.host)
-            if not next(own, set()).issuperset(names):
+        if (host := rights.actual.host) and rights.actual.allows("mesh", "write"):
+            rows = (await self._backend.read(ListAcl("owner", host), ReadOptions(consistency="stale"))).value
+            own = next((row for row in rows if isinstance(row, AclOwner)), AclOwner(node=host))
+            for name in names:
+                require_not_lost(own, name)
+            if kind == "container" and not owned(own).issuperset(names):
                 await self._backend.on_behalf(request.token).ask(ClaimNamesCall(names=names))
         if _owns(rights, names):
             return rights
