@@ -36,7 +36,7 @@ def expiry_statistics(
         ],
         "public": list(public),
     }
-    statistics = {}
+    statistics: dict[str, str] = {}
     for kind, found in ends.items():
         if found:
             end_s, name = min(found)

@@ -15,7 +15,6 @@ from typing import Protocol
 import msgspec
 import trio
 
-from agent.common.parsing.error_texts import is_membership_withdrawn
 from agent.common.rpc.calls import JoinCall, JoinResponse
 from agent.common.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import Backoff
@@ -23,7 +22,7 @@ from agent.system.files import replace_file
 from mesh.ca import agents
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
-from mesh.errors import MeshError, Refused
+from mesh.errors import Code, MeshError, Refused
 from mesh.model.agent_tls import AgentRole, AgentRoot, AgentTrust
 from mesh.wire import encode
 
@@ -178,7 +177,7 @@ class AgentCertificate:
                 backoff.reset()
             except MeshError as error:
                 pause_s = backoff.fail()
-                self.is_withdrawn |= is_membership_withdrawn(str(error))
+                self.is_withdrawn |= error.code == Code.NODE_REPLACED
                 if self._needs_certificate():
                     self._on_failure()
                 level = logging.ERROR if isinstance(error, Refused) and backoff.failures in (1, 10) else logging.DEBUG

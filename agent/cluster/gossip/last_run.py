@@ -110,7 +110,7 @@ class LastRun:
     @property
     def peers(self) -> tuple[str, ...]:
         """The gossip addresses of the members that are saved in the snapshot file, as `host:port`."""
-        return tuple({**self._known.peers, **self._known.servers}.values())[:PEERS_MAX]
+        return tuple({**self._saved.peers, **self._saved.servers}.values())[:PEERS_MAX]
 
     async def rejoin(self, *, interval_s: float) -> None:
         """Try to join the members saved by the previous run, repeating until this agent knows another member.

@@ -139,13 +139,3 @@ def name_in(text: str, cause: Cause) -> str:
     """Return the upstream that an older agent's problem with this cause is about, or "" if it has another cause."""
     found = re.search(_CAUSE_PATTERNS[cause], text)
     return found[1] if found else ""
-
-
-def is_certificate_expired(text: str) -> bool:
-    """Return whether a server's rejection of a connection, which has no code, is about an expired certificate."""
-    return re.search(r" expired [0-9.]+ hours ago$", text) is not None
-
-
-def is_membership_withdrawn(text: str) -> bool:
-    """Return whether a server has denied an agent's certificate because its node was revoked or replaced."""
-    return "was revoked: it can rejoin only" in text or "another machine has joined under that name" in text

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import trio
 
-from agent.common.parsing.error_texts import is_certificate_expired
 from agent.common.rpc.frames import (
     PREFACE_BYTES,
     REJECTION_BYTES_MAX,
@@ -154,9 +153,7 @@ async def _receive_preface(stream: trio.abc.Stream, purpose: Purpose) -> None:
     if peer_purpose is Purpose.REFUSED:
         size = int.from_bytes(await receive_exactly(stream, 4), "big")
         text = await receive_exactly(stream, min(size, REJECTION_BYTES_MAX))
-        reason = text.decode(errors="replace")
-        kind = Distrusted if is_certificate_expired(reason) else AgentRejected  # the agent renews an expired one
-        raise kind(f"the server rejected this agent: {reason}")
+        raise AgentRejected(f"the server rejected this agent: {text.decode(errors='replace')}")
     if peer_purpose is not purpose:
         raise ProtocolError(f"the server replied with connection type {peer_purpose.name} instead of {purpose.name}")
 

@@ -290,6 +290,7 @@ class RpcPool:
         blocking_connections = math.ceil(waiting_calls_max() / CALLS_PER_CONNECTION)
         self._numbers = {True: range(blocking_connections + 1), False: range(0, -SHORT_CALL_CONNECTIONS_MAX, -1)}
         self._is_local = is_local
+        self._tls = tls
         self.is_rejected = False
         """True if a server of this datacenter has rejected this agent's identity, and none has served a call since."""
         self._on_time = on_time
@@ -406,7 +407,7 @@ class RpcPool:
             if isinstance(connection.failure, Distrusted):
                 self._repeats.warning("distrusted", "%s", connection.failure)
             if isinstance(connection.failure, AgentRejected) and self._is_local(slot[0]):
-                self.is_rejected = True
+                self.is_rejected |= self._tls is None or not self._tls.has_expired()  # a renewal fixes that
             if connected:
                 self._failures.pop(slot, None)
             elif not has_successor:

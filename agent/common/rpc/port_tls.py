@@ -238,8 +238,11 @@ class PortTls:
 
         A server would reject an expired certificate, and the agent could then not request a new one.
         """
-        ends_at_s = load_pem(self.shown.chain_pem).not_valid_after_utc.timestamp()
-        return self.shown.is_certified and self._unix_time_s() < ends_at_s
+        return self.shown.is_certified and not self.has_expired()
+
+    def has_expired(self) -> bool:
+        """Return whether this agent's certificate has expired."""
+        return self._unix_time_s() >= load_pem(self.shown.chain_pem).not_valid_after_utc.timestamp()
 
     # -- outgoing connections
 

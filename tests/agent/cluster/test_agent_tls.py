@@ -100,6 +100,31 @@ async def test_a_revoked_machine_is_denied_within_a_second():
         assert (lost.cluster.is_rejected(), other.cluster.is_rejected()) == (True, False)
 
 
+async def test_after_400_days_an_agent_renews_its_certificate_unless_it_was_revoked(tmp_path, monkeypatch):
+    async with world(expect=1) as cluster:
+        server = await cluster.start_server("s1", tmp_path)
+        (folder := tmp_path / "lost").mkdir()
+        lost, client = await cluster.start_client("lost", folder), await cluster.start_client("c1")
+        await until(lambda: are_certified(server, client) and load_identity(folder).chain_pem)
+        await require(client)
+        await lost.kill()
+        await client.backend.ask(AgentTlsCall(RevokeAgent("lost")))
+        await until(lambda: load_identity(tmp_path / "raft").trust.revoked)
+        await server.kill()
+        monkeypatch.setattr("agent.system.cluster_time.HOLD_S", 0.0)
+        cluster.clock_shifts_s = dict.fromkeys(cluster.agents, 400 * 86400.0)
+        expired = client.cluster.port.shown
+        await cluster.start_server("s1", tmp_path)
+
+        def has_renewed():
+            assert not client.cluster.is_rejected()
+            return client.cluster.port.shown != expired
+
+        await until(has_renewed)
+        assert await client.write(KvSet("k"))
+        await until((await cluster.start_client("lost", folder)).cluster.is_rejected)
+
+
 async def test_datacenters_exchange_their_agent_cas_before_they_require_mtls(monkeypatch):
     monkeypatch.setattr("agent.server.trust.INTRODUCTION_INTERVAL_S", 0.1)
     async with world(expect=1) as here, world(expect=1) as there:
