@@ -31,7 +31,7 @@ NEIGHBOURS: Final = "mesh.neighbours"
 COMPOSE_PROJECT: Final = "com.docker.compose.project"
 COMPOSE_SERVICE: Final = "com.docker.compose.service"
 _COMPOSE_HASH: Final = "com.docker.compose.config-hash"  # Compose sets it on containers, but not on images
-_ONE_OFF: Final = "com.docker.compose.oneoff"
+COMPOSE_ONE_OFF: Final = "com.docker.compose.oneoff"
 _COMPOSE: Final = (COMPOSE_PROJECT, COMPOSE_SERVICE, _COMPOSE_HASH)
 _KNOWN: Final = (
     SERVICE,
@@ -117,7 +117,7 @@ def parse_labels(labels: Mapping[str, str]) -> Labels:
     service, check_path, ports = _service(labels), labels.get(CHECK, ""), _ports(labels, PORT)
     if check_path and not (ports and check_path.startswith("/")):
         raise ConfigError(f"the label {CHECK} needs an HTTP path such as /health, and the label {PORT}")
-    is_automatic, is_one_off = SERVICE not in labels, labels.get(_ONE_OFF) == "True"
+    is_automatic, is_one_off = SERVICE not in labels, labels.get(COMPOSE_ONE_OFF) == "True"
     if NEIGHBOURS in labels and not (is_automatic and labels[NEIGHBOURS] in ("true", "false")):
         raise ConfigError(f"the label {NEIGHBOURS} must be true or false, and cannot be combined with {SERVICE}")
     if labels.get(EGRESS) == "":  # as from a variable that is not set

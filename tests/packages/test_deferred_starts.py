@@ -1,10 +1,12 @@
 """Starts of containers and units while a part of Mesh is missing, with real Docker, Podman and systemd."""
 
+import os
 import time
 
 import pytest
 
-from tests.packages.workload_hosts import IMAGE, PODMAN, workload_hosts, write_unit
+from tests.packages.machines import COMPOSE_ROOT
+from tests.packages.workload_hosts import IMAGE, PODMAN, workload_hosts, write, write_unit
 
 RUN = {"docker": "docker run", "podman": PODMAN}
 # `systemctl start` of a unit in the mesh would otherwise start root's process.
@@ -12,6 +14,16 @@ KEEP_DOWN = """mkdir -p /etc/systemd/system/{0}.service.d
 printf '[Unit]\\nConditionPathExists=!/srv/down-{0}\\n' >/etc/systemd/system/{0}.service.d/down.conf
 touch /srv/down-{0} && systemctl daemon-reload && systemctl stop {0}"""
 BRING_BACK = "rm /srv/down-{0} && systemctl start {0}"
+PROJECT = """
+x-page: &page {image: busybox, environment: [VERSION], restart: always, stop_signal: SIGKILL, expose: [80]}
+services:
+  db:
+    <<: *page
+    command: sh -c 'echo version $$VERSION >index.html; exec httpd -f'
+    healthcheck: {test: [CMD, "true"], interval: 1s, retries: 2}
+  web: {<<: *page, command: httpd -f, depends_on: {db: {condition: service_healthy}}}
+  front: {<<: *page, command: httpd -f, depends_on: [web]}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -143,3 +155,28 @@ def test_a_service_is_removed_without_a_server_and_the_leftovers_are_named(clust
         assert "8001" not in app.require("nft list ruleset")
     finally:
         cluster[0].require("systemctl start mesh")
+
+
+@pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="needs the packages: run `.ci/run packages`")
+def test_a_project_with_dependencies_returns_after_a_redeployment_or_a_reboot_in_an_outage():
+    with workload_hosts("host", root=COMPOSE_ROOT) as (host,):
+
+        def bring_back(part):
+            host.require(BRING_BACK.format(part))
+            began = time.monotonic()
+            host.eventually("docker exec root-front-1 wget -qO- db", "version 2")
+            print(f"calls work {time.monotonic() - began:.1f} s after the return of {part}")
+
+        write(host, "compose.yaml", PROJECT)
+        host.require(f"systemctl enable --now docker && {IMAGE} && mesh compose add && docker compose up -d")
+        host.require(KEEP_DOWN.format("mesh"))
+        assert "unhealthy" in host.run("VERSION=2 docker compose up -d")[1]
+        bring_back("mesh")
+
+        host.require(KEEP_DOWN.format("mesh-workloads"))
+        host.reboot()
+        host.eventually("docker logs root-front-1", "the start is deferred")
+        bring_back("mesh-workloads")
+
+        output = host.require("mesh compose remove")
+        assert ("record of root-db" in output, "Warning" in output) == (True, False), output

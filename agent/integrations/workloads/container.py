@@ -59,6 +59,7 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     outbound_port: int = OUTBOUND_PORT
     bypasses: tuple[str, ...] = (HAS_NET_RAW,)
     resolvers: tuple[str, ...] = ()
+    deferral: tuple[float, float] | None = None  # the Unix times between which its start was deferred
     has_missed_checks: bool = False  # its HEALTHCHECK could not run while it was deferred, and has not passed since
 
 

@@ -6,6 +6,7 @@ mesh/workloads/container_life.py has the phases.
 
 import logging
 import os
+import time
 from collections.abc import Mapping
 from itertools import count
 from typing import Final
@@ -22,6 +23,7 @@ from agent.integrations.workloads.container_monitor import ContainerMonitor
 from agent.integrations.workloads.deferred_starts import (
     DEFERRAL,
     DeferredStart,
+    deferred_start,
     deferred_starts,
     is_alive,
 )
@@ -149,7 +151,7 @@ class Containers:
 
     async def _attempt(self, state: RuntimeState, deadline: float) -> Container:
         """Enroll a container, or record the failure and raise Refused."""
-        engine, is_deferred = self._engines[state.engine], self._lives[state.id].phase is Phase.RESUMING
+        engine, deferred = self._engines[state.engine], deferred_start(state.id)
         name, service, start = state.id[:12], "", Start.JOB
         try:
             with trio.move_on_at(deadline):
@@ -158,7 +160,9 @@ class Containers:
                 name, service = details.name.lstrip("/") or name, (details.config.labels or {}).get(SERVICE, "")
                 start = details.start
                 record = await new_record(engine, state, bundle, details, self._agent.virtual_network)
-                service, record.has_missed_checks = record.labels.service, is_deferred
+                service = record.labels.service
+                if deferred:
+                    record.deferral, record.has_missed_checks = (deferred.since, time.time()), True
                 start = Start.JOB if record.labels.is_one_off else start
                 await self._enroll(container := Container(record), bundle)
                 return container

@@ -22,6 +22,7 @@ class DeferredStart(msgspec.Struct, frozen=True, kw_only=True):
     """A container whose first process waits. Its methods raise MeshError or OSError."""
 
     state: RuntimeState
+    since: float  # Unix time
     runtime: tuple[str, ...]  # the variables, the program and the global options with which the engine has called it
 
     async def resume(self) -> None:
@@ -39,9 +40,10 @@ class DeferredStart(msgspec.Struct, frozen=True, kw_only=True):
 
 def deferred_start(container_id: str) -> DeferredStart | None:
     """Return a container's start, if that still waits."""
+    path = _FOLDER / container_id
     with suppress(OSError, ProtocolError):
-        state, *runtime = os.fsdecode((_FOLDER / container_id).read_bytes()).removesuffix("\0").split("\0")
-        start = DeferredStart(state=decode(state, RuntimeState), runtime=tuple(runtime))
+        state, *runtime = os.fsdecode(path.read_bytes()).removesuffix("\0").split("\0")
+        start = DeferredStart(state=decode(state, RuntimeState), since=path.stat().st_mtime, runtime=tuple(runtime))
         if start.state.id == container_id and is_alive(start.state.pid):
             return start
     return None

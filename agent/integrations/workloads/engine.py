@@ -86,6 +86,8 @@ class _Health(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class _State(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    status: str = ""
+    exit_code: int = 0
     running: bool = False
     paused: bool = False
     pid: int = 0

@@ -17,8 +17,11 @@ from agent.integrations.workloads.deferred_starts import (
 from agent.integrations.workloads.engine import Engine, Summary
 from agent.integrations.workloads.projects import AddedProject, added_projects
 from mesh.errors import MeshError, Unreachable
+from mesh.workloads.compose_dependents import has_ready_dependencies, is_left_behind, met_conditions
 from mesh.workloads.container_life import Phase, Seen
 from mesh.workloads.labels import (
+    COMPOSE_ONE_OFF,
+    COMPOSE_PROJECT,
     SERVICE,
     is_labelled,
     mesh_labels,
@@ -70,15 +73,16 @@ class EngineWatcher:
             with self._lives.changing(container_id) as life:
                 repeats = life.decide_repeat(run, seen, trio.current_time())
             if repeats:
-                await self._start(container_id, details.name.lstrip("/"), run)
+                await self._start(container_id, details.name.lstrip("/"))
         self._repeating.remove(container_id)
 
-    async def _start(self, container_id: str, name: str, rejected_run: str) -> None:
+    async def _start(self, container_id: str, name: str) -> None:
+        former_run = self._lives[container_id].run
         try:
             await self._engine.start(container_id)
-            _LOG.info("repeated the failed start of the container %s", name)
+            _LOG.info("started the container %s", name)
         except MeshError as error:
-            if self._lives[container_id].run == rejected_run:  # otherwise Mesh has rejected it, and reports that
+            if self._lives[container_id].run == former_run:  # otherwise Mesh has rejected it, and reports that
                 _LOG.warning("%s cannot start the container %s: %s", self._engine.name, name, error)
 
     async def _follow_events(self) -> NoReturn:
@@ -128,6 +132,26 @@ class EngineWatcher:
             if mesh_labels(summary.labels or {}) and self._lives[summary.id].phase is Phase.STOPPED:
                 with suppress(MeshError):  # it was removed meanwhile
                     await self._examine(summary, _reason_if_outside(summary, projects))
+                    if summary.state == "created":
+                        await self._start_if_left_behind(summary, listed.values())
+
+    async def _start_if_left_behind(self, summary: Summary, listed: Iterable[Summary]) -> None:
+        if not (project := _project_of(summary)):
+            return
+        labels, members = summary.labels or {}, [other for other in listed if _project_of(other) == project]
+        records = [self._running[member.id].record for member in members if member.id in self._running]
+        deferrals = [record.deferral for record in records if record.deferral and record.health]
+        if not is_left_behind(labels, summary.created, deferrals):
+            return
+        conditions = []
+        for member in members:
+            state = (await self._engine.inspect(member.id)).state
+            met = met_conditions(state.status, state.health.status if state.health else "", state.exit_code)
+            conditions.append((member.labels or {}, met))
+        own = await self._engine.inspect(summary.id)
+        if own.state.status == "created" and not own.state.error and has_ready_dependencies(labels, conditions):
+            _LOG.info("starting the container %s, because Mesh had deferred its dependencies", own.name.lstrip("/"))
+            await self._start(summary.id, own.name.lstrip("/"))
 
     async def _examine(self, summary: Summary, reason_if_outside: str) -> None:
         if not (reason_if_outside or summary.state == "exited"):
@@ -141,6 +165,12 @@ class EngineWatcher:
                 life.recall_rejection(details.state.error)
             elif details.state.running and is_alive(details.state.pid) and not deferred_start(summary.id):
                 life.observe_outside(reason_if_outside)
+
+
+def _project_of(summary: Summary) -> str:
+    """Return the project whose `docker compose up` would start a container, or ""."""
+    labels = summary.labels or {}
+    return labels.get(COMPOSE_PROJECT, "") if labels.get(COMPOSE_ONE_OFF) == "False" else ""
 
 
 def _reason_if_outside(listed: Summary, projects: Iterable[AddedProject]) -> str:
