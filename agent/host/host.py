@@ -178,6 +178,7 @@ class Host:
         self.external = ExternalProxies(self.owners)
         self._broker = BrokerClient(config.netns_broker) if config.netns_broker else None
         self.leaves = self._make_leaves(backend, data_dir, time)
+        self.state.subscribe(self.leaves.tokens_changed)
         self.credentials = self._make_credentials(backend, time, requests)
         self.gateway_tokens = GatewayTokens(self.state, backend, requests, acls_enforced, host_token)
         self.checks = CheckRunner(

@@ -112,6 +112,7 @@ class _Entry:
         self.is_verified = False  # the leaf states the declared namespace
         self.denials = 0  # consecutive attempts that did not get the declared namespace
         self.token = ""  # the ACL token of the most recent requester
+        self.tried_token = ""  # of the last request to the CA
         self.leaf: Leaf | None = None
         self.due_s = 0.0  # Unix time of the next renewal
         self.retry_at = 0.0  # monotonic time before which no attempt is made
@@ -219,6 +220,13 @@ class LeafManager:
             self._withdraw(entry)
         for file_key in {*names, *(entry.key.file_key for entry in lost)}:
             await self._remove_file(file_key)
+
+    def tokens_changed(self) -> None:
+        """Repeat immediately the denied requests of the services that have another ACL token now."""
+        for entry in (entry for entry in self._entries.values() if entry.denied_at < math.inf and not entry.token):
+            if (token := self._token_for(entry.service)) not in ("", entry.tried_token):
+                entry.tried_token, entry.refusal, entry.retry_at, entry.failures = token, None, 0.0, 0
+                self._wake_scheduler(entry)
 
     def ends(self) -> dict[str, float]:
         """Return the Unix time at which each service's certificate expires, by service name.
@@ -634,7 +642,7 @@ class LeafManager:
         if not self._is_revoked(entry):
             with suppress(PermissionDenied):
                 return await self._backend.sign_leaf(csr_der, *subject)
-        token = entry.token or self._token_for(entry.service)
+        token = entry.tried_token = entry.token or self._token_for(entry.service)
         return await self._backend.on_behalf(token).sign_leaf(csr_der, *subject)
 
     def _identity(self, service: str) -> SpiffeId:
