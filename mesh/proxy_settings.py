@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar, get_args, overlo
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6
+from mesh.agent_levels import LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6, LEVEL_0_7
 
 ValueT = TypeVar("ValueT")
 DefaultT = TypeVar("DefaultT")
@@ -240,6 +240,7 @@ class ProxySettings:
     local_connect_timeout_ms = Setting(
         _COUNT, 5000, "The timeout for connecting to the application",
         since=LEVEL_0_1, restricts=False, proxies="sidecars",
+        shown_default="5 s, or [longer](../how-to/retries-and-timeouts.md#busy-instances)",
     )
     local_request_timeout_ms = Setting(
         _COUNT, 0, "The timeout for the application's response",
@@ -363,6 +364,10 @@ class ProxySettings:
     workload_egress = Setting(
         _FLAG, False, "Egress rules [apply to containers and units](../how-to/workload-egress.md)",
         since=LEVEL_0_6, restricts=True, proxies="sidecars", in_new_clusters=True,
+    )
+    call_unhealthy_containers = Setting(
+        _FLAG, False, "A container whose `HEALTHCHECK` fails gets calls while no other instance is healthy",
+        since=LEVEL_0_7, restricts=False, proxies="sidecars", in_new_clusters=True,
     )
     owner = Setting(  # any other value is a label; see `mesh.model.owners`
         _checked("a string", lambda _: True, str), "", "`worker`, or `external` for [Envoy](../how-to/envoy.md)",

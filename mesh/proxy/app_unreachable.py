@@ -10,6 +10,10 @@ may only use the request's one resend. Envoy and older sidecars take that form f
 For TCP, two sidecars agree on `port_selection.relay_protocol`. The destination's first byte is then a status. The
 caller does not wait for it, which would cost a round trip, but retains what it sends until the status arrives. Only
 a rejection lets it send those bytes elsewhere: a connection that ends without a status may have delivered them.
+
+An application with a full listen queue is busy. Only the caller knows whether the call can move, so the destination
+returns it after the default connect timeout, with `BUSY` or `RELAY_BUSY`. The caller then tries another instance, or
+the same one again. Older sidecars ignore the addition. A call that its caller cannot repeat waits at the destination.
 """
 
 from typing import Final
@@ -18,10 +22,12 @@ from mesh.http.head import Headers, ResponseHead
 
 UNREACHED: Final = b"mesh-unreached"
 LOST: Final = " lost"
+BUSY: Final = (b"mesh-busy", b"1")  # counts only beside a valid marker
 
 RELAY_ACCEPTED: Final = b"\x01"  # the application's bytes follow
 RELAY_UNREACHED: Final = b"\x02"  # the application has received nothing, and will receive nothing
 RELAY_OVERLOADED: Final = b"\x03"  # likewise, but because the sidecar is at a limit
+RELAY_BUSY: Final = RELAY_UNREACHED + b"\x01"
 
 
 def as_lost(mark: Headers) -> Headers:

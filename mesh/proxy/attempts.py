@@ -23,7 +23,7 @@ from mesh.errors import ProtocolError
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.http.receive_response import IN_HTTP2
 from mesh.http2.receiver import IN_HTTP1
-from mesh.proxy.app_unreachable import LOST, take_mark
+from mesh.proxy.app_unreachable import BUSY, LOST, take_mark
 from mesh.proxy.exchange_states import ATTEMPT_TRANSITIONS, AWAITING_STATUS, BACKING_OFF, CONNECTING, IDLE, SENT
 from mesh.proxy.grpc_status import ends_with_status, is_grpc
 from mesh.proxy.interfaces import Attempt, Channel, Clock, Timer
@@ -52,6 +52,7 @@ from mesh.proxy.retry import (
     resent_methods,
     retry_verdict,
 )
+from mesh.proxy.sidecar_config import BUSY_WAIT_S
 
 # How long gRPC response headers are held back, in case trailers with a retriable status follow immediately. The wait
 # must be short, because a caller may need the headers before it does what makes the server continue.
@@ -106,6 +107,9 @@ class AttemptTarget(Protocol):
 
     def failed(self, attempt: Attempt, kind: FailureKind, sent_at: float) -> None:
         """Record that the attempt's endpoint failed to respond."""
+
+    def can_move(self, attempt: Attempt) -> bool:
+        """Return whether another endpoint is likely to serve the attempt."""
 
     def is_peer(self, spiffe_id: str) -> bool:
         """Return whether `spiffe_id` is an identity of the target's endpoints."""
@@ -249,6 +253,8 @@ class UpstreamAttempt(Attempt):
         """Handle a sidecar's report that its application is down. Return whether another attempt replaces this one."""
         parent = self.parent
         rules, retries = parent.rules, parent.further_tries()
+        if not is_lost and BUSY in head.headers and self._repeats_after_busy(head, ended=ended):
+            return True
         if parent.target.watched:
             parent.target.undelivered(self, head, self.sent_at)
         kind: FailureKind = "connect"
@@ -258,6 +264,22 @@ class UpstreamAttempt(Attempt):
                 kind = "reset"
         wanted = rules.after_failure(kind) or rules.after_response(head)
         return retries.replaces(self, kind, head, wanted=wanted, reusable=ended and parent.request_ended)
+
+    def _repeats_after_busy(self, head: ResponseHead, *, ended: bool) -> bool:
+        """Send the request again, elsewhere if possible, and return whether it was. This does not count as a retry."""
+        parent = self.parent
+        target, has_body = parent.target, parent.replayable or parent.borrowed_bytes > 0
+        is_awaited = not parent.half_closed and parent.clock.now < parent.asked_at + BUSY_WAIT_S
+        if not (has_body and is_awaited) or parent.rules.per_try_timeout_s:
+            return False
+        parent.tried = ()
+        if target.can_move(self):
+            parent.skip_endpoint(self)
+            if target.watched:
+                target.undelivered(self, head, self.sent_at)
+        self.leave_channel(reusable=ended and parent.request_ended)
+        self.acquire()
+        return True
 
     def offer(self, head: ResponseHead, body: bytes, *, ended: bool, trailers: Headers) -> None:
         """Forward an application's response, unless the policy discards it in favor of a new or running attempt."""

@@ -253,10 +253,10 @@ class Exchange(UpstreamRequest):
     """
 
     __slots__ = (
-        "_buffered", "_capacity", "_details", "_gave_up", "_held", "_is_full_duplex", "_may_send_body",
-        "_relay", "_request_trailers", "_retained", "_retained_bytes", "_work", "awaited_bytes", "awaited_s",
-        "bytes_received", "bytes_sent", "context", "decision", "delayed_until", "dispatcher", "flags", "forwarded",
-        "idle_s", "mirrors", "near", "plan", "progressed_at", "reply_body", "request_deadline", "request_ended_at",
+        "_buffered", "_capacity", "_details", "_gave_up", "_held", "_is_full_duplex", "_may_send_body", "_relay",
+        "_request_trailers", "_retained", "_retained_bytes", "_work", "awaited_bytes", "awaited_s", "bytes_received",
+        "bytes_sent", "context", "decision", "delayed_until", "dispatcher", "flags", "forwarded", "idle_s", "is_cut",
+        "mirrors", "near", "plan", "progressed_at", "reply_body", "request_deadline", "request_ended_at",
         "request_hash", "response_at", "started_at", "state", "status", "wait",
     )  # fmt: skip
 
@@ -321,6 +321,7 @@ class Exchange(UpstreamRequest):
         self.bytes_received = 0
         self.bytes_sent = 0
         self._details = ""
+        self.is_cut = False  # the proxy has reset the caller, so no reply shows the reason
         self._gave_up = False  # the caller probably closed its connection, before the response began
 
     def _set_state(self, state: int) -> None:
@@ -605,7 +606,7 @@ class Exchange(UpstreamRequest):
 
     def cut(self, flags: str, details: str) -> None:
         """End the exchange without a response. The caller of this method then ends the connection or the stream."""
-        self._details = details
+        self._details, self.is_cut = details, True
         self.caller_gone(flags)
 
     def deadline_passed(self) -> None:
@@ -639,7 +640,7 @@ class Exchange(UpstreamRequest):
             if reply is TIMED_OUT and target.watched and not self.bytes_sent and head and ends_with_status(head):
                 target.failed(self, "per-try-timeout", self.sent_at)  # gRPC headers alone are no outcome
             self.flag(reply.flags)
-            self._details = reply.details
+            self._details, self.is_cut = reply.details, True
             self._reset_caller()
             return
         if reply is TIMED_OUT and self.plan.target.watched:
@@ -972,7 +973,7 @@ class Exchange(UpstreamRequest):
         if not self.response_started and is_grpc(self.request):
             self.fail(replace(DENIED, details=REVOKED_DETAILS))  # a reset would appear as INTERNAL
             return
-        self._details = REVOKED_DETAILS
+        self._details, self.is_cut = REVOKED_DETAILS, True
         self.cut_status = PERMISSION_DENIED
         self.caller_gone("" if self.relaying else "DC")
         self.near.abort()
@@ -982,7 +983,7 @@ class Exchange(UpstreamRequest):
         if not self.response_started:
             self.fail(replace(TERMINATED, details=OUTDATED_DETAILS))
             return
-        self._details = OUTDATED_DETAILS
+        self._details, self.is_cut = OUTDATED_DETAILS, True
         self.caller_gone("")
         self.near.abort()
 

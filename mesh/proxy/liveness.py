@@ -6,16 +6,20 @@ application. The rule here counts only silence: any acknowledgement proves that 
 
 Zero-window probes back off to two minutes, which delays detection on a connection that has long been stalled. Capping
 the backoff (`TCP_RTO_MAX_MS`) is no remedy: Linux would then discard a closed socket's unsent data within seconds.
+
+With the default settings, a silent peer ends a connection only if that is idle in a pool, or if its caller can move to
+another host. Any other connection outlasts a pause of the network, as a direct one would.
 """
 
 from typing import Final
 
 from mesh.traffic.policy import PoolPolicy
 
-# The default keepalive. An idle connection fails after 12 s and a busy one after 13 s. Both survive an outage of 5 s.
+# The default keepalive. It detects a silent peer after 13 s, and never for an outage of 5 s.
 SILENT_S: Final = 5
 PROBE_EACH_S: Final = 1
 PROBES: Final = 7
+PAUSE_S_MAX: Final = 900.0  # about as long as Linux retransmits
 
 PROBE_INTERVAL_S: Final = 1.0  # between keepalive probes to a host that gossip reports as failed
 PROBE_TIMEOUT_S: Final = 3.5  # for such a host to respond: time for three probes
@@ -41,6 +45,9 @@ class Keepalive:
 
 
 DEFAULT_KEEPALIVE: Final = Keepalive(float(SILENT_S), float(PROBE_EACH_S), PROBES)
+# The kernel's options for that default, before and during a pause. With Linux's most probes, it never gives up first.
+BEFORE_PAUSE: Final = Keepalive(float(SILENT_S), float(PROBE_EACH_S), 127)
+DURING_PAUSE: Final = Keepalive(float(SILENT_S), 9.0, 127)
 
 
 def keepalive_of(policy: PoolPolicy, default: Keepalive = DEFAULT_KEEPALIVE) -> Keepalive:
@@ -87,11 +94,12 @@ class Liveness:
         self._expires_at = self.check_at = min(self._expires_at, now + PROBE_TIMEOUT_S)
 
     def is_dead(self, activity: TcpActivity, now: float) -> bool:
-        """Return True if the peer has failed to respond for too long. Otherwise move `check_at`."""
+        """Move `check_at`, and return True if the peer has failed to respond for too long."""
         if activity.silent_s < now - self._suspected_at:
             self._suspected_at = self._expires_at = _NEVER
         # One probe is not enough: it may be in flight or lost, and zero-window probes can be minutes apart.
         if now >= self._expires_at and (activity.unacknowledged or activity.probes > 1):
+            self.check_at = now + CHECK_INTERVAL_S_MIN
             return True
         if self._suspected_at == _NEVER:
             if activity.silent_s < EXAMINED_S:

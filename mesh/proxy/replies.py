@@ -3,6 +3,7 @@
 import msgspec
 
 from mesh.http.head import Headers, RequestHead
+from mesh.proxy.app_unreachable import BUSY
 from mesh.proxy.grpc_status import DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE
 from mesh.proxy.grpc_status import ends_with_status as ends_with_status
 from mesh.proxy.grpc_status import grpc_response as grpc_response
@@ -89,6 +90,7 @@ NOT_HTTP2 = _wrong_protocol_reply(
 NO_GRPC = _wrong_protocol_reply(b"the application speaks HTTP/1.1 only, but gRPC needs HTTP/2")
 CONNECT_FAILED = _reset("UF", "remote connection failure", unreached=True)
 CONNECT_TIMED_OUT = _reset("UF", "connection timeout", unreached=True)
+APPLICATION_BUSY = _reset("UF", "connection timeout", headers=(BUSY,), unreached=True)
 TIMED_OUT = Reply(504, b"upstream request timeout", "UT", (), "response_timeout", grpc_status=DEADLINE_EXCEEDED)
 TRY_TIMED_OUT = Reply(
     504, b"upstream request timeout", "UT", (), "upstream_per_try_timeout", grpc_status=DEADLINE_EXCEEDED

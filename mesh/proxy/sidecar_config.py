@@ -55,6 +55,7 @@ from mesh.traffic.tcp_route import TcpRule
 SidecarProtocol = Literal["tcp", "http"]
 
 CONNECT_TIMEOUT_S = 5.0  # Envoy's and Consul's default, TLS handshake included
+BUSY_WAIT_S: Final = 127.0  # for a busy instance that has no alternative: as long as Linux tries to connect
 REQUEST_TIMEOUT_S = 15.0  # Envoy's route timeout: from the end of the request to the end of the response; 0 = none
 IDLE_TIMEOUT_S: Final = 300.0  # Envoy's stream idle timeout: no bytes in either direction of an active exchange
 LISTENER_CONNECTIONS_MAX = 8192
@@ -217,6 +218,8 @@ class TargetConfig(msgspec.Struct, frozen=True):
     # TCP connections begin with a PROXY protocol line.
     sends_proxy_header: Annotated[bool, HARMLESS_0_6] = False
     neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()  # as in `InboundListener`
+    # Nobody has set `connect_timeout_s`, so a call that cannot move waits for up to BUSY_WAIT_S.
+    waits_if_busy: Annotated[bool, HARMLESS_0_7] = False
 
 
 MtlsMode = Literal["strict", "permissive"]
@@ -265,6 +268,7 @@ class InboundListener(msgspec.Struct, frozen=True):
     user_logins: Annotated[tuple[UserLogin, ...], HARMLESS_0_5] = ()  # those whose certificates it accepts
     # The addresses at which the application sees callers, each with its service; see `mesh.proxy.neighbour_sources`.
     neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()
+    waits_if_busy: Annotated[bool, HARMLESS_0_7] = False  # as in `TargetConfig`
 
     @property
     def ports(self) -> tuple["InboundListener", ...]:

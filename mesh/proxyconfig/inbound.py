@@ -188,6 +188,7 @@ def _port_listener(
         client_cert_fields=settings.forward_client_cert_fields,
         path_policy=path_policy(inputs.config.entries, warnings),
         connect_timeout_s=settings.local_connect_timeout_ms / 1000,
+        waits_if_busy=ProxySettings.local_connect_timeout_ms not in settings,
         request_timeout_s=settings.local_request_timeout_ms / 1000,
         idle_timeout_s=idle_s,
         preserves_source_ip=_preserves_source_ip(proxy, warnings),

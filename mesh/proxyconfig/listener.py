@@ -331,6 +331,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
         (),
         (EndpointConfig("local", listener.local_address, listener.local_port),),
         connect_timeout_s=listener.connect_timeout_s,
+        waits_if_busy=listener.waits_if_busy,
         request_timeout_s=listener.request_timeout_s,
         limits=NO_LIMITS,  # the listener's own connection limit bounds the load on the application
         plain=True,

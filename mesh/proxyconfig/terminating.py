@@ -293,6 +293,7 @@ class _Chains:
             avoids_unhealthy=avoids_unhealthy,
             has_own_balancer=avoids_unhealthy and load_balancing_of(self._config.resolver) is not None,
             connect_timeout_s=self._config.resolver.connect_timeout_s or timeout_s or CONNECT_TIMEOUT_S,
+            waits_if_busy=not (self._config.resolver.connect_timeout_s or timeout_s),
             request_timeout_s=inbound.request_timeout_s,
             limits=NO_LIMITS,  # each caller's sidecar has its own
             load_balancing=replace(balancing, panic_threshold=0.0),

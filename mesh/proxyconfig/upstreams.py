@@ -13,7 +13,13 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label, upstream_label
 from mesh.model.host_workloads import CLOSED_PORTS_KEY
 from mesh.model.kubernetes_services import is_unmeshed
-from mesh.model.last_resort import as_last_resort, as_recovered, without_doubtful_checks
+from mesh.model.last_resort import (
+    as_last_resort,
+    as_recovered,
+    as_running_last_resort,
+    is_stopping,
+    without_doubtful_checks,
+)
 from mesh.model.node_ports import at_node_port
 from mesh.model.ports import AUTO
 from mesh.model.workload_ports import is_identity_only, only_calls
@@ -322,6 +328,7 @@ class UpstreamRender:
             imported=first.label if first.elsewhere else "",
             sni=service_server_name(split_label(target.name)[0], here.datacenter, here.trust_domain),
             connect_timeout_s=policy.connect_timeout_s or CONNECT_TIMEOUT_S,
+            waits_if_busy=not policy.connect_timeout_s,
             request_timeout_s=target.request_timeout_s or timeout_s,
             until_head=not target.request_timeout_s,
             has_mesh_timeout=bool(here.response_timeout_s) and not target.request_timeout_s,
@@ -372,9 +379,13 @@ class UpstreamRender:
             remotes, mode = self._here.remotes.with_last_resorts, self._settings.gateway_mode
             groups = [RemoteGroup(one, remotes, mode) if one.elsewhere else None for one in target.instances]
             endpoints, warnings = self._endpoints_of(target, port, groups, selected)
-        if endpoints and not any(one.healthy for one in endpoints):
-            selected = [list(map(as_last_resort, rows)) for rows in selected]
-            endpoints, warnings = self._endpoints_of(target, port, groups, selected)
+        if endpoints and not any(endpoint.healthy for endpoint in endpoints):
+            has_stopping = any(is_stopping(row) for rows in selected for row in rows)
+            for admit in (as_running_last_resort, as_last_resort) if has_stopping else (as_last_resort,):
+                selected = [list(map(admit, rows)) for rows in selected]
+                endpoints, warnings = self._endpoints_of(target, port, groups, selected)
+                if any(endpoint.healthy for endpoint in endpoints):
+                    break
         if self._here.cut_off_node is not None and not any(endpoint.healthy for endpoint in endpoints):
             endpoints, warnings = self._endpoints_of(target, port, groups, self._recovered(groups, selected))
         self._warnings += warnings

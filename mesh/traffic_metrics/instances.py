@@ -14,6 +14,7 @@ NODES_MAX: Final = 5  # of callers, per instance
 
 # The causes of failed attempts. The others are `status-N` and `grpc-N`, for the instance's own responses.
 UNREACHABLE: Final = "unreachable"
+SLOW_HANDSHAKE: Final = "handshake-timeout"
 RESET: Final = "reset"
 TIMEOUT: Final = "timeout"
 INVALID: Final = "invalid-response"
@@ -23,6 +24,7 @@ RETRIED: Final = "retried"  # only the last attempt of a request has a known cau
 
 _TEXTS: Final = {
     UNREACHABLE: "callers cannot connect to it",
+    SLOW_HANDSHAKE: "its port is open, but TLS handshakes time out",
     RESET: "it resets connections",
     TIMEOUT: "its calls time out",
     INVALID: "its responses are invalid or cut off",

@@ -170,9 +170,11 @@ def shrink(scenario, is_counterexample=lambda one: evaluate(one)[0] == "worse"):
 
 
 def search(seeds):
-    """Return the generated scenarios by verdict."""
+    """Return the generated scenarios by verdict. Every fourth also runs with only its first instance."""
     found = {"ok": [], "behind": [], "worse": []}
-    for scenario in map(generate, seeds):
+    scenarios = list(map(generate, seeds))
+    scenarios += [replace(scenario, size=1, faults=scenario.faults[:1]) for scenario in scenarios[::4]]
+    for scenario in scenarios:
         found[evaluate(scenario)[0]].append(scenario)
     return found
 

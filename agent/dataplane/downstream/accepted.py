@@ -6,12 +6,14 @@ from typing import Final
 
 from agent.dataplane.io.connection import NEVER, Connection, shown_address
 from agent.dataplane.io.reactor import Reactor
+from agent.dataplane.io.socket_calls import is_readable
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
 from mesh.gateways.client_certificates import ClientChain
 from mesh.names import ServiceRef
 from mesh.proxy.handshake_failures import cause_of
 
 ANONYMOUS: Final = ServiceRef("")  # a caller without a certificate
+QUEUED_HANDSHAKE_S: Final = 30.0  # more for a handshake that waits for this worker; the sum is below LOST_ROOT_S
 
 Client = tuple[str, int]  # IP address and port
 
@@ -20,13 +22,15 @@ class Accepted(Connection):
     """A downstream connection. `peer` is the client's IP address, and `caller` its identity after the handshake."""
 
     __slots__ = (
-        "_remote_address", "caller", "client", "client_chain", "peer", "remote_calls", "server_name", "valid_until_s",
+        "_remote_address", "_was_queued", "caller", "client", "client_chain", "peer", "remote_calls", "server_name",
+        "valid_until_s",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket, client: Client) -> None:
         super().__init__(reactor, sock)
         self.client = client
         self._remote_address = ""  # formatted on first use
+        self._was_queued = False
         self.peer = client[0]
         self.caller = ANONYMOUS
         self.remote_calls: TargetMetrics | None = None  # the counters of a caller from another cluster
@@ -44,6 +48,17 @@ class Accepted(Connection):
         """The subject and the issuer of a client certificate from outside the mesh."""
         chain = self.client_chain
         return ("", "") if chain is None else (chain.subject, chain.issuer)
+
+    def describe(self) -> str:
+        return f"from {self.source} at {self.remote_address}" if self.source else f"from {self.remote_address}"
+
+    def time_is_up(self) -> None:
+        """Extend a handshake's deadline once if the client's bytes still wait for their turn."""
+        if self._handshaking and not self._was_queued and self.memory is None and is_readable(self.sock):
+            self._was_queued = True
+            self.set_deadline(self.reactor.now + QUEUED_HANDSHAKE_S)
+        else:
+            super().time_is_up()
 
     def handshake_failed(self, reason: str, metrics: ListenerMetrics) -> None:
         """Count and log a failed TLS handshake, unless the client sent nothing, as TCP health checks do."""

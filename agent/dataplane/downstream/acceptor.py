@@ -16,6 +16,9 @@ from mesh.proxy.host_counts import Row
 from mesh.proxy.liveness import DEFAULT_KEEPALIVE, keepalive_of
 from mesh.proxyconfig.listener import ListenerConfig
 
+LISTENER_CLOSED = "its listener was removed, replaced or revoked"
+NO_LONGER_ALLOWED = "the current rules deny it"
+
 
 class BaseAcceptor(ABC):
     """The owner of a listener's accepted connections, composed of parts that never change while it exists.

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from agent.dataplane.downstream.accepted import Client
+from agent.dataplane.downstream.acceptor import NO_LONGER_ALLOWED
 from agent.dataplane.downstream.builder import Acceptor
 from agent.dataplane.downstream.proxy_header import ProxyHeaderReader
 from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
@@ -88,7 +89,7 @@ class ChainSelector:
                 owner = acceptor if chain is None else self._acceptors[chain.name]
                 if owner is not acceptor and (accepted.handshaking or not owner.tls.allows(accepted)):
                     acceptor.metrics.denied += 1
-                    accepted.abort()
+                    accepted.cut(NO_LONGER_ALLOWED)
 
     # ---- connections
 

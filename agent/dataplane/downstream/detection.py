@@ -13,6 +13,7 @@ import socket
 from typing import Final
 
 from agent.dataplane.downstream.accepted import Accepted, Client
+from agent.dataplane.downstream.acceptor import LISTENER_CLOSED, NO_LONGER_ALLOWED
 from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
 from agent.dataplane.downstream.target_selection import TcpRouter
@@ -84,7 +85,7 @@ class DetectingAcceptor(TcpAcceptor):
         self.http.enforce_policy()
         for undecided in tuple(self.undecided):
             if not self.tls.allows(undecided):
-                undecided.abort()
+                undecided.cut(NO_LONGER_ALLOWED)
 
     def drain(self, *, idle_s: float = 0.0) -> None:
         """Drain both halves."""
@@ -111,7 +112,7 @@ class DetectingAcceptor(TcpAcceptor):
         super().abort_all()
         self.http.abort_all()
         for undecided in tuple(self.undecided):
-            undecided.abort()
+            undecided.cut(LISTENER_CLOSED)
 
     def adopt(self, former: TcpAcceptor) -> None:
         """Take over open relays, so that turning detection on cuts no connection."""

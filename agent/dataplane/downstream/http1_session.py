@@ -197,7 +197,7 @@ class Http1Session(Session, Caller):
 
     def deadline_passed(self) -> None:
         if self._relay is not None:
-            self._accepted.abort()
+            self._accepted.cut("idle_timeout")
         elif self._exchange is not None:
             self._exchange.deadline_passed()
         elif self._codec.mid_message:

@@ -97,6 +97,7 @@ class ServerStream(StreamEnd, Caller, ResponseWriter):
 
     def time_is_up(self) -> None:
         if self._relay is not None:
+            self.link.connection.reactor.cuts.warning("idle stream", "reset an upgraded HTTP/2 stream: idle_timeout")
             self.abort()
         elif self.exchange is not None:
             self.exchange.deadline_passed()

@@ -222,6 +222,12 @@ class HttpAccepted(Accepted):
             with contextlib.suppress(OSError):  # the connection has just broken
                 set_keepalive(self.sock, self.acceptor.keepalive)
 
+    def describe(self) -> str:
+        return f"{super().describe()} to {self.local_address}"
+
+    def is_worth_waiting(self) -> bool:
+        return bool(self.exchanges) or self.buffered_bytes > 0 or self.unacknowledged_bytes > 0
+
     def hung_up(self) -> None:
         if not self.closed and not self.closing and any(not one.relaying for one in self.exchanges):
             self.abort()

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.dataplane.downstream.accepted import Accepted, Client
-from agent.dataplane.downstream.acceptor import BaseAcceptor
+from agent.dataplane.downstream.acceptor import LISTENER_CLOSED, BaseAcceptor
 from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.callouts import ListenerCallouts
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
@@ -253,7 +253,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
 
     def abort_all(self) -> None:
         for accepted in tuple(self.accepted):
-            accepted.abort()
+            accepted.cut(LISTENER_CLOSED)
 
     # ---- connections
 

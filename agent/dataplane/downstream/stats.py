@@ -202,6 +202,9 @@ class ListenerStats:
                 reason = exchange.upstream_failure or exchange.details
                 name = self.service_name if self.inbound else target.name
                 self._reactor.repeats.warning(f"invalid response {name}", text, name, exchange.endpoint_host, reason)
+        if exchange.is_cut:
+            text, name = "ended a call to %s: %s", self.service_name if self.inbound else target.name
+            self._reactor.cuts.warning(exchange.details, text, name, exchange.details)
         self._count_route(exchange, called, kind, latency_ms, bucket)
         logged = self._logged_statuses
         if self.access_log is not None and (logged is None or exchange.status in logged):

@@ -10,6 +10,7 @@ from typing import Protocol
 from agent.dataplane.downstream.accepted import Accepted, Client
 from agent.dataplane.io.connection import NEVER, Connection
 from agent.dataplane.io.memory_socket import UNREAD_BYTES_MAX
+from agent.dataplane.io.peer_monitor import has_peer_closed
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.records import RECORDS_BYTES_MAX
@@ -21,7 +22,7 @@ from agent.dataplane.upstream.idle_relay import keep_idle, take_idle
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import MutualTls
 from mesh.proxy.access_log.connection import LoggedConnection
-from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_OVERLOADED, RELAY_UNREACHED
+from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_BUSY, RELAY_OVERLOADED, RELAY_UNREACHED
 from mesh.proxy.capacity import STREAMS_LOAD
 from mesh.proxy.detection import client_protocol
 from mesh.proxy.failover import MOVES_MAX
@@ -34,6 +35,7 @@ from mesh.proxy.relay_drain import Http1Drain, Http2Drain, RelayDrain, is_http2_
 from mesh.proxy.relay_framing import RelayFraming
 from mesh.proxy.replies import OUTDATED_DETAILS, Reply
 from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, REPLAY_BYTES_MAX, FailureKind
+from mesh.proxy.sidecar_config import BUSY_WAIT_S
 from mesh.proxy.unusual_requests import is_unusual
 from mesh.traffic.policy import PoolPolicy
 from mesh.traffic_metrics.instances import RESET
@@ -210,7 +212,7 @@ class TcpAccepted(Accepted):
     def _end_overloaded(self, reply: Reply) -> None:
         if not self.closed:  # protocol detection may have passed the socket on
             self.flags, self.termination = reply.flags, reply.details
-            self.abort()
+            self.cut(self.termination)
 
     def count_relay(self) -> None:
         """Count the connection once: for its target, and for the remote service of the last endpoint that it tried."""
@@ -291,7 +293,7 @@ class TcpAccepted(Accepted):
     def end_outdated(self) -> None:
         """Reset the connection, because it uses an old protocol or route."""
         self.termination = OUTDATED_DETAILS
-        self.abort()
+        self.cut(self.termination)
 
     def _on_resolved(self) -> None:
         if not self.closed:
@@ -301,7 +303,11 @@ class TcpAccepted(Accepted):
         self.flags = flags
         if self._owes_status:
             self.is_returned, self._held = True, b""
-            self._send_status(RELAY_OVERLOADED if flags in ("OM", "UO") else RELAY_UNREACHED)
+            is_busy = self._failure == CONNECT_TIMED_OUT and self.target.is_local and self.target.waits_if_busy
+            self._send_status(RELAY_OVERLOADED if flags in ("OM", "UO") else RELAY_BUSY if is_busy else RELAY_UNREACHED)
+        else:
+            text, reason = "the connection %s reached no instance (%s): %s", self.termination or self._failure
+            self.reactor.repeats.warning(flags, text, self.describe(), flags, reason or "none is available")
         self.close(linger=self.is_returned)  # unread bytes would cause a reset, which can destroy the status
 
     def _send_status(self, status: bytes) -> None:
@@ -377,6 +383,25 @@ class TcpAccepted(Accepted):
             self.pause_reading()
         self.far_failed(reason)
 
+    def far_busy(self, far: "TcpDialed", *, can_move: bool) -> None:
+        """Connect again, elsewhere if possible, because the application's listen queue is full."""
+        if self.reactor.now < self._started_at + BUSY_WAIT_S and not self.has_left():
+            self._tried = (far.endpoint,) if can_move else ()
+        self.far_unreached(far, "the instance's listen queue is full")
+
+    def has_left(self) -> bool:
+        """Return whether the client has stopped waiting for the upstream side, even if it is not being read."""
+        if self.closed or self.saw_eof:
+            return self.closed or self.has_given_up or not self.has_sent
+        return self.memory is None and has_peer_closed(self.sock)
+
+    def describe(self) -> str:
+        return f"{super().describe()} to {self.local_address if self.target.is_local else self.target.name}"
+
+    def is_worth_waiting(self) -> bool:
+        """Return True, because only the caller's sidecar knows whether there is another instance."""
+        return True
+
     def far_spoke(self, data: bytes) -> None:
         """Handle the server's bytes before the relay has started, which only protocol detection delays."""
 
@@ -449,7 +474,7 @@ class TcpAccepted(Accepted):
             self.flags, self.termination = "DT", "max_connection_duration_reached"
         else:
             self.termination = "idle_timeout"
-        self.abort()
+        self.cut(self.termination)
 
     def lost(self, reason: str) -> None:
         if self._handshaking:
@@ -547,6 +572,12 @@ class TcpDialed(Dialed):
         else:
             self._downstream.far_ready(self)
 
+    def has_caller(self) -> bool:
+        return not self.is_abandoned and (self.established or not self._downstream.has_left())
+
+    def can_return_call(self) -> bool:
+        return self._downstream._owes_status
+
     def _report_start(self) -> None:
         """Report that the relay has begun. To a sidecar, its latency is one round trip, whatever the transport is."""
         endpoint, now = self.endpoint, self.reactor.now
@@ -587,6 +618,13 @@ class TcpDialed(Dialed):
         """
         return self._downstream.has_finished or (self._has_spoken and self.saw_eof)
 
+    def _report_undelivered(self) -> None:
+        endpoint, now = self.endpoint, self.reactor.now
+        probe, self._probe = self._probe, False
+        if endpoint.ewma is not None:
+            endpoint.ewma.observe(FAILURE_EWMA_S, now)
+        endpoint.health.undelivered(self, now, probe=probe)
+
     def _read_status(self, data: bytes) -> None:
         endpoint, now, status = self.endpoint, self.reactor.now, data[:1]
         if status == RELAY_ACCEPTED:
@@ -595,11 +633,14 @@ class TcpDialed(Dialed):
             self._downstream.far_accepted(self)
             if len(data) > 1:
                 self.data_received(data[1:])
+        elif data == RELAY_BUSY:
+            can_move = endpoint.has_alternative(now)
+            if can_move:
+                self._report_undelivered()
+            self.abort()
+            self._downstream.far_busy(self, can_move=can_move)
         elif status == RELAY_UNREACHED:
-            probe, self._probe = self._probe, False
-            if endpoint.ewma is not None:
-                endpoint.ewma.observe(FAILURE_EWMA_S, now)
-            endpoint.health.undelivered(self, now, probe=probe)
+            self._report_undelivered()
             self.abort()
             self._downstream.far_unreached(self, "the instance's sidecar cannot reach its application")
         elif status == RELAY_OVERLOADED:

@@ -4,7 +4,7 @@ import socket
 import ssl
 
 from agent.dataplane.downstream.accepted import Accepted, Client
-from agent.dataplane.downstream.acceptor import BaseAcceptor
+from agent.dataplane.downstream.acceptor import LISTENER_CLOSED, NO_LONGER_ALLOWED, BaseAcceptor
 from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.denied_http import DeniedHttp
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
@@ -77,7 +77,7 @@ class TcpAcceptor(BaseAcceptor):
         super().follow_policy(successor if successor.detected is None else successor.detected.tcp)
         if successor.authorization is not None and any(rule.refuses for rule in successor.authorization.tokens):
             for accepted in tuple(self.accepted):
-                accepted.abort()
+                accepted.cut(NO_LONGER_ALLOWED)
 
     def enforce_policy(self) -> None:
         """Close the denied connections immediately."""
@@ -86,7 +86,7 @@ class TcpAcceptor(BaseAcceptor):
         for accepted in tuple(self.accepted):
             if not accepted.handshaking and not self._is_still_allowed(accepted):
                 self.metrics.denied += 1
-                accepted.abort()
+                accepted.cut(NO_LONGER_ALLOWED)
 
     def _is_still_allowed(self, accepted: TcpAccepted) -> bool:
         if not self.tls.allows(accepted):
@@ -121,7 +121,7 @@ class TcpAcceptor(BaseAcceptor):
         if self._denied_http is not None:
             self._denied_http.abort_all()
         for accepted in tuple(self.accepted):
-            accepted.abort()
+            accepted.cut(LISTENER_CLOSED)
 
     # ---- connections
 

@@ -51,6 +51,9 @@ UPLOAD_IDLE_S: Final = 5.0  # for each DISCARDED_BYTES_MIN
 UPLOAD_BYTES_MAX: Final = 128 * 1024 * 1024
 RESET_BEHIND_BYTES_MAX: Final = 16 * 1024  # with more in flight, a reset must discard them, which a frame cannot
 
+HANDSHAKE_TIMED_OUT: Final = "the TLS handshake timed out"
+_REVOKED: Final = "the peer's certificate was revoked"
+_KERNEL_TIMED_OUT: Final = os.strerror(errno.ETIMEDOUT)
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
 _buffer: Final = tls_records.received  # one per process: filled and copied out within one call
@@ -206,7 +209,10 @@ class Connection(Handler):
             self.monitor = None
 
     def _peer_died(self) -> None:
+        if self.is_worth_waiting() and self.monitor is not None and self.monitor.may_wait:
+            return
         self.reset_on_close()  # else the kernel would keep retransmitting
+        self.log_cut(PEER_TIMED_OUT)
         self._lose(PEER_TIMED_OUT)
 
     # ---- addresses and TLS details, which may be empty once the peer is gone
@@ -280,9 +286,11 @@ class Connection(Handler):
     def time_is_up(self) -> None:
         """Handle the deadline of a flush, a linger or a handshake, or else call `deadline_passed`."""
         if self._close_when_flushed or self._discarding:
+            if self._out:
+                self.log_cut("the peer did not read the last data")
             self._finish()
         elif self._handshaking:
-            self._lose("the TLS handshake timed out")
+            self._lose(HANDSHAKE_TIMED_OUT)
         else:
             try:
                 self.deadline_passed()
@@ -848,6 +856,16 @@ class Connection(Handler):
             self.reset_on_close()
             self._finish()
 
+    def cut(self, reason: str) -> None:
+        """Abort a connection that neither of its ends has given up, and log why."""
+        if not self.closed:
+            self.log_cut(reason)
+            self.abort()
+
+    def log_cut(self, reason: str) -> None:
+        """Log that the proxy ends this connection. `reason` is a constant, because each has its own rate limit."""
+        self.reactor.cuts.warning(reason, "closed the connection %s: %s", self.describe(), reason)
+
     def _keep(self, *, resets: bool) -> bool:
         """Finish, and leave the socket open for the next relay. If that is not possible, only return False."""
         framing, keeper = self.framing, self.keeper
@@ -879,7 +897,8 @@ class Connection(Handler):
             leaf = next(iter(peer_chain_der(tls)), None)
         if leaf and is_revoked(leaf, epochs):
             self.reset_on_close()
-            self._lose("the peer's certificate was revoked")
+            self.log_cut(_REVOKED)
+            self._lose(_REVOKED)
 
     def reset_on_close(self) -> None:
         with contextlib.suppress(OSError):  # already disconnected
@@ -900,12 +919,22 @@ class Connection(Handler):
         """Close a connection that failed, and call `lost` unless it was already closing."""
         if self.closed:
             return
+        if self.monitor is not None and reason == _KERNEL_TIMED_OUT:
+            self.log_cut(PEER_TIMED_OUT)  # by a configured keepalive
         silent = self._close_when_flushed or self._discarding
         self._finish()
         if not silent:
             self.lost(reason)
 
     # ---- for subclasses
+
+    def describe(self) -> str:
+        """Return the connection's ends, for the log."""
+        return f"with {self.remote_address}"
+
+    def is_worth_waiting(self) -> bool:
+        """Return whether the connection is in use, and its caller would gain nothing from a new one."""
+        return False
 
     def connected(self) -> None:
         """Handle the success of `connect`."""

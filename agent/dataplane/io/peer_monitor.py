@@ -8,13 +8,23 @@ from collections.abc import Callable
 from typing import Final
 
 from agent.dataplane.io.reactor import Reactor, Timer
-from mesh.proxy.liveness import PROBE_INTERVAL_S, Keepalive, Liveness, TcpActivity
+from mesh.proxy.liveness import (
+    BEFORE_PAUSE,
+    DEFAULT_KEEPALIVE,
+    DURING_PAUSE,
+    PAUSE_S_MAX,
+    PROBE_INTERVAL_S,
+    Keepalive,
+    Liveness,
+    TcpActivity,
+)
 
 PEER_TIMED_OUT: Final = "the peer stopped responding"
 TICK_S: Final = 0.25  # checks are rounded up to this, so that thousands of connections share a few wake-ups
 
 # Of `struct tcp_info`: probes, unacked, and the milliseconds since last_data_sent, last_data_recv and last_ack_recv.
 _TCP_INFO: Final = struct.Struct("=3xB20xI16xI4xII")
+_ESTABLISHED: Final = 1  # of tcpi_state
 
 
 def set_keepalive(sock: socket.socket, keepalive: Keepalive) -> None:
@@ -45,13 +55,23 @@ def is_retransmitting(sock: socket.socket) -> bool:
         return False
 
 
+def has_peer_closed(sock: socket.socket) -> bool:
+    """Return whether a FIN or a reset has arrived, even behind unread data."""
+    try:
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)[0] != _ESTABLISHED
+    except OSError:
+        return False
+
+
 class PeerMonitor:
     """A watch on the host at the other end of one connection. It calls `on_dead` if that host stops responding.
+
+    While `may_wait` is True, the owner may ignore that call, which is then repeated until the host responds again.
 
     It makes no system call in the first second, so short connections cost only a timer.
     """
 
-    __slots__ = ("_is_configured", "_keepalive", "_liveness", "_on_dead", "_reactor", "_sock", "_timer", "address")
+    __slots__ = ("_keepalive", "_liveness", "_on_dead", "_options", "_reactor", "_sock", "_timer", "address")
 
     def __init__(
         self, reactor: Reactor, sock: socket.socket, address: str, keepalive: Keepalive, on_dead: Callable[[], None]
@@ -62,16 +82,18 @@ class PeerMonitor:
         self._keepalive = keepalive
         self._on_dead = on_dead
         self._liveness = Liveness(keepalive, reactor.now)
-        self._is_configured = False  # the socket has the options of `_keepalive`
+        self._options: Keepalive | None = None  # those that the socket has
         self._timer: Timer | None = None
         self._check_at(reactor.now + 1.0)
 
+    @property
+    def may_wait(self) -> bool:
+        """True if nobody has configured the keepalive, and a direct connection would not have failed yet."""
+        return self._keepalive is DEFAULT_KEEPALIVE and read_activity(self._sock).silent_s < PAUSE_S_MAX
+
     def probe(self) -> None:
         """Probe the peer now, and give it only a few seconds to respond."""
-        keepalive = self._keepalive
-        with contextlib.suppress(OSError):  # the connection has just broken
-            set_keepalive(self._sock, Keepalive(PROBE_INTERVAL_S, PROBE_INTERVAL_S, max(keepalive.probes, 4)))
-        self._is_configured = False
+        self._set_options(Keepalive(PROBE_INTERVAL_S, PROBE_INTERVAL_S, BEFORE_PAUSE.probes))
         self._liveness.suspect(self._reactor.now)
         self._check_at(self._liveness.check_at)
 
@@ -86,11 +108,17 @@ class PeerMonitor:
         self._timer = self._reactor.call_at(math.ceil(time / TICK_S) * TICK_S, self._check)
 
     def _check(self) -> None:
-        if self._liveness.is_dead(read_activity(self._sock), self._reactor.now):
-            self._on_dead()
-            return
-        if not self._is_configured:
-            self._is_configured = True
-            with contextlib.suppress(OSError):  # the connection has just broken
-                set_keepalive(self._sock, self._keepalive)
+        is_dead = self._liveness.is_dead(read_activity(self._sock), self._reactor.now)
+        if self._keepalive is DEFAULT_KEEPALIVE:
+            self._set_options(DURING_PAUSE if is_dead else BEFORE_PAUSE)
+        else:
+            self._set_options(self._keepalive)
         self._check_at(self._liveness.check_at)
+        if is_dead:
+            self._on_dead()
+
+    def _set_options(self, options: Keepalive) -> None:
+        if options is not self._options:
+            self._options = options
+            with contextlib.suppress(OSError):  # the connection has just broken
+                set_keepalive(self._sock, options)

@@ -50,6 +50,7 @@ EVENTS_AT_ONCE: Final = 64  # per turn, about 5 ms of work; the rest come first 
 COSTLY_EVENTS: Final = 4  # consecutive quick events after which a connection leaves the costly lane
 MEMORY_ROUNDS: Final = 6  # per turn; enough to open a memory connection and pass its first data
 CANCELLED_TIMERS_MAX: Final = 1024  # the heap is swept above this, if they outnumber the live timers
+CUTS_LOGGED_MAX: Final = 100  # connections for each reason in 10 s; further ones are only counted
 FAULTS_LOGGED_MAX = 20  # tracebacks per worker life: a repeating fault must not fill the disk
 
 READABLE: Final = select.EPOLLIN
@@ -324,6 +325,7 @@ class Reactor:
         self.faults = 0
         self._numbered = 0
         self.repeats = RepeatedLog(_LOG)  # for warnings that peers can trigger
+        self.cuts = RepeatedLog(_LOG, CUTS_LOGGED_MAX)
         self.workers = 1  # that share the memory and the listening sockets
         self.capacity = Capacity(client_descriptors_max(), usable_memory_bytes())
         self.budget = self.capacity.budget

@@ -12,7 +12,7 @@ from typing import Final
 from mesh.proxy.success import Outcome, is_error, request_outcome
 from mesh.proxy.target_report import TargetDetails
 from mesh.traffic_metrics.counts import NONE_STALLED, Counts, Stalled, trimmed
-from mesh.traffic_metrics.instances import CAUSES_MAX, RETRIED, UNREACHABLE
+from mesh.traffic_metrics.instances import CAUSES_MAX, RETRIED, SLOW_HANDSHAKE, UNREACHABLE
 
 # Upper bounds in milliseconds: Envoy's default histogram buckets.
 LATENCY_BOUNDS_MS: Final[tuple[float, ...]] = (
@@ -276,7 +276,7 @@ class EndpointMetrics:
         total, failures = self.requests - self.errors + self.relays, self._failures
         succeeded, self._taken, self._failures = max(0, total - self._taken), total, {}
         # A failed connection has counted by itself, and again if its request was retried.
-        retried = failures.pop(RETRIED, 0) - failures.get(UNREACHABLE, 0)
+        retried = failures.pop(RETRIED, 0) - failures.get(UNREACHABLE, 0) - failures.get(SLOW_HANDSHAKE, 0)
         return succeeded, {**failures, RETRIED: retried} if retried > 0 else failures
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from agent.dataplane.io.reactor import READABLE, Reactor
+from agent.dataplane.io.socket_calls import is_readable
 from mesh.client_hello import WIRE_BYTES_MAX, ClientHello, ClientHelloParser, InvalidClientHello
 
 TLS_RECORD = 0x16  # the first byte of a ClientHello's record (RFC 8446 section 5.1); no HTTP method begins with it
@@ -114,7 +115,9 @@ class Sniffer:
         self.close()
 
     def _timed_out(self) -> None:
-        if self._server_first:
+        if is_readable(self._sock):  # the worker is late, not the client
+            self.ready(READABLE)
+        elif self._server_first:
             self._decide("plain")
         else:
             self.close()

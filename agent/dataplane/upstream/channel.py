@@ -4,7 +4,7 @@ import socket
 
 from agent.dataplane.downstream.http1_session import Http1Session
 from agent.dataplane.downstream.http_accepted import HttpAccepted
-from agent.dataplane.io.connection import NEVER
+from agent.dataplane.io.connection import NEVER, Connection
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed
 from agent.dataplane.upstream.endpoint import Endpoint
@@ -14,6 +14,7 @@ from mesh.proxy.connection_auth import continues_handshake
 from mesh.proxy.endpoint_pool import PooledConnection
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Attempt, Channel
+from mesh.proxy.port_selection import selects_relay
 from mesh.proxy.relay import Relay
 from mesh.proxy.retry import FailureKind
 
@@ -224,6 +225,19 @@ class HttpChannel(Dialed, Channel, PooledConnection):
             self._relay.drained(self)
         elif self.attempt is not None:
             self.attempt.channel_drained()
+
+    def has_caller(self) -> bool:
+        if not self.established and isinstance(self.attempt, Exchange):
+            return not self.attempt.half_closed
+        return self.attempt is not None or self._relay is not None
+
+    def can_return_call(self) -> bool:
+        exchange = self.attempt
+        if not isinstance(exchange, Exchange) or not (exchange.request_ended and exchange.replayable):
+            return False
+        caller = exchange.near.connection
+        tls = caller.tls if isinstance(caller, Connection) else None
+        return tls is not None and not selects_relay(tls.selected_alpn_protocol())
 
     def deadline_passed(self) -> None:
         """Handle the connect timeout, the idle timeout or the attempt's deadline."""

@@ -1,10 +1,15 @@
-"""Outbound connections, which are used only after connecting, the TLS handshake and server verification."""
+"""Outbound connections, which are used only after connecting, the TLS handshake and server verification.
+
+A configured connect timeout fails the attempt. The default one does so only if the call can move, has left, or has no
+sign that its endpoint is alive. The last condition matters because the caller's own connect timeout cannot apply: its
+sidecar has already accepted the connection.
+"""
 
 import socket
 import ssl
 from typing import Final
 
-from agent.dataplane.io.connection import NEVER, Connection
+from agent.dataplane.io.connection import HANDSHAKE_TIMED_OUT, NEVER, Connection
 from agent.dataplane.io.namespaces import IPV4, IPV6, Namespace, Waiter
 from agent.dataplane.io.peer_monitor import set_keepalive
 from agent.dataplane.io.reactor import Reactor, Timer
@@ -14,6 +19,7 @@ from agent.dataplane.upstream.transport import ExternalTls, MutualTls
 from agent.system.net.key_exchange import quick_curve
 from mesh.errors import ConfigError, InvalidIdentity, Unreachable
 from mesh.proxy.liveness import keepalive_of
+from mesh.proxy.sidecar_config import BUSY_WAIT_S
 from mesh.source_ip import RULES_HINT
 from mesh.traffic.policy import PoolPolicy
 
@@ -72,8 +78,8 @@ class Dialed(Connection):
     """An outbound connection to an endpoint. Subclasses implement `ready_to_use` and `failed`."""
 
     __slots__ = (
-        "_dialed_at", "_ip_address", "_is_patient", "_reopening", "endpoint", "established", "is_reused", "source_ip",
-        "transport",
+        "_dialed_at", "_has_waited", "_in_queue", "_ip_address", "_is_patient", "_reopening", "endpoint", "established",
+        "is_reused", "source_ip", "transport",
     )  # fmt: skip
 
     def __init__(self, reactor: Reactor, sock: socket.socket, endpoint: Endpoint) -> None:
@@ -85,6 +91,8 @@ class Dialed(Connection):
         self.is_reused = False  # it has needed no handshake
         self._ip_address = ""
         self._dialed_at = reactor.now
+        self._has_waited = False  # its socket has outlasted the connect timeout
+        self._in_queue = False  # it waits or has its turn in `Endpoint.handshakes`
         self._is_patient = False  # the deadline is that of `connect_patience_s`
         self._reopening: Timer | None = None  # until an idle connection has confirmed the relay
 
@@ -98,11 +106,29 @@ class Dialed(Connection):
         self.set_deadline(self.reactor.now + min(patience_s, timeout_s))
         self._ip_address = self.endpoint.ip_address()
         if idle is None:
-            self._connect()
+            self._in_queue = self.memory is None and self.transport.context is not None
+            if not self._in_queue or self.endpoint.handshakes.take_turn():
+                self._connect()
+            else:
+                self._connecting = self._suspended = True
+                self.endpoint.handshakes.waiting[self] = self._begin_turn
         else:
             wait_s = min(REOPEN_S, timeout_s / 2, patience_s / 2)  # a new connection must still be in time
             self._reopening = self.reactor.call_at(self.reactor.now + wait_s, self._check_reopening)
             self.reopen(idle)
+
+    def _begin_turn(self) -> None:
+        self._suspended = False
+        self._connect()
+
+    def _leave_queue(self) -> None:
+        if self._in_queue:
+            self._in_queue = False
+            self.endpoint.handshakes.leave(self)
+
+    def _finish(self) -> None:
+        self._leave_queue()
+        super()._finish()
 
     def _check_reopening(self) -> None:
         """Give up an idle connection whose path is dead, or whose sidecar stays silent."""
@@ -123,8 +149,13 @@ class Dialed(Connection):
         return timer is not None
 
     def _lose(self, reason: str) -> None:
-        """Replace an idle connection that has not confirmed the relay, and so has carried none of its data."""
-        if self._end_reopening() and not (self.closed or self.closing):
+        """Replace an idle connection that has not confirmed the relay, and so has carried none of its data.
+
+        Likewise replace one whose server has given up a long handshake, as after a pause of the network.
+        """
+        is_given_up = self._has_waited and self._handshaking and self._outlasts_timeout(has_peer=True)
+        self._has_waited = False
+        if (self._end_reopening() or is_given_up) and not (self.closed or self.closing):
             self.reset_on_close()
             if self._reconnect():
                 return
@@ -264,7 +295,8 @@ class Dialed(Connection):
         self._establish()
 
     def _establish(self) -> None:
-        self.established = True
+        self.established = self.endpoint.was_reached = True
+        self._leave_queue()
         self.endpoint.connect_succeeded()
         took_s = NEVER if self.is_reused else self.reactor.now - self._dialed_at  # sets the patience for handshakes
         self.endpoint.health.reached(took_s, self.reactor.now)
@@ -279,14 +311,44 @@ class Dialed(Connection):
         self.monitor_peer(self._ip_address, keepalive_of(target.pool_policy, target.keepalive))
 
     def time_is_up(self) -> None:
-        """Report a connection attempt as overdue. It continues until the connect timeout."""
-        if self.established or not self._is_patient:
+        """Report a connection attempt as overdue, or handle its connect timeout."""
+        if self.established:
             super().time_is_up()
             return
+        is_queued, has_peer = self in self.endpoint.handshakes.waiting, _has_peer(self.sock)
+        self.endpoint.was_reached = self.endpoint.was_reached or has_peer
+        if self._is_patient:
+            self._check_overdue(awaits_tls=is_queued or has_peer)
+        elif self._outlasts_timeout(has_peer=has_peer):
+            self._keep_waiting(awaits_tls=is_queued or has_peer)
+        else:
+            super().time_is_up()
+
+    def _outlasts_timeout(self, *, has_peer: bool) -> bool:
+        endpoint, target = self.endpoint, self.endpoint.target
+        if not target.waits_if_busy or self.sock is _AWAITED or self.reactor.now >= self._dialed_at + BUSY_WAIT_S:
+            return False
+        if self.closing or endpoint.removed or not self.has_caller():
+            return False
+        if target.is_local:
+            return not self.can_return_call()
+        is_alive = has_peer or (endpoint.was_reached and endpoint.healthy)
+        return is_alive and not endpoint.has_alternative(self._dialed_at)
+
+    def _keep_waiting(self, *, awaits_tls: bool) -> None:
+        text = "a connection %s is still waiting for its %s handshake, because the call cannot move to another instance"
+        self.reactor.repeats.warning("busy", text, self.describe(), "TLS" if awaits_tls else "TCP")
+        self.set_deadline(min(self.reactor.now + self.endpoint.target.connect_timeout_s, self._dialed_at + BUSY_WAIT_S))
+        self._has_waited = awaits_tls
+        # The kernel's backoff would grow to a minute, and delay the later calls that wait for this connection.
+        if not awaits_tls and not self._reconnect():
+            self._lose(CONNECT_TIMED_OUT)
+
+    def _check_overdue(self, *, awaits_tls: bool) -> None:
         health, now = self.endpoint.health, self.reactor.now
         fails_at = self._dialed_at + self.endpoint.target.connect_timeout_s
         overdue_at = self._dialed_at + _HANDSHAKE_PATIENCE * health.connect_patience_s
-        is_early = now < overdue_at and _has_peer(self.sock)
+        is_early = now < overdue_at and awaits_tls
         self._is_patient = is_early and overdue_at < fails_at
         self.set_deadline(overdue_at if self._is_patient else fails_at)
         if not is_early and self.sock is not _AWAITED:
@@ -296,6 +358,8 @@ class Dialed(Connection):
         """Fail the connection attempt with a connect timeout."""
         if self.sock is _AWAITED:
             self._lose_unserved()
+        elif self._in_queue and self.endpoint.was_reached and self in self.endpoint.handshakes.waiting:
+            self._lose(HANDSHAKE_TIMED_OUT)
         else:
             self._lose(CONNECT_TIMED_OUT)
 
@@ -304,13 +368,31 @@ class Dialed(Connection):
         if self.established:
             self.broken(reason)
         else:
-            may_lack_rules = bool(self.source_ip) and reason == CONNECT_TIMED_OUT
-            self.endpoint.connect_failed(f"{reason}; {RULES_HINT}" if may_lack_rules else reason)
+            hint = ""
+            if reason == CONNECT_TIMED_OUT and self.endpoint.target.is_local:
+                may_lack_rules = bool(self.source_ip) and not self.endpoint.was_reached
+                hint = f"; {RULES_HINT}" if may_lack_rules else "; its listen queue may be full"
+            self.endpoint.connect_failed(reason + hint)
             # Envoy uses this prefix for network errors, but not for TLS errors.
             reported_reason = (
                 reason if self.tls is not None or reason == CONNECT_TIMED_OUT else f"delayed connect error: {reason}"
             )
             self.failed(reported_reason)
+
+    def describe(self) -> str:
+        return f"to {self.endpoint.target.name} at {self.endpoint.place}"
+
+    def is_worth_waiting(self) -> bool:
+        endpoint = self.endpoint
+        return self.has_caller() and not endpoint.target.has_alternative(endpoint.key, NEVER, endpoint.address)
+
+    def has_caller(self) -> bool:
+        """Return whether a call uses this connection, or waits for it."""
+        return False
+
+    def can_return_call(self) -> bool:
+        """Return whether the calling sidecar could send the call again (`mesh.proxy.app_unreachable`)."""
+        return True
 
     def ready_to_use(self) -> None:
         """Handle a connection that is established and verified."""

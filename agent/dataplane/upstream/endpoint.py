@@ -3,8 +3,9 @@
 import logging
 from collections.abc import Callable
 
-from agent.dataplane.io.connection import Connection
+from agent.dataplane.io.connection import HANDSHAKE_TIMED_OUT, NEVER, Connection
 from agent.dataplane.io.sockets import HOST_LOOPBACK, is_dual_stack
+from agent.dataplane.upstream.handshake_queue import HandshakeQueue
 from agent.dataplane.upstream.target_base import TargetBase
 from agent.system.net.listening import is_local
 from mesh.acl.ports import leads_to
@@ -12,9 +13,9 @@ from mesh.http.head import ResponseHead
 from mesh.proxy.balancing import PeakEwma
 from mesh.proxy.ejection import Health
 from mesh.proxy.interfaces import Attempt
-from mesh.proxy.retry import FailureKind
+from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, FailureKind
 from mesh.proxy.sidecar_config import VIA, EndpointConfig
-from mesh.traffic_metrics.instances import UNREACHABLE
+from mesh.traffic_metrics.instances import SLOW_HANDSHAKE, UNREACHABLE
 
 _LOG = logging.getLogger("mesh.dataplane")
 
@@ -39,10 +40,10 @@ class Endpoint:
     """
 
     __slots__ = (
-        "_failing", "_is_ejected", "active", "address", "denied", "ewma", "health", "host", "hosts", "id",
-        "idle_relays", "imported", "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority",
-        "refuses_quick_curve", "rejects_alpn", "removed", "server_name", "source_ip", "spiffe_id", "target",
-        "unanswered", "unconnected", "uses_loopback", "weight",
+        "_failing", "_is_ejected", "active", "address", "connect_failed_at", "denied", "ewma", "handshakes", "health",
+        "host", "hosts", "id", "idle_relays", "imported", "joined_at", "key", "locality", "mesh_sni", "place", "port",
+        "priority", "refuses_quick_curve", "rejects_alpn", "removed", "server_name", "source_ip", "spiffe_id", "target",
+        "unanswered", "unconnected", "uses_loopback", "was_reached", "weight",
     )  # fmt: skip
 
     def __init__(self, target: TargetBase, config: EndpointConfig) -> None:
@@ -75,6 +76,9 @@ class Endpoint:
         self.ewma: PeakEwma | None = None
         self.unanswered: dict[Attempt, float] = {}
         self._failing = False
+        self.handshakes = HandshakeQueue()
+        self.was_reached = False  # it has completed a TCP handshake, so no firewall was in the way
+        self.connect_failed_at = -NEVER
         self._is_ejected = False  # as last logged
         self.refuses_quick_curve = False  # once set, all of this host's groups are offered to it
         self.rejects_alpn = False  # it fails a handshake that offers only protocols which it does not know
@@ -144,10 +148,17 @@ class Endpoint:
     def connect_failed(self, reason: str) -> None:
         """Count a failed connect and log the first of a series. The caller gets no more detail than from Envoy."""
         self.target.metrics.connect_failures += 1
-        self.target.metrics.endpoint(self.place).failed(UNREACHABLE)
+        self.target.metrics.endpoint(self.place).failed(
+            SLOW_HANDSHAKE if reason == HANDSHAKE_TIMED_OUT else UNREACHABLE
+        )
+        self.connect_failed_at = self.target.reactor.now
         if not self._failing:
             self._failing = True
             _LOG.warning("%s cannot be reached at %s: %s", self.target.name, self.host, reason)
+
+    def has_alternative(self, began_at: float) -> bool:
+        """Return whether an attempt could move to an endpoint at which its call has not already failed."""
+        return self.target.has_alternative(self.key, began_at - CONNECT_ATTEMPTS_MAX * self.target.connect_timeout_s)
 
     def connect_succeeded(self) -> None:
         """End a series of failures, so that the next one is logged."""

@@ -431,6 +431,9 @@ class Http2Channel(Dialed):
         """Resume sending frames."""
         self.link.room()
 
+    def has_caller(self) -> bool:
+        return (self._used if self.established else self.endpoint.active) > 0
+
     def deadline_passed(self) -> None:
         """Handle the connect timeout, the streams' deadlines or the idle timeout."""
         if not self.established:

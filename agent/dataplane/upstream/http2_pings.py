@@ -48,6 +48,7 @@ class Pinger:
         # interval older.
         if sent_at is not None and silent_s > now - sent_at + self._interval_s / 2:
             if now >= sent_at + self._timeout_s:
+                connection.log_cut(PING_TIMED_OUT)
                 self._on_timeout(PING_TIMED_OUT)
                 return
             wait_s = min(self._interval_s, sent_at + self._timeout_s - now)

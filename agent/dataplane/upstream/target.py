@@ -35,7 +35,15 @@ from mesh.proxy.http_exchange import Target as ExchangeTarget  # `Target` is a r
 from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.outlier import OutlierDetector
 from mesh.proxy.pool import IDLE_TIMEOUT_S
-from mesh.proxy.replies import CONNECT_FAILED, CONNECT_TIMED_OUT, OVERFLOW, ends_with_status, is_grpc, no_endpoints
+from mesh.proxy.replies import (
+    APPLICATION_BUSY,
+    CONNECT_FAILED,
+    CONNECT_TIMED_OUT,
+    OVERFLOW,
+    ends_with_status,
+    is_grpc,
+    no_endpoints,
+)
 from mesh.proxy.retry import (
     SAFE_RULES,
     STREAM_REFUSED,
@@ -143,7 +151,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         """Apply a new configuration. Close the idle connections of removed endpoints and of an old transport."""
         before, self.config = self.config, config
         now = self.reactor.now
-        self.connect_timeout_s = config.connect_timeout_s
+        self.connect_timeout_s, self.waits_if_busy = config.connect_timeout_s, config.waits_if_busy
         self.pool_policy = config.pool
         home = self.home
         self.namespace = None if home is not None and home.is_plain_only and not config.plain else home
@@ -268,6 +276,18 @@ class PooledTarget(TargetBase, ExchangeTarget):
     def _wake(self) -> None:
         self._timer = None
         self.ejector.wake(self.reactor.now)
+
+    def has_alternative(self, key: str, since: float, except_address: str = "") -> bool:
+        for other in self._endpoints.values():
+            is_up = other.healthy and other.eligible and other.health.gate.cause not in CONNECTION_CAUSES
+            if is_up and other.key != key and other.address != except_address and other.connect_failed_at < since:
+                return True
+        return False
+
+    def can_move(self, attempt: Attempt) -> bool:
+        """Return whether another endpoint is likely to serve the attempt."""
+        endpoint = attempt.endpoint
+        return isinstance(endpoint, Endpoint) and endpoint.has_alternative(self.reactor.now)
 
     def skip_turns(self, count: int) -> None:
         """Advance the balancer."""
@@ -472,7 +492,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
             # An endpoint that refused a stream while closing a connection will accept it on the next one.
             if tried and exchange.plan.retry is SAFE_RULES and exchange.upstream_failure != STREAM_REFUSED:
                 timed_out = exchange.upstream_failure == CONNECT_TIMED_OUT.reset_reason
-                attempt.refused(CONNECT_TIMED_OUT if timed_out else CONNECT_FAILED)  # every endpoint has been tried
+                late = APPLICATION_BUSY if self.is_local and self.waits_if_busy else CONNECT_TIMED_OUT
+                attempt.refused(late if timed_out else CONNECT_FAILED)  # every endpoint has been tried
                 return None
             if tried:
                 endpoint = self.pick(exchange.request_hash, ())

@@ -48,6 +48,7 @@ class TargetBase(Owner):
         self.keeps_version = False  # under `auto`: a request that arrived over HTTP/2 continues over it
         self.multiplexes = False  # HTTP/1.1 requests may share connections, if an endpoint agrees
         self.connect_timeout_s = 0.0
+        self.waits_if_busy = False
         self.idle_timeout_s = IDLE_TIMEOUT_S
         self.response_head_bytes_max = HEAD_BYTES_MAX
 
@@ -56,6 +57,10 @@ class TargetBase(Owner):
 
     def evacuate(self, key: str, *, is_new: bool) -> None:
         """Handle the ejection of an endpoint."""
+
+    def has_alternative(self, key: str, since: float, except_address: str = "") -> bool:
+        """Return whether another endpoint is healthy, and has failed no connection after the time `since`."""
+        return False
 
     def skip_turns(self, count: int) -> None:
         """Advance the balancer."""

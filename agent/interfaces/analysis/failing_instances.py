@@ -11,7 +11,7 @@ from mesh.errors import format_count
 from mesh.model.destinations import is_local, split_label
 from mesh.model.duration import format_duration
 from mesh.names import fold
-from mesh.traffic_metrics.instances import RESET, STALLED, UNREACHABLE, InstanceMetrics, describe_cause
+from mesh.traffic_metrics.instances import RESET, SLOW_HANDSHAKE, STALLED, UNREACHABLE, InstanceMetrics, describe_cause
 from mesh.traffic_metrics.report import EdgeMetrics
 
 NAMED_MAX: Final = 3  # instances in the summary of a service
@@ -30,7 +30,7 @@ class FailingInstance(TypedDict):
     Causes: Annotated[
         dict[str, int],
         "The failures by cause, most frequent first: `status-N`, `grpc-N`, `unreachable`, `reset`, `timeout`, "
-        "`invalid-response`, `stalled`, `cancelled` or `retried`",
+        "`handshake-timeout`, `invalid-response`, `stalled`, `cancelled` or `retried`",
     ]
     Ejection: Annotated[str, "The reason why callers avoid the instance now; empty if none does"]
     EjectedS: Annotated[int, "The seconds since the earliest of these ejections"]
@@ -110,7 +110,7 @@ def _is_failing(one: InstanceMetrics) -> bool:
     # Callers stop using a frozen instance after a few calls. Those of 0.5.0 also eject an instance for being slow.
     if one.ejection not in ("", "slow") or (one.unanswered_s and STALLED in one.failures):
         return True
-    if not one.succeeded and one.failures.get(UNREACHABLE, 0) >= _CONNECTS_MIN:
+    if not one.succeeded and one.failures.get(UNREACHABLE, 0) + one.failures.get(SLOW_HANDSHAKE, 0) >= _CONNECTS_MIN:
         return True
     return one.failed >= max(FAILURES_MIN, WARNING_SHARE * (one.succeeded + one.failed))
 

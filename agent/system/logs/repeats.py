@@ -10,28 +10,32 @@ KINDS_MAX = 64  # a safeguard only: kinds are constants and never come from a pe
 
 
 class RepeatedLog:
-    """A logger that writes each kind of message at most once every 10 seconds, with a count of the suppressed ones."""
+    """A logger that writes each kind of message at most `burst` times in 10 seconds, and counts the suppressed ones."""
 
-    def __init__(self, logger: logging.Logger) -> None:
+    def __init__(self, logger: logging.Logger, burst: int = 1) -> None:
+        self._burst = burst
+        self._left: dict[str, int] = {}
         self._logger = logger
         self._logged_at: dict[str, float] = {}
         self._held_back: dict[str, int] = {}
 
     def log(self, kind: str, level: int, text: str, *values: object) -> None:
-        """Log `text % values`, unless a message of the same `kind` was logged within the last 10 seconds."""
+        """Log `text % values`, unless its `kind` has reached the limit."""
         if not self._logger.isEnabledFor(level):
             return
         if kind not in self._logged_at and len(self._logged_at) >= KINDS_MAX:
             kind = ""
         now = trio.current_time()
-        if now - self._logged_at.get(kind, -math.inf) < AGAIN_S:
+        if now - self._logged_at.get(kind, -math.inf) >= AGAIN_S:
+            self._logged_at[kind], self._left[kind] = now, self._burst
+        if not self._left[kind]:
             self._held_back[kind] = self._held_back.get(kind, 0) + 1
             return
-        self._logged_at[kind] = now
+        self._left[kind] -= 1
         more = self._held_back.pop(kind, 0)
         suffix = f" (and {more} more like it)" if more else ""
         self._logger.log(level, text + "%s", *values, suffix)
 
     def warning(self, kind: str, text: str, *values: object) -> None:
-        """Log the warning `text % values`, unless a message of the same `kind` was logged in the last 10 seconds."""
+        """Log the warning `text % values`, unless its `kind` has reached the limit."""
         self.log(kind, logging.WARNING, text, *values)

@@ -192,6 +192,7 @@ def test_calls_that_have_only_just_stalled_are_a_warning():
     [
         ({"causes": {"status-503": 9}}, "read the log of api on c1"),
         ({"causes": {"stalled": 9}}, "find what api on c1 waits for"),
+        ({"ejection": "unreachable", "causes": {"handshake-timeout": 9}}, "check the CPU load of c1"),
         ({"ejection": "unreachable"}, "open 10.0.0.2:21000 in the firewall"),
     ],
 )

@@ -7,17 +7,20 @@ import struct
 import pytest
 import trio
 
+from agent.dataplane.io import peer_monitor
 from agent.dataplane.io.connection import probe_hosts
 from agent.dataplane.io.peer_monitor import is_retransmitting
 from agent.dataplane.upstream.http2_channel import Http2Channel
 from mesh.proxy import liveness
+from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import is_a, monitored, until_end
 from tests.support.host.deadlines import DEADLINE_S
+from tests.support.host.loopback import loopback_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sockets")]
 
-SO_ATTACH_FILTER = 26
+SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
 DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0
 
 
@@ -42,7 +45,7 @@ async def test_only_connections_between_sidecars_are_probed_by_default(autojump_
     await trio.sleep(2)
     options = (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
     socks = [connection.sock for connection in monitored(world)]
-    assert [[sock.getsockopt(socket.IPPROTO_TCP, option) for option in options] for sock in socks] == [[5, 1, 7]] * 2
+    assert [[sock.getsockopt(socket.IPPROTO_TCP, option) for option in options] for sock in socks] == [[5, 1, 127]] * 2
     assert all(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) for sock in socks)
 
 
@@ -56,7 +59,9 @@ async def test_a_plain_connection_from_another_host_is_monitored(world_of):
         assert [connection.monitor.address for connection in monitored(world)] == ["192.0.2.7"]
 
 
-async def test_probing_a_failed_host_closes_only_the_connections_that_do_not_respond(world_of):
+@pytest.mark.sources
+async def test_probing_a_failed_host_closes_only_the_connections_that_do_not_respond(world_of, monkeypatch, caplog):
+    monkeypatch.setattr(peer_monitor, "PAUSE_S_MAX", 1.0)
     world = world_of(protocol="tcp")
     idle, busy = await connected(world), await connected(world)
     lost = monitored(world)
@@ -79,6 +84,34 @@ async def test_probing_a_failed_host_closes_only_the_connections_that_do_not_res
             data = await stalled[1].receive_some()
             assert data
             sent -= len(data)
+    assert caplog.text.count(peer_monitor.PEER_TIMED_OUT) == len(lost)
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "http"])
+async def test_a_pause_of_the_network_ends_a_session_only_once_it_can_move(world_of, protocol, caplog):
+    post = b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 9\r\n\r\n"
+    world = world_of(protocol=protocol, target={"request_timeout_s": 0.0})
+    client, app = await connected(world, post)
+    resumed = monitored(world)
+    moving, _app = await connected(world, post.replace(b"9", b"9999999"))
+    paused = monitored(world)
+    lose_packets(paused)
+    probe_hosts(world.reactor, tuple({connection.monitor.address for connection in paused}))
+    with trio.fail_after(DEADLINE_S):
+        for connection in paused:
+            while connection.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 1:
+                await trio.sleep(0.05)
+        for connection in resumed:
+            connection.sock.setsockopt(socket.SOL_SOCKET, SO_DETACH_FILTER, 0)
+        await client.send_all(b"more")
+        assert await app.receive_some() == b"more"
+        assert "closed the connection" not in caplog.text
+
+        outbound, _inbound = world.tables._acceptors.values()
+        endpoints = (*outbound.target.config.endpoints, EndpointConfig("other", loopback_address(), 21000))
+        world.apply(version=2, protocol=protocol, target={"request_timeout_s": 0.0, "endpoints": endpoints})
+        assert (await until_end(moving))[0].startswith((b"<reset>", b"HTTP/1.1 503 "))
+    assert f"closed the connection to api at {world.address}:21000: the peer stopped responding" in caplog.text
 
 
 @pytest.mark.sources

@@ -28,7 +28,7 @@ from mesh.model.destinations import is_local, split_label
 from mesh.model.duration import format_duration
 from mesh.names import fold
 from mesh.proxy.success import connection_outcome, request_outcome
-from mesh.traffic_metrics.instances import CANCELLED, STALLED, UNREACHABLE
+from mesh.traffic_metrics.instances import CANCELLED, SLOW_HANDSHAKE, STALLED, UNREACHABLE
 
 OUTAGE_SHARE: Final = FAILING_SHARE  # of a service's calls; fewer failed calls are a warning
 HANG_S: Final = 30.0  # until then, stalled calls may be a few unusually slow ones, and are no outage
@@ -245,6 +245,8 @@ def _instance_fix(instance: InstanceRow) -> str:
     name, where, cause = instance.service, instance.node or instance.address, instance.cause
     if cause == UNREACHABLE:
         return f"open {instance.address} in the firewall, and check that {where} is up and listens there"
+    if cause == SLOW_HANDSHAKE:
+        return f"check the CPU load of {where} and of the callers' hosts, and raise the connect timeout if you set one"
     if cause == CANCELLED and not instance.working_peers:
         return f"find what {name} on {where} waits for; if its calls should take that long, raise the callers' timeout"
     if cause in (STALLED, CANCELLED, "hanging"):
@@ -308,7 +310,7 @@ def _live_cause(
 
     The cause is "" if it is unknown, or adds nothing to what the failing `instances` show.
     """
-    if instances and instances[0].cause in (UNREACHABLE, STALLED):
+    if instances and instances[0].cause in (UNREACHABLE, SLOW_HANDSHAKE, STALLED):
         return "", _instance_fix(instances[0])
     failed = [one for one in calls if one.has_failed]
     # The response came from the destination's sidecar or application, or the target is a subset with another name.
