@@ -15,7 +15,7 @@ PROJECT_KEY: Final = "mesh-project"  # of Compose
 CLOSED_PORTS_KEY: Final = "mesh-closed-ports"  # the optional ports that do not listen, such as `80,443`
 
 WorkloadKind = Literal["container", "unit", "command"]
-Health = Literal["passing", "starting", "critical"]
+Health = Literal["passing", "starting", "unhealthy", "critical"]
 
 _Port = Annotated[int, Meta(ge=1, le=65535)]
 _Service = Annotated[str, Meta(description="The service name", max_length=512)]

@@ -4,6 +4,9 @@ Workers outlive their agent, so a host that fails only in gossip may still serve
 comes after every healthy instance, in any locality and in any failover target. A low priority would not do that: part
 of the load spills to the next priority as soon as a few instances are unhealthy or ejected.
 
+Mesh's own judgement of a container or unit only ranks it. One whose HEALTHCHECK does not pass is a last resort, and one
+that stops or restarts comes after those.
+
 A host that reaches no server cannot learn that an instance on another host has recovered. Such an instance is then a
 last resort too, after all others, unless it is in maintenance.
 
@@ -23,8 +26,10 @@ from mesh.model.reserved import maintenance_target
 SILENT_AT_PEER: Final = "The agent does not respond, so the instance gets calls only while no other is healthy"
 # The end of the output of a sidecar's alias check, if its application fails only a TCP check of its own port.
 PORT_CLOSED: Final = " (only the check of its port fails)"
-# The same, if its port responds and its engine's own health check has not passed yet.
+# The same, if only Mesh's own judgement is against it. Agents of 0.6.0 know this mark, so the next two end with it.
 STARTING: Final = " (it gets calls only while no other instance is healthy)"
+NOT_PASSED_YET: Final = f"Its own health check has not passed yet{STARTING}"
+STOPPING: Final = f"It is stopping or restarting{STARTING}"
 # The start of that output, if its application is in maintenance.
 IN_MAINTENANCE: Final = f'Aliased check "{SERVICE_MAINTENANCE_NAME}" failing'
 
@@ -37,13 +42,24 @@ def is_silent(row: ServiceHealth) -> bool:
 
 def is_starting(output: str) -> bool:
     """Return whether a check with this output only awaits a container's first HEALTHCHECK."""
-    return output.endswith(STARTING)
+    return output.endswith(NOT_PASSED_YET)
+
+
+def is_stopping(row: ServiceHealth) -> bool:
+    """Return whether an instance is critical only because it stops or restarts."""
+    return {last_resort_mark(check) for check in row.checks if check.status == "critical"} == {STOPPING}
+
+
+def as_running_last_resort(row: ServiceHealth) -> ServiceHealth:
+    """Do as `as_last_resort`, except for an instance that stops or restarts, or whose agent is silent."""
+    return row if is_stopping(row) or is_silent(row) else as_last_resort(row)
 
 
 def as_last_resort(row: ServiceHealth) -> ServiceHealth:
-    """Return a silent, starting or terminating instance without its critical checks, and any other row as it is."""
-    only_starts = {is_starting(one.output) for one in row.checks if one.status == "critical"} == {True}
-    if not (only_starts or is_silent(row) or is_still_serving(row)):
+    """Return an instance that may still serve without its critical checks, and any other row as it is."""
+    own = [check for check in row.checks if check.status == "critical" and check.check_id != SERF_HEALTH_ID]
+    is_only_ranked = own and all(last_resort_mark(check) in (STARTING, STOPPING) for check in own)
+    if not (is_only_ranked or is_silent(row) or is_still_serving(row)):
         return row
     return ServiceHealth(row.node, row.service, tuple(check for check in row.checks if check.status != "critical"))
 
@@ -75,5 +91,5 @@ def last_resort_mark(check: Check) -> str:
     """Return the part of a check's output that decides whether its instance is a last resort, or ""."""
     if check.output.startswith(IN_MAINTENANCE):
         return IN_MAINTENANCE
-    marks = SILENT_AT_PEER, STILL_SERVING, PORT_CLOSED, STARTING
+    marks = SILENT_AT_PEER, STILL_SERVING, PORT_CLOSED, STOPPING, STARTING
     return next((mark for mark in marks if check.output.endswith(mark)), "")

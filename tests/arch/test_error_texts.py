@@ -55,7 +55,7 @@ EXCEPTIONS = {
     "note.partition(LEFT_OUT)",
     "one.output.endswith(STILL_SERVING)",
     "check.output.endswith(mark)",
-    "output.endswith(STARTING)",
+    "output.endswith(NOT_PASSED_YET)",
     "MARK not in _read(override)",
     "line.rstrip().endswith(MARK)",
     "_OF_0_5 in _read(drop_in_path(unit))",

@@ -111,6 +111,13 @@ class World:
             with suppress(OSError):
                 application.stop()
 
+    @contextmanager
+    def alternative(self):
+        """Run a second instance, to which the callers of `api0` can move."""
+        with self.api(1), self.spare[1].listen(self.spare[1].address, PORT):
+            wait_until(lambda: self.usable("api") == 2)
+            yield
+
     def usable(self, callee):
         """Return the number of instances to which the sidecar of `web` sends calls."""
         self.web.connect(self.names[callee], PORT).close()  # a target exists from its first connection
@@ -172,6 +179,26 @@ def test_an_instance_gets_calls_only_while_it_listens_and_is_healthy(world):
     assert "api0" not in world.client.workloads()
 
 
+def test_the_only_instance_gets_calls_while_it_is_unhealthy_or_drained_but_not_in_maintenance(world):
+    fields = {"Ports": [PORT], "Address": world.spare[0].address, "Meta": {"hold-calls": "false"}}
+
+    def is_called():
+        world.client.call("GET", "/v1/mesh/propagation")
+        return world.call("api")[0] == 200
+
+    with world.api(0), world.serving(0):
+        world.client.enroll("api0", "api", "api0.1", Health="unhealthy", **fields)
+        for is_on in (False, True):
+            defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"call_unhealthy_containers": is_on}}
+            world.server.call("PUT", "/v1/config", defaults)
+            wait_until(lambda is_on=is_on: is_called() == is_on)
+        assert "Its HEALTHCHECK fails" in world.run("check").output
+        world.client.call("PUT", "/v1/agent/workload/api0/drain")
+        assert is_called()
+        world.client.call("PUT", "/v1/agent/service/maintenance/api0?enable=true")
+        assert not is_called()
+
+
 def test_a_restarted_container_is_served_in_its_new_namespace(world):
     with world.api(0):
         with world.serving(0):
@@ -201,7 +228,7 @@ def test_a_drain_waits_for_a_request_in_flight(world):
         listener.settimeout(30)
         wait_until(lambda: world.client.call("GET", "/v1/health/connect/api?passing"))
         response = pool.submit(lambda: wait_until(lambda: world.call("api") == (200, b"late")))
-        with accept_call(listener) as connection:
+        with accept_call(listener) as connection, world.alternative():
 
             def drain():
                 with world.client_host.entered():
@@ -233,7 +260,7 @@ def test_a_drain_waits_for_a_query_on_a_pooled_tcp_connection_but_not_for_an_idl
         with world.web.connect(world.names["api"], PORT) as client:
             client.settimeout(30)
             client.sendall(b"\0first")
-            with accept_call(listener) as server:
+            with accept_call(listener) as server, world.alternative():
                 assert server.recv(99) == b"\0first"
                 server.sendall(b"1")
                 assert client.recv(9) == b"1"

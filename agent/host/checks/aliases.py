@@ -14,7 +14,7 @@ from agent.host.services.local_state import LocalState
 from mesh.health import alias_result
 from mesh.model.catalog import NodeServices
 from mesh.model.check import Check, CheckDefinition
-from mesh.model.last_resort import PORT_CLOSED, STARTING
+from mesh.model.last_resort import PORT_CLOSED, STARTING, STOPPING, last_resort_mark
 from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks
 from mesh.names import fold
 
@@ -54,24 +54,28 @@ def local_aliases(
             shown = [
                 rows[other] if _may_show(state, key, rows[other]) else _redact_check(rows[other]) for other in others
             ]
-            shown.sort(key=lambda check: check.type != "maintenance")  # callers read this cause from the output
+            # Callers read these causes from the output.
+            shown.sort(key=lambda check: (check.type != "maintenance", last_resort_mark(check) != STOPPING))
             result = alias_result(shown, target=_target(definition), target_exists=exists)
             before = rows[key]
             if result.status != before.status or not before.output:
                 is_final = is_final and result.status == before.status
                 rows[key] = replace(before, status=result.status, output=result.output)
     for key, (definition, others) in aliases.items():
-        critical = [state.definition(rows[other].check_id) for other in others if rows[other].status == "critical"]
+        critical = [rows[other] for other in others if rows[other].status == "critical"]
         output = rows[key].output.removesuffix(PORT_CLOSED)
-        if len(critical) > 1:  # the output quotes only the first
+        if not _only_rank(critical):  # the output quotes only the first
             output = output.removesuffix(STARTING)
-        if (
-            critical
-            and _is_of_sidecar(definition, state)
-            and all(one and is_port_check(one, state) for one in critical)
-        ):
+        failing = [state.definition(check.check_id) for check in critical]
+        is_port_closed = failing and all(check and is_port_check(check, state) for check in failing)
+        if is_port_closed and _is_of_sidecar(definition, state):
             output += PORT_CLOSED
         yield definition, CheckResult(rows[key].status, output)
+
+
+def _only_rank(critical: list[Check]) -> bool:
+    """Return whether an instance with these failing checks is still a last resort."""
+    return all(last_resort_mark(check) in (STARTING, STOPPING) for check in critical)
 
 
 def is_port_check(definition: CheckDefinition, state: LocalState) -> bool:

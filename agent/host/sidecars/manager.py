@@ -72,6 +72,7 @@ from mesh.model.scopes import ANY_LABEL
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without_listeners
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState
+from mesh.proxyconfig.alternatives import has_alternative
 from mesh.proxyconfig.inputs import HostInputs
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.validation import SIDECARS_MAX
@@ -368,6 +369,12 @@ class SidecarManager:
     def announced_ports(self, service: str) -> set[int]:
         """Return the ports at which other hosts call a service's sidecars on this host."""
         return self._cluster.announced_ports(service)
+
+    def has_alternative(self, proxy_id: str) -> bool:
+        """Return whether a workload's callers can use another instance. `Standby` follows the queries for that."""
+        sidecar, cluster, host = self._sidecars.get(proxy_id), self._cluster, self._host
+        chain = sidecar and cluster.chains.of(sidecar.proxy.destination_service_name, sidecar.namespace)
+        return bool(chain and has_alternative(f"{host.node}/{proxy_id}", chain, cluster.instances, host.datacenter))
 
     def workload_config(self) -> EffectiveConfig | None:
         """Return the configuration with all rules that can select a workload, or None if it is not loaded."""

@@ -1,10 +1,10 @@
 """The life cycle of this host's workloads: enrollment, health, draining and removal."""
 
 import logging
-import math
 import socket
 import zlib
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import Final, Protocol, cast
 
@@ -24,6 +24,7 @@ from agent.host.workloads.definition import (
     require_id,
     workload_definition,
 )
+from agent.host.workloads.draining import DRAIN_POLL_S, DRAIN_S_MAX, QUIET_S, wait_until_idle
 from agent.host.workloads.failed_calls import FailedCallLog
 from agent.system.net.addresses import LOOPBACK
 from agent.system.polling import poll_until
@@ -43,9 +44,8 @@ from mesh.model.host_workloads import (
     WorkloadSpec,
     WorkloadStatus,
 )
-from mesh.model.last_resort import STARTING
+from mesh.model.last_resort import NOT_PASSED_YET, STARTING, STOPPING
 from mesh.names import fold
-from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.neighbours import admits_only_neighbours, served_neighbours
 from mesh.proxyconfig.unavailable import unavailable_ports
@@ -53,9 +53,6 @@ from mesh.proxyconfig.unavailable import unavailable_ports
 _LOG = logging.getLogger("mesh.workloads")
 
 SERVED_S: Final = 20.0  # for a certificate, and for the host's first worker to start
-DRAIN_S_MAX: Final = 8.0  # less than the 10 s after which Docker kills a container
-QUIET_S: Final = 1.0  # without new calls, if some callers cannot confirm that they have moved
-DRAIN_POLL_S: Final = 0.1
 LOOK_S: Final = 2.0  # not every problem of a sidecar is announced
 ANNOUNCE_S: Final = 1.0  # for a probe, and for callers to learn its result
 RULES_S: Final = 3.0  # for root's process, which may be stopped
@@ -65,7 +62,8 @@ _RANGE_FULL: Final = "new names may not resolve, because no address is left; set
 _UNHEALTHY: Final = "It is not running, or its own health check does not pass"
 _OUTPUTS: Final = {
     "passing": "",
-    "starting": f"Its own health check has not passed yet{STARTING}",
+    "starting": NOT_PASSED_YET,
+    "unhealthy": "Its HEALTHCHECK fails",
     "critical": _UNHEALTHY,
 }
 OUTBOUND_PORTS: Final = range(15100, 16000)  # of the workloads in the host's network namespace
@@ -109,6 +107,7 @@ class Workloads:
         self._changed = trio.Event()
         state.subscribe(self._wake)
         sidecars.deliveries.add(self._wake)
+        sidecars.subscribe_defaults(self._defaults_changed)
 
     def attach_restored(self) -> None:
         """Attach the previous agent's workloads to their records. This creates those after an upgrade from 0.6.0."""
@@ -231,13 +230,29 @@ class Workloads:
             raise Unreachable(f"the sidecar of {spec.service} did not start within {SERVED_S:g} s: {reasons}")
         self._attach(workload_id)
         health: CheckStatus = "passing" if spec.health == "passing" else "critical"
-        await self._checks.heartbeat(health_check_id(workload_id), status=health, output=_OUTPUTS[spec.health])
+        await self._checks.heartbeat(
+            health_check_id(workload_id), status=health, output=self._health_output(workload_id, spec)
+        )
         if spec.kind == "container" and spec.ports and former is not None and former.run == spec.run:
             await self._announce(workload_id, spec)
         if self._failures.pop(fold(workload_id), None):
             self._wake()
         latest = self._status(workload_id)
         return latest if latest and latest.egress_mode else status  # a start depends on the mode
+
+    def _health_output(self, workload_id: str, spec: WorkloadSpec) -> str:
+        is_last_resort = spec.health == "unhealthy" and self._settings(workload_id).call_unhealthy_containers
+        return _OUTPUTS[spec.health] + (STARTING if is_last_resort else "")
+
+    def _settings(self, workload_id: str) -> ProxySettings:
+        sidecar = self._state.service(workload_id + SIDECAR_SUFFIX)
+        return self._sidecars.with_defaults(sidecar).proxy_settings if sidecar else ProxySettings({})
+
+    def _defaults_changed(self) -> None:
+        for workload_id, (spec, _, _) in self._enrollments.items():
+            if spec.health == "unhealthy":
+                output = self._health_output(workload_id, spec)
+                self._state.update_check(health_check_id(workload_id), status="critical", output=output)
 
     async def _require_servers(self, service: str, deadline: float) -> None:
         """Keep a new service unregistered during an outage, because its neighbours would wait for its rules too."""
@@ -331,7 +346,7 @@ class Workloads:
         self._wake()
 
     async def drain(self, workload_id: str) -> None:
-        """Take a workload out of rotation until its next run, and wait for its callers. Raises NotFound.
+        """Make a workload the last resort until its next run, and wait for the callers that can move. Raises NotFound.
 
         An idle TCP connection does not delay this, because a pool keeps it until the application ends it.
         """
@@ -341,28 +356,16 @@ class Workloads:
             name="Draining", check_id=drain_check_id(workload_id), service_id=workload_id, status="critical"
         )
         await self._state.add_check(check, source="config")  # this source is not persisted
-        if self._has_only_neighbours(workload_id):
+        self._state.update_check(check.check_id, status="critical", output=STOPPING)
+        can_move = partial(self._sidecars.has_alternative, workload_id + SIDECAR_SUFFIX)
+        if self._has_only_neighbours(workload_id) or not can_move():
             return
         with trio.move_on_after(DRAIN_S_MAX) as limit, suppress(Unreachable):  # without a worker, there are no calls
             if await self._callers.announce():
                 quiet_s = DRAIN_POLL_S if await self._callers.wait_for_callers() else QUIET_S
             else:  # other hosts keep calling, so a longer wait would not help
                 quiet_s, limit.deadline = DRAIN_POLL_S, trio.current_time() + QUIET_S
-            await self._wait_until_idle(workload_id + SIDECAR_SUFFIX, quiet_s)
-
-    async def _wait_until_idle(self, proxy_id: str, quiet_s: float) -> None:
-        counted, quiet_at = -1, math.inf
-        while True:
-            workers = await self._views.describe(proxy_id)
-            inbound = [one for worker in workers for one in worker.listeners if one.direction == "inbound"]
-            targets = (one for worker in workers for one in worker.targets if one.target == LOCAL_APPLICATION)
-            if (calls := sum(one.requests for one in inbound)) != counted:
-                counted, quiet_at = calls, trio.current_time() + quiet_s
-            is_busy = any(one.requests or one.pending for one in targets)
-            is_busy = is_busy or any(one.busy_connections for one in inbound)
-            if not inbound or (trio.current_time() >= quiet_at and not is_busy):
-                return
-            await trio.sleep(max(DRAIN_POLL_S, min(QUIET_S / 4, quiet_at - trio.current_time())))
+            await wait_until_idle(self._views, workload_id + SIDECAR_SUFFIX, quiet_s, can_move)
 
     async def remove(self, workload_id: str) -> None:
         """Deregister a workload if it exists, and forget its failure."""

@@ -29,7 +29,12 @@ from mesh.workloads.labels import CONTAINER_TABLE, OPEN_PORTS, PORT, SERVICE, La
 
 RECORDS: Final = RUN_DIR / "containers"
 EGRESS_FILE: Final = "mesh-egress"  # beside the hosts file, so that the engine removes it
-_HEALTH: Final[dict[str, Health]] = {"": "passing", "healthy": "passing", "starting": "starting"}
+_HEALTH: Final[dict[str, Health]] = {
+    "": "passing",
+    "healthy": "passing",
+    "starting": "starting",
+    "unhealthy": "unhealthy",
+}
 _WARNINGS_MAX: Final = 16  # a range of published ports has one for each
 _EPHEMERAL_PORT_MIN: Final = 32768  # a UDP socket above it usually waits for replies
 

@@ -6,9 +6,12 @@ from msgspec.structs import replace
 from mesh.model.catalog import Node, Upstream, Weights
 from mesh.model.check import NODE_MAINTENANCE_ID, Check, ServiceHealth
 from mesh.model.command import Deregister, Register
-from mesh.model.last_resort import PORT_CLOSED
+from mesh.model.last_resort import PORT_CLOSED, STARTING, STOPPING
 from mesh.model.remotes import GatewayAddress
+from mesh.proxyconfig.alternatives import has_alternative
+from mesh.proxyconfig.endpoints import endpoint_id
 from mesh.subscriptions.topics import sidecar_instance
+from mesh.traffic.chain import Chain, ChainTarget, Instances
 from tests.agent.host.sidecars.remote_clusters import API, DC2, EAST, FAR, GATEWAYS, PEERED, caller, imports, write
 from tests.mesh.peering.sides import Pair
 from tests.support.sidecars.managed_sidecars import proxy_of, settle
@@ -16,6 +19,7 @@ from tests.support.state.peerings import exports, mesh_gateway, sidecar
 
 SILENT = Check("", "serfHealth", "Serf Health Status", "critical")
 FAILING, WARNING = Check("", "up", "up", "critical"), Check("", "up", "up", "warning")
+UNHEALTHY, DRAINED = (Check("", "alias", "alias", "critical", output=mark) for mark in (STARTING, STOPPING))
 MAINTENANCE = Check("", NODE_MAINTENANCE_ID, "maintenance", "critical")
 
 
@@ -42,6 +46,12 @@ async def called(backend, upstream: Upstream = API, **fields):
     ("instances", "nodes"),
     [
         ([instance(1, SILENT)], ["n1"]),
+        ([instance(1, DRAINED)], ["n1"]),
+        ([instance(1, DRAINED, SILENT)], ["n1"]),
+        ([instance(1, DRAINED, MAINTENANCE), instance(2, UNHEALTHY, FAILING)], []),
+        ([instance(1, DRAINED), instance(2, UNHEALTHY)], ["n2"]),
+        ([instance(1, DRAINED), instance(2, SILENT)], ["n1", "n2"]),
+        ([instance(1), instance(2, UNHEALTHY)], ["n1"]),
         ([instance(1, SILENT), instance(2, SILENT, WARNING)], ["n1", "n2"]),
         ([instance(1, SILENT), instance(2, FAILING)], ["n1"]),
         ([instance(1, SILENT), instance(2, FAILING), instance(3)], ["n3"]),
@@ -95,3 +105,22 @@ async def test_only_a_silent_agent_or_a_closed_port_leaves_an_instance_doubtful(
         await settle()
         endpoints = agent.served().outbound[0].target.endpoints
     assert [one.id[:2] for one in endpoints if one.doubtful] == (["n2", "n3", "n4"] if by_default else [])
+
+
+@pytest.mark.parametrize(
+    ("other", "groups", "can_move"),
+    [
+        (instance(2), [Instances("api")], True),
+        (instance(2, UNHEALTHY), [Instances("api")], True),
+        (instance(2, DRAINED), [Instances("api")], False),
+        (instance(2, SILENT), [Instances("api")], False),
+        (instance(2, meta={"mesh-closed-ports": "80"}), [Instances("api")], False),
+        (instance(2), [Instances("api", filter="Node.Node == n1")], False),
+        (instance(2, FAILING), [Instances("api"), Instances("backup")], True),
+    ],
+)
+def test_callers_can_move_only_to_a_serving_instance_of_their_target(other, groups, can_move):
+    own = as_row(instance(1))
+    rows = {"api": (own, as_row(other)), "backup": (as_row(instance(3)),)}
+    chain = Chain("api", "tcp", ChainTarget("api", tuple(groups)))
+    assert has_alternative(endpoint_id(own), chain, rows.get, "dc1") == can_move

@@ -1,0 +1,40 @@
+"""Whether the callers of a stopping instance have somewhere else to go."""
+
+from collections.abc import Callable, Sequence
+
+from mesh.errors import ConfigError
+from mesh.model.check import ServiceHealth
+from mesh.model.host_workloads import CLOSED_PORTS_KEY, KIND_KEY
+from mesh.model.last_resort import as_running_last_resort
+from mesh.proxyconfig.endpoints import endpoint_id, endpoint_of, matching_instances
+from mesh.traffic.chain import Chain
+
+
+def has_alternative(
+    own_id: str, chain: Chain, instances_of: Callable[[str], Sequence[ServiceHealth]], datacenter: str
+) -> bool:
+    """Return whether each target with the endpoint `own_id` has another that can serve, also by failover."""
+    results = []
+    for target in (chain.target, *chain.targets):
+        try:
+            rows = [
+                row
+                for group in target.instances
+                for row in matching_instances(instances_of(group.label), group.filter, group.elsewhere or datacenter)
+            ]
+        except ConfigError:  # callers report that, and have no endpoint there
+            continue
+        if own := next((row for row in rows if endpoint_id(row) == own_id), None):
+            results.append(any(row is not own and _can_replace(row, own) for row in rows))
+    return bool(results) and all(results)
+
+
+def _can_replace(row: ServiceHealth, own: ServiceHealth) -> bool:
+    proxy = row.service.proxy
+    only_calls = KIND_KEY in row.service.meta and proxy is not None and not proxy.local_service_port
+    is_healthy = endpoint_of(as_running_last_resort(row), "", 0, only_passing=False).healthy
+    return is_healthy and not only_calls and _closed_ports(row) <= _closed_ports(own)
+
+
+def _closed_ports(row: ServiceHealth) -> set[str]:
+    return set(row.service.meta.get(CLOSED_PORTS_KEY, "").split(",")) - {""}
