@@ -196,10 +196,10 @@ class Host:
         self.propagation: HostPropagation = HostPropagation(self, self._synchronizer, backend)
         self._local = LocalInstances(self.state, self.owners, lambda: self.node, self._is_denied)
         self._synchronizer.denials.add(self._local.refresh)
-        self.workers = self._make_workers(data_dir, time)
+        self.workers: HostWorkers = self._make_workers(data_dir, time)
         self.supervisor = self.workers.sidecars
-        self.key_sets = KeySets(runtime.random_source("jwks"), data_dir=data_dir)
-        self.intention_default = IntentionDefault(
+        self.key_sets = KeySets(runtime.random_source("jwks"), data_dir=data_dir, stored=self.stored)
+        self.intention_default: IntentionDefault = IntentionDefault(
             backend,
             runtime.random_source("intentions"),
             own=config.own_intention_policy,
@@ -238,7 +238,7 @@ class Host:
         self.external.subscribe_status(
             lambda one: self.external_traffic.set_connected(one, is_connected=bool(self.external.status(one).streams))
         )
-        self.views = WorkerViews(self.workers, self.external_traffic)
+        self.views: WorkerViews = WorkerViews(self.workers, self.external_traffic)
         self.traffic: TrafficMemory = TrafficMemory(
             self.workers, self.external_traffic, self._config.proxy_drain_time_s
         )
@@ -257,17 +257,20 @@ class Host:
         """Create the parts with which the host runs its services without a server."""
         node, token, folder = self.node, self._host_token, None if self._config.dev_mode else self.data_dir
         index = self._rule_index = RuleIndex(self.data_dir and self.data_dir / "rule-index")
-        journal = folder and Journal(folder / RECORDS_FILE, encode((node.node_id, node.node, node.datacenter)))
-        self.stored = StoredInputs(
+        owner = encode((node.node_id, node.node, node.datacenter))
+        journal = None if folder is None else Journal(folder / RECORDS_FILE, owner)
+        self.stored: StoredInputs = StoredInputs(
             self.contact, journal, may_write=lambda: index.is_from_this_release, after_write=index.sync
         )
-        self.records = ServiceRecords(self.stored, time.unix_time_s, lambda: token.secret if token else "")
+        self.records: ServiceRecords = ServiceRecords(
+            self.stored, time.unix_time_s, lambda: token.secret if token else ""
+        )
         self._owned_names = OwnedNames(backend, self.stored, node.node, self._withdraw)
         if token is not None:
             token.contact = self.contact
             token.replacements.add(self.records.changes.tell)
             self.records.changes.add(lambda: token.set_offline_names(self.records.owned_names()))
-        self._former_configs = None
+        self._former_configs: FormerConfigs | None = None
         if folder is not None and (folder / FORMER_FOLDER).exists():
             self._former_configs = FormerConfigs(
                 folder=folder / FORMER_FOLDER,
@@ -464,6 +467,7 @@ class Host:
         except MeshError as error:
             raise ConfigError(f"cannot set up this agent's services: {error}") from error
         self.workloads.attach_restored()
+        self.leaves.subscribe(self.workloads.follow_leaf)
         await self.reload(self._config)
         try:
             await self.owners.restore()

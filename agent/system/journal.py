@@ -90,7 +90,7 @@ class Journal:
         except OSError:
             with suppress(OSError):
                 self.path.with_name(f"{self.path.name}.tmp").unlink()
-            if not self.path.exists():
+            if not self.path.exists() or self.path.stat().st_size < self._end:
                 raise
             with self._open() as file:
                 _write_durably(file, 0, header)  # from here on, the former contents are invalid

@@ -100,10 +100,14 @@ def test_an_upgrade_from_0_6_without_a_server_keeps_the_proxies_even_after_a_reb
         agent.run_from(checkout("fd6d0e17"))
         agent.start()
     world.wait_instances(*(agent.name for agent in clients))
+    wait_until(lambda: all(agent.worker_pids() and agent.writes() for agent in clients))
+    clients[1].wait_for_proxies()
+    wait_until(lambda: json.loads(world.web.get("/v1/health/connect/echo?passing")))
     world.web.intend("web", "api", "deny")  # which the records from before the rollback lack
     world.web.wait_for_proxies()
     server.kill()
     with closing(connect(world)) as stream:
+        assert echoes(stream)
         for agent in clients:
             agent.stop()
             agent.run_from(Path(__file__).parents[2])
@@ -114,6 +118,7 @@ def test_an_upgrade_from_0_6_without_a_server_keeps_the_proxies_even_after_a_reb
     for agent in clients:
         power_off(agent)
         agent.start()
+    wait_until(lambda: all("from their stored configuration" in agent.log.read_text() for agent in clients))
     wait_until(lambda: listens(clients[1].address, ECHO_SIDECAR_PORT), why=clients[1].log.read_text)
     wait_until(lambda: {world.ask()[0] for _ in range(10)} == {403}, why=world.web.log.read_text)
     with closing(connect(world)) as stream:

@@ -9,18 +9,22 @@ import msgspec
 import trio
 
 from agent.cluster.jwks.fetch import fetch_keys
+from agent.cluster.state.stored_inputs import StoredInputs
 from agent.system.backoff import Backoff, with_jitter
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
 from mesh.causes import Cause, Caused
 from mesh.errors import Unreachable
 from mesh.jwt.rules import KeySource
+from mesh.wire import Codec
 
 _LOG = logging.getLogger("mesh.jwks")
 
 FILE = "issuer-keys.json"
 KEPT_MAX = 200  # key sets stored on disk; only unused ones are evicted
 HURRIED_S = 10.0  # minimum interval between early refreshes, which any caller can trigger with an unknown key ID
+_KEY = b"issuer keys"
+_KEY_SETS: Codec[tuple[tuple[KeySource, str], ...]] = Codec(tuple[tuple[KeySource, str], ...])
 
 
 class _StoredKeys(msgspec.Struct):
@@ -31,7 +35,8 @@ class _StoredKeys(msgspec.Struct):
 class KeySets:
     """A JWKS cache with periodic refresh. The last good keys survive fetch failures and restarts."""
 
-    def __init__(self, rng: random.Random, *, data_dir: Path | None = None) -> None:
+    def __init__(self, rng: random.Random, *, data_dir: Path | None = None, stored: StoredInputs | None = None) -> None:
+        self._stored = stored or StoredInputs()
         self._rng = rng
         self._path = None if data_dir is None else data_dir / FILE
         self._keys: dict[KeySource, str] = {}
@@ -132,6 +137,7 @@ class KeySets:
             _LOG.info("fetching the JWKS from %s works again", source)
         if keys != self._keys.get(source):
             self._keys[source] = keys
+            self._stored.put(_KEY, tuple(self._keys.items()), "rule")  # the issuer may have withdrawn a key
             self._subscribers.tell(source)
             await self._save()
 
@@ -157,7 +163,8 @@ class KeySets:
         Otherwise, a restarted agent would send a configuration without keys to the proxy workers that are still
         running.
         """
-        if self._path is None:
+        self._keys.update(self._stored.get(_KEY, _KEY_SETS, ()))  # those are current even on a full disk
+        if self._path is None or self._keys:
             return
         try:
             data = await trio.to_thread.run_sync(self._path.read_bytes)

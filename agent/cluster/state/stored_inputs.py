@@ -67,6 +67,7 @@ class StoredInputs:
         self._withdraw_by = 0.0
         self._pause = trio.CancelScope()
         self._is_running = self._is_writing = False
+        self._must_delete = False  # the file lacks a withdrawal
 
     @property
     def is_in_use(self) -> bool:
@@ -195,7 +196,13 @@ class StoredInputs:
                 self._report("")
         except (OSError, LimitExceeded) as error:
             self._write_by(trio.current_time() + RETRY_S)
-            if await self._delete_file(journal):
+            self._unwritten = {*self._values, *self._on_disk}
+            has_all_rules = withdrawals == self._durable_withdrawals and self._on_disk <= self._values.keys()
+            if has_all_rules and journal.path.exists() and not self._must_delete:
+                self._report(
+                    f"cannot update {journal.path}, so a reboot would lose new services and instances: {error}"
+                )
+            elif await self._delete_file(journal):
                 self._report(f"cannot write {journal.path}, so services would need a server after a reboot: {error}")
         finally:
             self._is_writing = False
@@ -220,20 +227,20 @@ class StoredInputs:
             return size
 
         size_bytes = await trio.to_thread.run_sync(write)
-        self._on_disk = set(values)
+        self._on_disk, self._must_delete = set(values), False
         if has_instances:
             pause_s = max(INSTANCES_PAUSE_S_MIN, size_bytes / INSTANCES_BYTES_PER_S)
             self._instances_due_at = trio.current_time() + pause_s
 
     async def _delete_file(self, journal: Journal) -> bool:
-        self._unwritten = set(self._values)
+        self._unwritten, self._must_delete = {*self._values, *self._on_disk}, True
         try:
             await trio.to_thread.run_sync(journal.delete)
         except OSError as error:
             self._report(f"cannot update or delete {journal.path}, so a reboot could restore outdated rules: {error}")
             self._write_by(trio.current_time() + RETRY_S)
             return False
-        self._on_disk.clear()
+        self._on_disk, self._must_delete = set(), False
         return True
 
     def _report(self, problem: str) -> None:

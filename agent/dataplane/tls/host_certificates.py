@@ -20,6 +20,7 @@ Agent and workers exchange theirs in `Ping` and `Pong` and keep the oldest, so i
 
 import hashlib
 import secrets
+import ssl
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -63,6 +64,11 @@ class HostCa:
         self._name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"{_CA_NAME} {digest[-8:].hex()}")])
         root = x509.CertificateBuilder().subject_name(self._name).public_key(self._key.public_key())
         self.root_pem = self._sign(root.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True))
+        self._root_der = ssl.PEM_cert_to_DER_cert(self.root_pem)
+
+    def is_root_of(self, verified_chain: Sequence[bytes]) -> bool:
+        """Return whether OpenSSL verified a chain with this CA. A peer's root could have the same name."""
+        return bool(verified_chain) and verified_chain[-1] == self._root_der
 
     def issue(self, chain_pem: str, key_pem: str) -> tuple[str, str]:
         """Return the chain and the key that replace a leaf's. Raise InvalidIdentity if those are unusable."""
@@ -103,11 +109,6 @@ def switches_at_s(chain_pem: str) -> float:
         return x509.load_pem_x509_certificate(chain_pem.encode()).not_valid_after_utc.timestamp() - SWITCH_S
     except (ValueError, x509.InvalidVersion):
         return float("inf")  # the creation of its TLS context reports this
-
-
-def ends_at_host_ca(verified_chain: Sequence[bytes]) -> bool:
-    """Return whether OpenSSL verified a chain with a host's CA. Only its last certificate is not the peer's choice."""
-    return bool(verified_chain) and _CA_NAME.encode() in verified_chain[-1]
 
 
 def check_endorsement(certificate_der: bytes, leaf_der: bytes) -> None:

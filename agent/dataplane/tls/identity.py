@@ -10,7 +10,7 @@ from typing import Final, Literal
 from msgspec.structs import replace
 
 from agent.dataplane.tls.contexts import client_context, peer_chain_der, server_context, verified_chain_der
-from agent.dataplane.tls.host_certificates import HostCa, check_endorsement, ends_at_host_ca, switches_at_s
+from agent.dataplane.tls.host_certificates import HostCa, check_endorsement, switches_at_s
 from agent.system.cluster_time import ClusterTime
 from agent.system.net.key_exchange import quick_curve
 from mesh.authz.peers import peer_caller
@@ -258,8 +258,8 @@ class SidecarIdentity:
         chain = peer_chain_der(tls)
         if not chain:
             return False
-        if ends_at_host_ca(verified_chain_der(tls)):  # like any connection, it outlives the root of an expired leaf
-            return True
+        if self._host_ca is not None and self._host_ca.is_root_of(verified_chain_der(tls)):
+            return True  # like any connection, it outlives the root of an expired leaf
         trusted = self._chains.get(chain)
         if trusted is None:
             try:
@@ -284,7 +284,7 @@ class SidecarIdentity:
         if svid is None:
             bundle = self._bundle_of(leaf)
             verified = () if self._host_ca is None else verified_chain_der(tls)
-            if ends_at_host_ca(verified):
+            if self._host_ca is not None and self._host_ca.is_root_of(verified):
                 svid = self._read_host_certificate(leaf, chain[1:], bundle, role)
             else:
                 check_chain_size(chain)

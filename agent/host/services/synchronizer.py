@@ -401,7 +401,7 @@ class Synchronizer:
                 self._record_denial(service, str(error))  # its checks were not written either
                 return
             result = Rejected(0, str(error))
-        if service is not None and self._denied.pop(fold(service.service_id), None):
+        if service is not None and self._denied.pop(fold(service.service_id), None) is not None:
             self.denials.tell(fold(service.service_id))
         if isinstance(result, Rejected):
             if isinstance(command, Register) and command.service is None and len(command.checks) > 1:

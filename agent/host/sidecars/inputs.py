@@ -32,7 +32,7 @@ from agent.host.sidecars.stored_results import Rows, StoredResults
 from agent.system.backoff import with_jitter
 from agent.system.turn import Turn
 from mesh.errors import MeshError
-from mesh.model.catalog import TERMINATING_KIND, Service, VirtualIp
+from mesh.model.catalog import TERMINATING_KIND, AddressedService, Service, ServiceAddresses, VirtualIp
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import query_label, remote_label, split_label
@@ -56,6 +56,7 @@ from mesh.model.query import (
 from mesh.model.steps import DatacentersQuery
 from mesh.names import fold
 from mesh.proxyconfig.directory import MeshServices
+from mesh.proxyconfig.plain_names import name_address
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.resources.names import DEFAULT_NAMESPACE, is_qualified, service_namespace
 from mesh.wire import encode
@@ -101,6 +102,10 @@ def _health_key(service: str) -> bytes:
 def _service_of(query: ReadQuery[object]) -> str:
     """Return the folded name of the service whose sidecars a query lists, or ""."""
     return fold(query.service) if isinstance(query, ListServiceHealth) and query.connect else ""
+
+
+def _names_in(services: object) -> set[str]:
+    return {fold(row.service) for row in cast(tuple[VirtualIp, ...], services)}
 
 
 def _do_nothing() -> None:
@@ -289,6 +294,11 @@ class ClusterInputs:
         """Return whether a service can be loaded without a server."""
         return _health_key(service) in self._stored
 
+    @property
+    def unlisted(self) -> tuple[str, ...]:
+        """The services that have stopped recently, and may start again during an outage."""
+        return self._stored.unlisted
+
     def announced_ports(self, service: str) -> set[int]:
         """Return the ports of a service's sidecars on this host, as the proxies of other hosts last saw them."""
         key = _health_key(service)
@@ -459,6 +469,10 @@ class ClusterInputs:
         if isinstance(watch.query, _ENTRY_QUERIES):
             self._receive_entries(key, watch, result)
         else:
+            if watch.query == MESH_SERVICES and watch.received is not None:
+                self._stored.note_listed(
+                    _names_in(watch.received.value) & self._of_service.keys(), _names_in(result.value)
+                )
             self._stored.put(key, watch.query, result.value)
             watch.received = result
             self._update_answer(key, watch)
@@ -533,8 +547,11 @@ class ClusterInputs:
         if name := _service_of(query):
             rows = self._stored.with_departed(key, cast(Rows, value)) if is_stale else cast(Rows, value)
             return rows if self._local is None else self._local.merged(name, rows)
-        if is_stale and self._local is not None and query == MESH_SERVICES:
-            return self._local.with_unlisted(cast(tuple[VirtualIp, ...], value), self.has_stored)
+        if is_stale and query == MESH_SERVICES:
+            unlisted = {*self.unlisted, *(self._local.services if self._local else ())} - _names_in(value)
+            known = filter(self.has_stored, sorted(unlisted))
+            added = (AddressedService(name, name_address(name), addresses=ServiceAddresses()) for name in known)
+            return (*cast(tuple[VirtualIp, ...], value), *added)
         return value
 
     # -- config entries

@@ -8,12 +8,11 @@ from msgspec.structs import replace
 from agent.host.services.local_state import LocalState
 from agent.host.services.owners import ProxyOwners
 from agent.system.subscribers import Subscribers
-from mesh.model.catalog import SIDECAR_KIND, AddressedService, Node, Service, ServiceAddresses, VirtualIp
+from mesh.model.catalog import SIDECAR_KIND, Node, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.neighbours import service_behind
 from mesh.model.owners import OWNER
 from mesh.names import fold
-from mesh.proxyconfig.plain_names import name_address
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.subscriptions.topics import sidecar_instance
 
@@ -79,10 +78,9 @@ class LocalInstances:
         own = [self._row(sidecar, listed.get(fold(sidecar.service_id))) for sidecar in sidecars]
         return _in_catalog_order([*own, *(row for row in rows if not self.is_own(row))])
 
-    def with_unlisted(self, rows: tuple[VirtualIp, ...], is_known: Callable[[str], bool]) -> tuple[VirtualIp, ...]:
-        """Add the known services that have started here to the catalog's list of services."""
-        unlisted = filter(is_known, sorted(self._by_name.keys() - {fold(row.service) for row in rows}))
-        return (*rows, *(AddressedService(name, name_address(name), addresses=ServiceAddresses()) for name in unlisted))
+    @property
+    def services(self) -> Set[str]:
+        return self._by_name.keys()
 
     def _row(self, sidecar: Service, listed: ServiceHealth | None) -> ServiceHealth:
         """Return a sidecar's row. A check that has not run since the agent started keeps its last known result."""

@@ -76,6 +76,7 @@ from mesh.proxyconfig.inputs import HostInputs
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.validation import SIDECARS_MAX
 from mesh.traffic_metrics.report import Silent
+from mesh.wire import Codec
 
 _LOG = logging.getLogger("mesh.sidecars")
 
@@ -86,6 +87,8 @@ RENDERED_AT_ONCE = 32  # sidecars per push: a worker needs a few milliseconds fo
 BURST_S = 0.005  # for each neighbour
 BURST_S_MAX = 2.0
 GATE_CHECK_S = 1.0  # how often to check whether a push is allowed, since not every input reports its arrival
+_SERVED_KEY = b"served sidecars"
+_PROXY_IDS: Codec[frozenset[str] | None] = Codec(frozenset[str])
 _STARTING = Caused("the sidecar is not running yet", Cause.STARTING)
 
 
@@ -645,6 +648,9 @@ class SidecarManager:
                 nursery.start_soon(self._update_envoys, self._divided)
             await self._delivery.push(self._servable_configs())
             nursery.cancel_scope.cancel()
+        served = frozenset(proxy_id for proxy_id, config in self._delivery.accepted.items() if not config.is_revoked)
+        if self._delivery.has_told:
+            self._stored.put(_SERVED_KEY, served, "setting")
         self.deliveries.tell()
 
     async def _update_envoys(self, plane: DividedPlane) -> None:
@@ -688,16 +694,14 @@ class SidecarManager:
         if self._usage is not None and not self._usage.is_complete:
             return False  # services that are in use would be released
         if self._stored.is_in_use and not (self._cluster.is_loading or self._leaves.is_loading):
-            # A sidecar that was registered during the outage lacks its inputs, but has never been served either.
-            return not any(
-                self.awaits_servers(proxy_id) and self._may_be_served(proxy_id) for proxy_id in self._sidecars
-            )
+            # A sidecar that is revoked, or was registered during the outage, lacks inputs but has nothing to lose.
+            return not any(self.awaits_servers(proxy_id) and self.was_served(proxy_id) for proxy_id in self._sidecars)
         return self._cluster.complete and self._certificates.is_complete
 
-    def _may_be_served(self, proxy_id: str) -> bool:
-        sidecar = self._sidecars[proxy_id]
-        ports = sidecar.service.port, *(upstream.local_bind_port for upstream in sidecar.proxy.upstreams)
-        return sidecar.proxy.mode == "transparent" or any(map(self._data_plane.listens, ports))
+    def was_served(self, proxy_id: str) -> bool:
+        """Return False if the last push, even that of the previous agent, is known to have left a sidecar stopped."""
+        served = self._stored.get(_SERVED_KEY, _PROXY_IDS, None)
+        return served is None or proxy_id in served
 
     def _render(self, proxy_id: str) -> None:
         """Render one changed sidecar. If it cannot be rendered now, keep the configuration that the worker has."""

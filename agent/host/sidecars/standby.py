@@ -1,5 +1,6 @@
 """The inputs of the services that have a record on this host, kept up to date even while no workload runs."""
 
+import dataclasses
 from collections.abc import Callable
 from typing import Final
 
@@ -13,7 +14,6 @@ from agent.host.sidecars.certificates import SidecarCertificates
 from agent.host.sidecars.inputs import ClusterInputs
 from agent.host.sidecars.registered import registered_sidecar
 from agent.system.turn import Turn
-from mesh.model.neighbours import Neighbour
 from mesh.proxyconfig.inputs import HostInputs
 
 PAUSE_S_MIN: Final = 0.5
@@ -59,9 +59,10 @@ class Standby:
 
     def _follow(self, name: str, record: ServiceRecord) -> None:
         service = replace(record.sidecar, service_id=_USER + name)
-        itself = Neighbour(sidecar=service, addresses=())  # adds the queries with which others on this host call it
-        sidecar = registered_sidecar(
-            service.service_id, {service.service_id: service}, self._cluster, self._host(), (), neighbours=(itself,)
-        )
-        self._cluster.follow(service.service_id, () if sidecar is None else sidecar.queries(self._cluster.chains))
+        if sidecar := registered_sidecar(
+            service.service_id, {service.service_id: service}, self._cluster, self._host(), ()
+        ):
+            # Add the queries for calls to the service itself, and to stopped services that a rule for `*` may allow.
+            sidecar = dataclasses.replace(sidecar, upstreams=(*sidecar.upstreams, name, *self._cluster.unlisted))
+            self._cluster.follow(service.service_id, sidecar.queries(self._cluster.chains))
         self._certificates.assign(name, LeafKey(name, declaration_of(service.meta, self._records.token_for(name))))

@@ -10,6 +10,7 @@ from typing import Final, Protocol, cast
 
 import trio
 
+from agent.cluster.ca.leaves import Leaf
 from agent.cluster.state.contact import ServerContact
 from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.checks.runner import CheckRunner
@@ -113,11 +114,22 @@ class Workloads:
     def attach_restored(self) -> None:
         """Attach the previous agent's workloads to their records. This creates those after an upgrade from 0.6.0."""
         for service in self._state.services():
-            if self._proxy_of(service.service_id) is not None:
+            if service.service in self.records.by_name or self._sidecars.was_served(
+                service.service_id + SIDECAR_SUFFIX
+            ):
                 self._attach(service.service_id)
 
+    def follow_leaf(self, name: str, leaf: Leaf) -> None:
+        """Delete the record of a service whose certificate is withdrawn, and restore it after a new grant."""
+        if leaf.is_withdrawn:
+            self.records.withdraw({name})
+        elif name not in self.records.by_name:
+            for workload_id, (spec, *_) in self._enrollments.items():
+                if spec.service == name:
+                    self._attach(workload_id)
+
     def _attach(self, workload_id: str) -> None:
-        if (sidecar := self._state.service(workload_id + SIDECAR_SUFFIX)) is not None:
+        if self._proxy_of(workload_id) and (sidecar := self._state.service(workload_id + SIDECAR_SUFFIX)):
             self.records.attach(sidecar, self._state.token_of(sidecar.service_id))
 
     async def known_config(self, service: str) -> EffectiveConfig | None:

@@ -15,9 +15,11 @@ from agent.dataplane.io.sockets import HOST_LOOPBACK, is_from_this_host, is_to_h
 from agent.dataplane.tls.contexts import client_context, server_context
 from agent.dataplane.tls.host_certificates import HostCa, HostSecret
 from agent.dataplane.tls.identity import SidecarIdentity
+from agent.dataplane.tls.local_handshakes import LocalHandshakes
 from mesh.ca.holders import holder_of, mark
+from mesh.errors import InvalidIdentity
 from mesh.model.ca import Revocation
-from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, SourceRule, WorkerConfig
+from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, SourceRule, TrustBundle, WorkerConfig
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority, WorkerProcess
 from tests.support.host.loopback import loopback_address
@@ -279,3 +281,15 @@ def test_a_recreated_containers_sidecar_takes_over_the_port_in_one_change(pair):
         assert pair.worker.configure(WorkerConfig(version, sidecars)) == Ack(version)
         assert works(client)
         assert works(host.hops.client())
+
+
+def test_a_peers_root_with_the_name_of_a_host_ca_revives_no_expired_key():
+    authority, other = Authority(), HostCa(OLDER_SECRET)
+    web = replace(
+        authority.sidecar("web"), remote_bundles=(TrustBundle("other.consul", "dc9", (other.root_pem,), "peer"),)
+    )
+    identity = SidecarIdentity(web, host_ca=HostCa(SECRET))
+    forged = other.issue(*authority.leaf("api", not_after_s=time.time() - 5))
+    client, _ = LocalHandshakes(identity.client(), None).with_server(server_context(*forged, web.trust_roots_pem))
+    with pytest.raises(InvalidIdentity):
+        identity.server_spiffe_id(client)

@@ -10,6 +10,7 @@ import trio
 
 from agent.cluster.acl.owned_names import OwnedNames
 from agent.cluster.ca.leaves import EXPIRED_DENIAL_S, LeafManager
+from agent.cluster.jwks.key_sets import KeySets
 from agent.cluster.state.contact import LONG_OUTAGE_S, RECOVERY_S, ServerContact
 from agent.cluster.state.stored_inputs import FILE, RETRY_S, UNFOLLOWED_S, StoredInputs
 from agent.common.definitions import SIDECAR_SUFFIX
@@ -18,19 +19,23 @@ from agent.host.services.local_state import LocalState
 from agent.host.services.owners import ProxyOwners
 from agent.host.sidecars import HostInputs, SidecarManager, Tracing
 from agent.host.sidecars.departures import OUTBOUND_S
+from agent.host.sidecars.inputs import health_of
 from agent.host.sidecars.local_instances import LocalInstances
+from agent.host.sidecars.stored_results import StoredResults
 from agent.host.workloads.definition import workload_definition
 from agent.system.journal import Journal
 from mesh.acl.owners import FORMER
 from mesh.errors import PermissionDenied
+from mesh.jwt.rules import KeySource
 from mesh.model.acl import AclOwner
 from mesh.model.catalog import Node
+from mesh.model.check import ServiceHealth
 from mesh.model.command import AclSet, ConfigEntrySet, Deregister, IntentionUpsert, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.model.intention import Intention
 from tests.support.credentials.certificates import NOW_S
-from tests.support.sidecars.managed_sidecars import Worker, register_api, settle
+from tests.support.sidecars.managed_sidecars import WEB, Worker, proxy_of, register_api, settle
 from tests.support.state.state_backend import WallClock
 
 DAY_S = 86400
@@ -86,11 +91,14 @@ async def boot(backend, tmp_path):
     await backend.apply(VirtualIpsBegin())
 
     @asynccontextmanager
-    async def booted(*, has_server, days=0, folder=tmp_path):
+    async def booted(*, has_server, days=0, folder=tmp_path, adopted=()):
         backend.down = not has_server
         host = Host(backend, folder, days)
         await host.stored.load()
         host.records.load()
+        for service in adopted:
+            host.worker.fresh, host.worker.running = False, True
+            await host.start(service)
         async with trio.open_nursery() as nursery:
             for part in (host.contact, host.stored, host.local, host.leaves, host.manager):
                 nursery.start_soon(part.run)
@@ -147,8 +155,11 @@ async def test_a_sidecar_finds_a_local_instance_that_the_catalog_lacks(autojump_
             await host.stop("cache", run)
 
 
-async def test_an_instance_that_stopped_before_an_outage_is_tried_only_during_it(autojump_clock, boot, backend):
-    await intend(backend, "web", "api", "allow")
+@pytest.mark.parametrize("destination", ["api", "*"])
+async def test_an_instance_that_stopped_before_an_outage_is_tried_only_during_it(
+    autojump_clock, boot, backend, destination
+):
+    await intend(backend, "web", destination, "allow")
     await register_api(backend)
     async with boot(has_server=True) as host:
         await host.start("web")
@@ -192,6 +203,8 @@ async def test_a_deny_that_cannot_be_stored_deletes_the_file_until_the_disk_work
         await host.start("web")
         with monkeypatch.context() as patch:
             patch.setattr("os.fsync", fail)
+            await host.start("web", "2")
+            assert (tmp_path / FILE).exists()  # it still has every rule
             await intend(backend, "job", "web", "deny")
         assert (callers(host.served("web")), (tmp_path / FILE).exists()) == (set(), False)
         assert "Input/output error" in host.stored.problem
@@ -236,6 +249,39 @@ async def test_a_lost_name_stops_its_sidecar_for_good_but_a_restored_backup_does
         nursery.cancel_scope.cancel()
     async with boot(has_server=False) as host:
         assert (await host.start("web") is None) == is_revoked
+
+
+async def test_a_withdrawn_sidecar_does_not_hold_up_the_adopted_workers(autojump_clock, boot, backend):
+    async with boot(has_server=True) as host:
+        for service in ("web", "job"):
+            await host.start(service)
+        deny_certificates(backend)
+        await host.leaves.withdraw({"job"})
+        await settle(1)
+    async with boot(has_server=False, adopted=("web", "job")) as host:
+        assert await host.start("web", "2")
+        assert (bool(host.served("web")), host.served("job")) == (True, None)
+
+
+def test_departed_sidecars_do_not_return_once_a_service_runs_without_any():
+    stored, query = StoredResults(StoredInputs(), ""), health_of("api")
+    meshed, plain = ((ServiceHealth(Node("a", "10.0.0.1"), service, ()),) for service in (proxy_of("api"), WEB))
+    for rows in (meshed, (), plain):
+        stored.put(b"", query, rows)
+    assert (stored.with_departed(b"", plain), stored.with_departed(b"", ())) == (plain, ())
+
+
+async def test_a_reboot_does_not_revive_a_jwt_key_that_was_removed_on_a_full_disk(autojump_clock, boot, tmp_path):
+    source = KeySource("https://issuer.example/keys")
+    async with boot(has_server=True) as host:
+        key_sets = KeySets(random.Random(), data_dir=tmp_path, stored=host.stored)
+        await key_sets._store_keys(source, "old")
+        (tmp_path / "issuer-keys.json.tmp").mkdir()
+        await key_sets._store_keys(source, "new")
+        await settle(1)
+    async with boot(has_server=False) as host:
+        await (key_sets := KeySets(random.Random(), data_dir=tmp_path, stored=host.stored)).restore()
+        assert key_sets.keys(source) == "new"
 
 
 async def test_an_expired_leaf_ends_if_the_ca_keeps_denying_another(autojump_clock, boot, backend):
