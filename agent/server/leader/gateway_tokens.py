@@ -9,7 +9,7 @@ from agent.common.rpc.calls import DeleteGatewayTokenCall, GatewayTokenCall
 from mesh.acl.agents import ANY_NODE
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.acl.names import require_service_identity
-from mesh.acl.owners import delegated_rules, grant_command
+from mesh.acl.owners import delegated_rules, grant_command, owner_row, require_not_lost
 from mesh.errors import LimitExceeded, PermissionDenied, Refused, UnknownToken
 from mesh.model.acl import AclToken, Grants, ServiceIdentity
 from mesh.model.catalog import SIDECAR_KIND
@@ -41,6 +41,7 @@ class GatewayTokenIssuer:
         table, agent, node = self._store.acl, call.asker.agent, call.scope.node
         if agent not in ("", ANY_NODE) and fold(agent) != fold(node):
             raise PermissionDenied(f"Permission denied: the agent of {agent} cannot obtain a token for another node")
+        require_not_lost(owner_row(table, node), fold(call.scope.service))
         parent = table.token_of(call.asker.token) if call.asker.token else None
         if parent is None:
             raise UnknownToken
