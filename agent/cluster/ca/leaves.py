@@ -84,13 +84,16 @@ EXPIRED_FILES_S = 600.0  # after the start, an expired leaf that nothing has use
 RENEWED_AT_ONCE = 16  # concurrent renewals; the leader rejects CSRs that would queue for over 0.5 s
 
 
-class Leaf(msgspec.Struct, frozen=True):
+class _LeafState(msgspec.Struct, frozen=True, kw_only=True):
+    is_withdrawn: bool = False
+
+
+class Leaf(_LeafState, frozen=True):
     """A service's current certificate and key. `certificate_pem` has the leaf first, then intermediates."""
 
     certificate_pem: str
     private_key_pem: str
     issued: IssuedLeaf
-    is_withdrawn: bool = False
 
     def __repr__(self) -> str:
         """Return a representation that leaves out the private key."""
