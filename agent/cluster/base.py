@@ -221,7 +221,7 @@ class Cluster:
 
     def is_rejected(self) -> bool:
         """Return whether the servers reject this agent because it was revoked or replaced. Expiry does not count."""
-        return self._pool.is_rejected or self._own_certificate.is_withdrawn
+        return (self._pool.is_rejected and not self.port.has_expired()) or self._own_certificate.is_withdrawn
 
     def has_leader(self) -> bool:
         """Return whether this agent receives the cluster's current state, as far as it knows."""

@@ -11,6 +11,7 @@ from agent.cluster.gossip.link import LinkDriver
 from agent.cluster.gossip.name_conflicts import NameConflicts
 from agent.cluster.gossip.security_tags import security_tags
 from agent.cluster.gossip.servers import LINKS_TAG, client_tags
+from agent.cluster.rejections import Rejections
 from agent.cluster.state.backends.client import ClientBackend
 from agent.cluster.state.request_limits import CallRate
 from agent.cluster.state.usage_reports import keep_reporting
@@ -59,6 +60,8 @@ class ClientCluster(Cluster):
         self._link = self._make_link(tags) if config.is_linked else None
         self.gossip = self._link or self._make_gossip(tags)
         self._own_certificate = self._certificate(RemoteTrust(self.servers, self._pool, node_id))
+        self._pools = (self._pool,) if self._link is None else (self._pool, self._link.pool)
+        self._rejections = Rejections(self.port, self._pools, runtime.random_source("rejections"), self._receive_time)
         self._pinning = ClusterPinning(self.servers, config.data_dir)
         self._rate = CallRate(config.limits.rpc_rate, config.limits.rpc_max_burst)
         subscriptions = self._subscriptions = SubscriptionClient(
@@ -146,7 +149,12 @@ class ClientCluster(Cluster):
 
     def is_rejected(self) -> bool:
         """Return whether the servers reject this agent because it was revoked or replaced. Expiry does not count."""
-        return super().is_rejected() or (self._link is not None and self._link.pool.is_rejected)
+        return self._rejections.is_final or self._own_certificate.is_withdrawn
+
+    def join_statistics(self) -> dict[str, str]:
+        """Return the `join` section of /v1/agent/self, in which a rejection counts whatever its reason."""
+        is_rejected = self.is_rejected() or any(pool.is_rejected for pool in self._pools)
+        return super().join_statistics() | {"rejected": str(is_rejected).lower()}
 
     def has_leader(self) -> bool:
         """Return whether this agent receives the cluster's current state, as far as it knows."""
@@ -166,6 +174,7 @@ class ClientCluster(Cluster):
             nursery.start_soon(keep_reporting, self.backend, self.judge.usage, self._config.node_name)
             nursery.start_soon(self._name_conflicts.run)
             nursery.start_soon(self._pinning.run)
+            nursery.start_soon(self._rejections.run)
             nursery.start_soon(self._own_certificate.run)
             task_status.started()
 

@@ -114,7 +114,7 @@ def check(*, host_only: bool, data_dir: str, strict: bool, output_format: str, *
             text, _newline, fix = str(error).partition("\n")
             found.append(Finding("agent", "api", "failure", text, fix))
             status = _UNREACHABLE
-    found = cluster.with_node_outages(connection.without_address_effects(found))
+    found = cluster.with_node_outages(connection.without_effects(found))
     bad = {"failure", "warning"} if strict else {"failure"}
     status = status or int(any(one.level in bad for one in found))
     if output_format == "json":

@@ -46,6 +46,7 @@ from agent.system.capacity import waiting_calls_max
 from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import Address, join_address
+from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.errors import Code, InvalidIdentity, LimitExceeded, MeshError, OutcomeUnknown, ProtocolError, Unreachable
 
@@ -290,9 +291,12 @@ class RpcPool:
         blocking_connections = math.ceil(waiting_calls_max() / CALLS_PER_CONNECTION)
         self._numbers = {True: range(blocking_connections + 1), False: range(0, -SHORT_CALL_CONNECTIONS_MAX, -1)}
         self._is_local = is_local
-        self._tls = tls
         self.is_rejected = False
         """True if a server of this datacenter has rejected this agent's identity, and none has served a call since."""
+        self.is_replaced = False
+        """True if the reason for that is known: the node's name is no longer this agent's."""
+        self.rejections = Subscribers[[Address]]()
+        """Notified when such a server rejects a connection."""
         self._on_time = on_time
         self._on_host_time = on_host_time
         self._rng = rng
@@ -328,13 +332,13 @@ class RpcPool:
                 response = await connection.call(body, is_blocking=is_blocking)
             except MeshError as error:
                 if error.code == Code.NODE_REPLACED and self._is_local(address):
-                    self.is_rejected = True
+                    self.is_rejected = self.is_replaced = True
                 raise
         if response is None:
             text = f"{join_address(address)} did not answer within {timeout_s:g} s"
             raise OutcomeUnknown(text) if connection.settled.is_set() else Unreachable(text)
         if self.is_rejected and self._is_local(address):
-            self.is_rejected = False
+            self.is_rejected = self.is_replaced = False
         return response
 
     def keep_open(self, address: Address) -> None:
@@ -407,7 +411,8 @@ class RpcPool:
             if isinstance(connection.failure, Distrusted):
                 self._repeats.warning("distrusted", "%s", connection.failure)
             if isinstance(connection.failure, AgentRejected) and self._is_local(slot[0]):
-                self.is_rejected |= self._tls is None or not self._tls.has_expired()  # a renewal fixes that
+                self.is_rejected = True
+                self.rejections.tell(slot[0])
             if connected:
                 self._failures.pop(slot, None)
             elif not has_successor:

@@ -246,6 +246,19 @@ class PortTls:
 
     # -- outgoing connections
 
+    def without_certificate(self) -> "PortTls":
+        """Return settings that verify servers in the same way, but present no certificate."""
+        return PortTls(
+            Shown(self.shown.chain_pem, self.shown.key_pem, is_certified=False),
+            self.trust,
+            datacenter=self._datacenter,
+            unix_time_s=self._unix_time_s,
+            find=self._find,
+            vouched=self.vouched,
+            key_folder=self._key_folder,
+            given=self.given._replace(shown=None),
+        )
+
     def dial(self, address: Address) -> Dialled | None:
         """Return the TLS settings for the server at `address`, or None for plaintext."""
         peer = self._find(address)

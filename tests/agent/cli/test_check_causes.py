@@ -386,3 +386,11 @@ def test_a_pod_network_that_only_hosts_cannot_reach_is_named(callee, caller, fix
     overview = Overview((Service("api", 0, 1, ""),))
     (finding,) = check_traffic(traffic, overview, (), lambda _: (), find_instances=catalog.get)
     assert fix in finding.mend
+
+
+def test_a_missing_address_is_not_blamed_on_the_firewall():
+    agent = AgentSelf({}, {"join": {"missing_address": "10.0.0.2"}, "serf_lan": {"health_score": "5"}})
+    members = [CLIENT, server("s1", FAILED)]
+    found = [*cluster.check_agent(agent), *check_connection(agent, members, None), *cluster.check_members(members)]
+    assert "open port" in str(found)
+    assert not any(advice in str(connection.without_effects(found)) for advice in ("open port", "force-leave"))

@@ -100,7 +100,10 @@ async def test_a_revoked_machine_is_denied_within_a_second():
         assert (lost.cluster.is_rejected(), other.cluster.is_rejected()) == (True, False)
 
 
-async def test_after_400_days_an_agent_renews_its_certificate_unless_it_was_revoked(tmp_path, monkeypatch):
+@pytest.mark.parametrize("right_clocks", [("s1", "c1", "lost"), ("s1",)])
+async def test_after_400_days_an_agent_renews_its_certificate_unless_it_was_revoked(
+    tmp_path, monkeypatch, right_clocks
+):
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1", tmp_path)
         (folder := tmp_path / "lost").mkdir()
@@ -112,7 +115,7 @@ async def test_after_400_days_an_agent_renews_its_certificate_unless_it_was_revo
         await until(lambda: load_identity(tmp_path / "raft").trust.revoked)
         await server.kill()
         monkeypatch.setattr("agent.system.cluster_time.HOLD_S", 0.0)
-        cluster.clock_shifts_s = dict.fromkeys(cluster.agents, 400 * 86400.0)
+        cluster.clock_shifts_s = dict.fromkeys(right_clocks, 400 * 86400.0)
         expired = client.cluster.port.shown
         await cluster.start_server("s1", tmp_path)
 

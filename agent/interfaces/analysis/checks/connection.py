@@ -13,7 +13,10 @@ from mesh.causes import Cause
 
 _ALIVE, _FAILED = 1, 4
 _REASONS_MAX: Final = 3  # of a join, which has one for each address
-_ADDRESS_EFFECTS: Final = (("agent", "gossip"), ("cluster", "members"))
+_EFFECTS: Final[dict[tuple[str, str], tuple[tuple[str, str], ...]]] = {
+    ("host", "address"): (("agent", "gossip"), ("cluster", "members")),
+    ("cluster", "leader"): (("agent", "gossip"),),
+}
 # The description of a failed join and its fix, by its cause.
 _JOIN_CAUSES: Final = {
     Cause.GOSSIP_KEY: (
@@ -71,7 +74,7 @@ def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: s
         yield from local
         if not leader:
             yield Finding(
-                "cluster", "leader", "failure", "no leader is known", f"fix this host's {local[0].name} first"
+                "cluster", "leader", "failure", "no leader is known", f"fix this host's {local[-1].name} first"
             )
         return
     yield from _check_identities(own, members)
@@ -100,7 +103,7 @@ def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: s
             yield Finding("cluster", "leader", "failure", "no leader is known", "make this agent join its cluster")
             return
     if leader is None and join.get("rejected") == "true":
-        text = "the servers reject this agent's certificate, for example because it was revoked or replaced"
+        text = "the servers reject this agent's certificate, for example because it was revoked or has expired"
         fix = (
             "see the reason with `mesh monitor`; to readmit a revoked client, run on it what "
             "`mesh join-token create -command` prints on a server"
@@ -124,11 +127,11 @@ def _check_own_host(join: Mapping[str, str]) -> Iterator[Finding]:
         yield Finding("host", "disk", "failure", suspension, "free up space there; the server resumes by itself")
 
 
-def without_address_effects(found: list[Finding]) -> list[Finding]:
-    """Drop the findings that blame a firewall or other hosts, if this host lacks its own address."""
-    if all((finding.group, finding.name) != ("host", "address") for finding in found):
-        return found
-    return [finding for finding in found if (finding.group, finding.name) not in _ADDRESS_EFFECTS]
+def without_effects(found: list[Finding]) -> list[Finding]:
+    """Drop the findings that blame a firewall or other hosts for what another failure explains."""
+    causes = ((finding.group, finding.name) for finding in found if finding.level == "failure")
+    effects = {effect for cause in causes for effect in _EFFECTS.get(cause, ())}
+    return [finding for finding in found if (finding.group, finding.name) not in effects]
 
 
 def check_datacenter_name(members: Sequence[Member], wan_members: Sequence[Member]) -> Iterator[Finding]:
