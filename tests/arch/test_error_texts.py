@@ -18,7 +18,7 @@ from mesh.ca.key_pairs import KEY_MISMATCH
 from mesh.errors import OverBudget
 from mesh.gateways import reports
 from mesh.model.kubernetes_services import STILL_SERVING
-from mesh.model.last_resort import SILENT_AT_PEER, STARTING
+from mesh.model.last_resort import IN_MAINTENANCE, SILENT_AT_PEER, STARTING
 from mesh.resources.validity import LEFT_OUT
 from mesh.workloads.compose_override import MARK
 
@@ -56,6 +56,7 @@ EXCEPTIONS = {
     "one.output.endswith(STILL_SERVING)",
     "check.output.endswith(mark)",
     "output.endswith(STARTING)",
+    "check.output.startswith(IN_MAINTENANCE)",
     "MARK not in _read(override)",
     "line.rstrip().endswith(MARK)",
     "_OF_0_5 in _read(drop_in_path(unit))",
@@ -200,6 +201,7 @@ def test_the_texts_that_other_releases_read_keep_their_wording():
     assert STILL_SERVING == "The pod is terminating, and gets calls only while no other instance is healthy"
     assert SILENT_AT_PEER == "The agent does not respond, so the instance gets calls only while no other is healthy"
     assert STARTING == " (it gets calls only while no other instance is healthy)"
+    assert IN_MAINTENANCE == 'Aliased check "Service Maintenance Mode" failing'
     assert MARK == "  # added by mesh compose"
     assert (LEFT_OUT, KEY_MISMATCH) == (" is left out: ", "tls: private key does not match public key")
     assert error_texts.retry_after_s(str(OverBudget(3))) == 3
