@@ -19,6 +19,7 @@ NODE_MAINTENANCE_NAME = "Node Maintenance Mode"
 SERVICE_MAINTENANCE_NAME = "Service Maintenance Mode"
 SIDECAR_LISTENING_NAME = "Connect Sidecar Listening"
 ENVOY_DENIED_NAME = "Envoy Configuration"
+DEFAULT_CHECK_SUFFIX = " responds"  # after the service, in the name of the check that `mesh service add` writes
 SIDECAR_ALIAS_PREFIX = "Connect Sidecar Aliasing "
 
 

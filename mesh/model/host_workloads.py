@@ -26,6 +26,19 @@ _Ports = Annotated[tuple[_Port, ...], Meta(description="Its ports, the default o
 _Namespace = Annotated[str, Meta(description="The broker's name for its network namespace, if it has one")]
 
 
+def health_check_id(workload_id: str) -> str:
+    """Return the ID of the check with the engine's report. Its notes are the workload's `run`."""
+    return f"workload:{workload_id}"
+
+
+def probe_check_id(workload_id: str) -> str:
+    return f"workload:{workload_id}:port"
+
+
+def drain_check_id(workload_id: str) -> str:
+    return f"workload:{workload_id}:drain"
+
+
 class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True):
     """A workload to enroll."""
 

@@ -45,7 +45,6 @@ class World:
             "acl": SECURE["acl"] | {"tokens": {"initial_management": MANAGEMENT}},
             "encrypt": "pUqJrVyVRj5jsiYEkM/tFQ==",
             "bootstrap": True,
-            "forbidden_check_networks": ["127.0.0.0/8"],  # a unit's port is probed nevertheless
             "bootstrap_secure": True,
             "connect": {"initial_protocol": "auto"},
         }
@@ -90,12 +89,14 @@ class World:
             return 0, repr(error).encode()
 
     @contextmanager
-    def api(self, number, run="1"):
-        """Enroll an instance of `api`, in which nothing listens yet."""
+    def api(self, number, run="1", **fields):
+        """Enroll an instance of `api`."""
         namespace, container = f"api{number}.{run}", self.spare[number]
         self.broker.add(namespace, container.namespace)
         try:
-            yield self.client.enroll(f"api{number}", "api", namespace, Ports=[PORT], Address=container.address)
+            yield self.client.enroll(
+                f"api{number}", "api", namespace, Ports=[PORT], Address=container.address, **fields
+            )
         finally:
             self.client.remove(f"api{number}")
             self.broker.remove(namespace)
@@ -167,11 +168,13 @@ def test_a_container_calls_a_unit_on_another_host_by_name(world):
 
 
 def test_an_instance_gets_calls_only_while_it_listens_and_is_healthy(world):
-    with world.api(0) as status:
+    with world.api(0, ClosedPorts=[PORT]) as status:
         assert (status["Serving"], status["Ready"]) == (True, False)
         assert not world.client.call("GET", "/v1/health/connect/api?passing")
+        report = partial(world.client.enroll, "api0", "api", "api0.1", Ports=[PORT], Address=world.spare[0].address)
+        assert report()["Ready"]
+        assert {check["Type"] for check in world.client.call("GET", "/v1/agent/checks").values()} == {"ttl", "alias"}
         with world.serving(0):
-            report = partial(world.client.enroll, "api0", "api", "api0.1", Ports=[PORT], Address=world.spare[0].address)
             assert not report(Health="critical")["Ready"]
             wait_until(lambda: world.call("api")[0] != 200)
             assert report(Health="passing")["Ready"]
@@ -204,10 +207,8 @@ def test_a_restarted_container_is_served_in_its_new_namespace(world):
         with world.serving(0):
             world.client.call("PUT", "/v1/agent/workload/api0/drain")
         world.broker.remove("api0.1")
-        with world.api(0, run="2") as status:
-            assert not status["Ready"]
-            with world.serving(0):
-                assert world.client.workloads()["api0"]["Ready"]
+        with world.api(0, run="2"), world.serving(0):
+            assert world.client.workloads()["api0"]["Ready"]
 
 
 def test_draining_and_crashing_fail_no_later_call(world):
@@ -315,11 +316,11 @@ def test_a_label_on_a_server_needs_a_grant_for_the_name_of_another_host(world):
 
 def test_check_explains_a_stopped_unit_and_a_wrong_port(world):
     world.client.enroll("stopped", "api", Ports=[8101], Health="critical")
-    world.client.enroll("wrong", "web", Ports=[8102])
+    world.client.enroll("wrong", "web", Ports=[8102], ClosedPorts=[8102])
 
     def is_explained():
         output = world.run("check").output
-        return "It is not running" in output and "8102: Connection refused" in output
+        return "It is not running" in output and "not listen on port 8102" in output
 
     wait_until(is_explained, why=lambda: world.run("check").output)
     assert "the broker has no namespace" not in world.run("check").output  # of the containers that have left
@@ -439,6 +440,7 @@ def test_a_service_is_unavailable_until_an_instance_listens_even_if_that_is_stil
     with world.api(0):
         report(Health="starting", ClosedPorts=[PORT])
         wait_until(is_refused)
+        report(Health="starting")
         with world.serving(0):
             wait_until(lambda: not is_refused())
             with world.api(1), world.serving(1):

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from agent.cli.common.installation import CONFIG_DIR, DATA_DIR
 from mesh.gateways import sites
+from mesh.model.check import DEFAULT_CHECK_SUFFIX
 from mesh.model.destinations import split_label
 
 Settings = dict[str, Any]
@@ -74,7 +75,7 @@ def service_definition(
         service["meta"] = meta
     if port:
         probe = {"http": f"http://127.0.0.1:{port}{check_path}"} if check_path else {"tcp": f"127.0.0.1:{port}"}
-        service |= {"port": port, "check": {"name": f"{name} responds", **probe, "interval": "5s"}}
+        service |= {"port": port, "check": {"name": name + DEFAULT_CHECK_SUFFIX, **probe, "interval": "5s"}}
     return {"service": service | {"connect": {"sidecar_service": sidecar}}}
 
 

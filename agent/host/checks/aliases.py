@@ -14,6 +14,7 @@ from agent.host.services.local_state import LocalState
 from mesh.health import alias_result
 from mesh.model.catalog import NodeServices
 from mesh.model.check import Check, CheckDefinition
+from mesh.model.host_workloads import probe_check_id
 from mesh.model.last_resort import PORT_CLOSED, STARTING, STOPPING, last_resort_mark
 from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks
 from mesh.names import fold
@@ -80,6 +81,8 @@ def _only_rank(critical: list[Check]) -> bool:
 
 def is_port_check(definition: CheckDefinition, state: LocalState) -> bool:
     """Return whether a check passes as soon as its service listens, so that a call shows as much as the check."""
+    if definition.type == "ttl":
+        return definition.check_id == probe_check_id(definition.service_id)
     service = state.service(definition.service_id) if definition.type == "tcp" else None
     if service is None or definition.tcp_use_tls or definition.success_before_passing > 1:
         return False

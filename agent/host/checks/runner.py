@@ -20,6 +20,7 @@ from agent.host.checks.types.runs import CheckRuns
 from agent.host.services.entries import truncate_output
 from agent.host.services.local_state import LocalState, unknown_check
 from agent.system.net.addresses import LOOPBACK, Address
+from agent.system.net.listening import has_listener
 from agent.system.netns.client import BrokerClient
 from agent.system.polling import poll_until
 from agent.system.runtime import Runtime
@@ -27,7 +28,7 @@ from agent.system.ticks import tick_after
 from mesh.acl.ports import in_network_namespace, port_use
 from mesh.errors import MeshError, NotFound, Refused, StorageFailed, Unreachable
 from mesh.health import Thresholds
-from mesh.model.check import CheckDefinition, CheckStatus
+from mesh.model.check import DEFAULT_CHECK_SUFFIX, CheckDefinition, CheckStatus
 from mesh.names import fold
 from mesh.proxyconfig.inputs import ExposedCheck
 
@@ -299,14 +300,8 @@ class CheckRunner:
                 async with self._limiter:
                     async with self._starts:  # acquiring the limiter yields to other tasks
                         pass
-                    namespace = self._state.tenants.network_namespace(fold(definition.service_id))
                     try:
-                        result = await (self._runs if self._state.is_operators(definition) else self._confined).run(
-                            self._exposed.rerouted(definition),
-                            output_bytes_max=self._state.output_bytes_max(definition),
-                            guard=self._guard(definition, namespace),
-                            new_socket=self._sockets_in(namespace) if namespace else None,
-                        )
+                        result = await self._run_once(definition)
                     except Exception as error:
                         # A malformed response that crashes a client library must not stop the other checks.
                         _LOG.exception("check %s failed to run", definition.check_id)
@@ -331,6 +326,28 @@ class CheckRunner:
                 with trio.move_on_at(next_at):
                     await job.hurried.wait()
                 pause_s = definition.interval_s
+
+    async def _run_once(self, definition: CheckDefinition) -> CheckResult:
+        namespace = self._state.tenants.network_namespace(fold(definition.service_id))
+        if not namespace and self._passes_without_probe(definition):
+            return CheckResult("passing", f"{definition.tcp} has a listener")
+        return await (self._runs if self._state.is_operators(definition) else self._confined).run(
+            self._exposed.rerouted(definition),
+            output_bytes_max=self._state.output_bytes_max(definition),
+            guard=self._guard(definition, namespace),
+            new_socket=self._sockets_in(namespace) if namespace else None,
+        )
+
+    def _passes_without_probe(self, definition: CheckDefinition) -> bool:
+        """Return whether this is the default check of `mesh service add`, and the kernel lists its listener.
+
+        Without a listener the check still connects, because a firewall may translate the port.
+        """
+        service = self._state.service(definition.service_id)
+        if service is None or definition.name != service.service + DEFAULT_CHECK_SUFFIX or definition.tcp_use_tls:
+            return False
+        is_default = definition.tcp == f"{LOOPBACK}:{service.port}" and self._state.is_operators(definition)
+        return is_default and has_listener(LOOPBACK, service.port)
 
     def _sockets_in(self, namespace: str) -> NewSocket:
         async def new_socket(family: socket.AddressFamily) -> socket.socket:

@@ -9,7 +9,14 @@ from mesh.acl.owners import is_ownable
 from mesh.errors import InvalidRequest
 from mesh.model.destinations import split_label
 from mesh.model.egress import HOST_FORM, is_allowlist_item
-from mesh.model.host_workloads import CLOSED_PORTS_KEY, KIND_KEY, NAME_KEY, WorkloadSpec
+from mesh.model.host_workloads import (
+    CLOSED_PORTS_KEY,
+    KIND_KEY,
+    NAME_KEY,
+    WorkloadSpec,
+    health_check_id,
+    probe_check_id,
+)
 from mesh.names import is_service_label
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy_settings import ProxySettings
@@ -17,19 +24,6 @@ from mesh.proxy_settings import ProxySettings
 _ID: Final = re.compile(r"[A-Za-z0-9_.@-]{1,128}")
 _NEVER: Final = "87600h"  # the engine reports only changes
 _PROBE_INTERVAL: Final = "5s"
-
-
-def health_check_id(workload_id: str) -> str:
-    """Return the ID of the check with the engine's report. Its notes are the workload's `run`."""
-    return f"workload:{workload_id}"
-
-
-def probe_check_id(workload_id: str) -> str:
-    return f"workload:{workload_id}:port"
-
-
-def drain_check_id(workload_id: str) -> str:
-    return f"workload:{workload_id}:drain"
 
 
 def require_id(workload_id: str) -> None:
@@ -97,10 +91,11 @@ def _checks(workload_id: str, spec: WorkloadSpec) -> list[dict[str, str]]:
     reported = {"CheckID": health_check_id(workload_id), "Name": f"The {spec.kind} is healthy", "TTL": _NEVER}
     checks = [reported]
     if spec.ports and not spec.optional_ports:
-        address = join_address((spec.address, spec.ports[0]))
-        probe = {"HTTP": f"http://{address}{spec.check_path}"} if spec.check_path else {"TCP": address}
+        url = f"http://{join_address((spec.address, spec.ports[0]))}{spec.check_path}"
+        # Root's process reports the listeners. Servers log an empty connection, and some block its address.
+        probe = {"HTTP": url, "Interval": _PROBE_INTERVAL} if spec.check_path else {"TTL": _NEVER}
         name = f"{spec.service} responds on port {spec.ports[0]}"
-        checks.append({"CheckID": probe_check_id(workload_id), "Name": name, "Interval": _PROBE_INTERVAL, **probe})
+        checks.append({"CheckID": probe_check_id(workload_id), "Name": name, **probe})
     return [check | {"Notes": spec.run} for check in checks]  # a changed check starts again, at its faster first pace
 
 

@@ -19,9 +19,6 @@ from agent.host.services.records import ServiceRecords
 from agent.host.sidecars import SidecarManager
 from agent.host.workers.views import WorkerViews
 from agent.host.workloads.definition import (
-    drain_check_id,
-    health_check_id,
-    probe_check_id,
     require_id,
     workload_definition,
 )
@@ -44,6 +41,9 @@ from mesh.model.host_workloads import (
     WorkloadKind,
     WorkloadSpec,
     WorkloadStatus,
+    drain_check_id,
+    health_check_id,
+    probe_check_id,
 )
 from mesh.model.last_resort import NOT_PASSED_YET, STARTING, STOPPING
 from mesh.names import fold
@@ -241,16 +241,22 @@ class Workloads:
                 reasons = "the servers have not sent its certificate or its rules; check them with `mesh check`"
             raise Unreachable(f"the sidecar of {spec.service} did not start within {SERVED_S:g} s: {reasons}")
         self._attach(workload_id)
-        health: CheckStatus = "passing" if spec.health == "passing" else "critical"
-        await self._checks.heartbeat(
-            health_check_id(workload_id), status=health, output=self._health_output(workload_id, spec)
-        )
+        await self._report_health(workload_id, spec)
         if spec.kind == "container" and spec.ports and former is not None and former.run == spec.run:
             await self._announce(workload_id, spec)
         if self._failures.pop(fold(workload_id), None):
             self._wake()
         latest = self._status(workload_id)
         return latest if latest and latest.egress_mode else status  # a start depends on the mode
+
+    async def _report_health(self, workload_id: str, spec: WorkloadSpec) -> None:
+        health: CheckStatus = "passing" if spec.health == "passing" else "critical"
+        output = self._health_output(workload_id, spec)
+        await self._checks.heartbeat(health_check_id(workload_id), status=health, output=output)
+        if spec.ports and not (spec.optional_ports or spec.check_path):
+            problem = f"It does not listen on port {spec.ports[0]}" if spec.ports[0] in spec.closed_ports else ""
+            status: CheckStatus = "critical" if problem else "passing"
+            await self._checks.heartbeat(probe_check_id(workload_id), status=status, output=problem)
 
     def _health_output(self, workload_id: str, spec: WorkloadSpec) -> str:
         is_last_resort = spec.health == "unhealthy" and self._settings(workload_id).call_unhealthy_containers
@@ -275,7 +281,7 @@ class Workloads:
 
     async def _announce(self, workload_id: str, spec: WorkloadSpec) -> None:
         """Probe a container whose port has opened or closed, and wait until its callers can use an open one."""
-        probe = self._state.check(probe_check_id(workload_id))
+        probe = self._state.check(probe_check_id(workload_id)) if spec.check_path else None
         with trio.move_on_after(ANNOUNCE_S):
             if probe is not None and (probe.status == "critical") != (spec.ports[0] in spec.closed_ports):
                 await self._checks.run_now(probe.check_id)

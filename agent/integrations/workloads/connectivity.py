@@ -21,7 +21,13 @@ _SCAN_SHARE: Final = 0.05
 _SCANS_PER_S: Final = 100  # of all young containers
 JOIN_S: Final = 20.0  # for the neighbours' sidecars and rules; the start then continues
 _JOIN_EACH_S: Final = 2.0  # more for each neighbour
-CALLEES_S: Final = 3.0  # for the agent to probe the ports that have just opened
+CALLEES_S: Final = 3.0  # for the agent to announce the ports that have just opened
+
+
+def scan_interval_s(started_at: float, namespaces: int = 1) -> float:
+    """Return the pause before the next look at a workload's listeners."""
+    (shortest_s, longest_s), age_s = SCAN_INTERVAL_S, trio.current_time() - started_at
+    return min(longest_s, max(shortest_s + age_s * _SCAN_SHARE, namespaces / _SCANS_PER_S))
 
 
 class Connectivity:
@@ -83,10 +89,9 @@ class Connectivity:
 
     async def follow_listeners(self, container: Container) -> NoReturn:
         """Notice when a container opens or closes a port."""
-        (shortest_s, longest_s), started_at = SCAN_INTERVAL_S, trio.current_time()
+        started_at = trio.current_time()
         while True:
-            age_s, rate_limit_s = trio.current_time() - started_at, len(self._running) / _SCANS_PER_S
-            await trio.sleep(min(longest_s, max(shortest_s + age_s * _SCAN_SHARE, rate_limit_s)))
+            await trio.sleep(scan_interval_s(started_at, len(self._running)))
             self._scan(container)
 
     def _scan(self, container: Container) -> None:

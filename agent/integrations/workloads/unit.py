@@ -47,6 +47,7 @@ class Unit:
         self.lacks_hosts_file = self.has_outdated_addresses = False
         self.label_problem = self.apparmor_problem = self.drop_in_problem = self._write_problem = ""
         self.has_own_intention = False  # one that names it, unlike those for `*`
+        self.is_listening = False
         self.cgroup: Cgroup | None = None
         self.activators: tuple[Cgroup, ...] = ()
         self._descriptors: dict[Cgroup, int] = {}
@@ -85,14 +86,31 @@ class Unit:
         """Return whether its cgroup still exists."""
         return self.cgroup is not None and os.access("cgroup.procs", os.F_OK, dir_fd=self._descriptors[self.cgroup])
 
-    def has_foreign_listener(self, tcp: Iterable[Listener]) -> bool:
-        own = {0, *(one.inode for one in self._descriptors)}
-        return any(one.port == self.port and one.accepts(LOOPBACK) and one.cgroup not in own for one in tcp)
+    def _listening_cgroups(self, tcp: Iterable[Listener]) -> set[int]:
+        return {listener.cgroup for listener in tcp if listener.port == self.port and listener.accepts(LOOPBACK)}
 
-    def check_port(self, tcp: Iterable[Listener], udp: Iterable[Listener], *, responds: bool) -> None:
-        """Warn of the sockets at its port that the rules cut off. One that `responds` may be in a nested cgroup."""
+    def _owns(self, inode: int) -> bool:
+        """Return whether a cgroup is one of its own, or is nested in one. Older kernels report 0."""
+        if inode in (0, *(cgroup.inode for cgroup in self._descriptors)):
+            return True
+        with suppress(OSError):  # it has just stopped
+            nested = (folder for root in self._descriptors.values() for *_, folder in os.fwalk(dir_fd=root))
+            return any(os.fstat(folder).st_ino == inode for folder in nested)
+        return False
+
+    def has_foreign_listener(self, tcp: Iterable[Listener]) -> bool:
+        return not all(map(self._owns, self._listening_cgroups(tcp)))
+
+    def scan(self, tcp: Iterable[Listener] | None) -> bool:
+        """Update `is_listening`, and return whether it has changed. None means that the kernel lists no sockets."""
+        former = self.is_listening
+        self.is_listening = tcp is None or any(map(self._owns, self._listening_cgroups(tcp)))
+        return self.is_listening != former
+
+    def check_port(self, tcp: Iterable[Listener], udp: Iterable[Listener]) -> None:
+        """Warn of the sockets at its port that the rules cut off."""
         self._port_warnings = []
-        if not responds and self.has_foreign_listener(tcp):
+        if self.has_foreign_listener(tcp):
             text = f"the listener on port {self.port} is not in the unit's cgroup, and gets no calls; see `ss -ltnp`"
             self._port_warnings.append(text)
         if not self.definition.is_port_open and any(one.port == self.port for one in udp):
@@ -112,6 +130,7 @@ class Unit:
             name=self.name,
             run=self.life.run,
             ports=(self.port,) if self.port else (),
+            closed_ports=(self.port,) if self.port and not self.is_listening else (),
             meta=self.definition.meta,
             check_path=self.definition.check_path,
             health="passing" if self.life.is_healthy or not self.port else "critical",

@@ -5,17 +5,19 @@ A unit's drop-in (mesh/workloads/units.py) sends `start-unit` before its first p
 """
 
 import logging
+import math
 import os
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 import trio
 
 from agent.integrations.workloads.agent_link import AgentLink, is_outage
 from agent.integrations.workloads.confinement import apparmor_problem
+from agent.integrations.workloads.connectivity import scan_interval_s
 from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.hosts_file import write_hosts
 from agent.integrations.workloads.missed_starts import repeat_missed_starts
@@ -29,6 +31,7 @@ from agent.integrations.workloads.systemd import (
     update_drop_in,
 )
 from agent.integrations.workloads.unit import EGRESS_FOLDER, HOSTS, PORTS_FOLDER, Unit
+from agent.system.net.listening import Listener
 from agent.system.net.owned_table import OwnedTable
 from agent.system.netns.network import Network
 from agent.system.netns.requests import Request, RequestHandler
@@ -66,6 +69,7 @@ class Units:
         self._has_rules = False
         self._unloaded: set[str] = set()  # the units whose changed drop-ins systemd has not read
         self._hosts_inode = 0
+        self._changed = trio.Event()  # a unit is starting or stopping
         self._ports_due_at = trio.current_time()
 
     @property
@@ -89,7 +93,25 @@ class Units:
         task_status.started()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(repeat_missed_starts, self._definition_of)
+            nursery.start_soon(self._follow_listeners)
             await self._reporter.follow(self._network)
+
+    async def _follow_listeners(self) -> NoReturn:
+        changed_at = trio.current_time()
+        while True:
+            with trio.move_on_after(scan_interval_s(changed_at)):
+                await self._changed.wait()
+                self._changed, changed_at = trio.Event(), trio.current_time()
+            servers = [unit for unit in self._units.values() if unit.port]
+            tcp = self._listeners() if servers else None
+            for unit in servers:
+                if unit.scan(tcp):
+                    self._agent.keep(unit.id, unit.wanted())
+
+    def _listeners(self) -> list[Listener] | None:
+        with suppress(OSError):
+            return self._network.listeners(limit=math.inf)
+        return None
 
     async def repair(self) -> None:
         await self._apply()
@@ -102,8 +124,7 @@ class Units:
             if any(one.activators and one.has_foreign_listener(tcp) for one in self._units.values()):
                 await self._load()  # a socket unit gets a new cgroup at each start
             for unit in self._units.values():
-                status = self._agent.statuses.get(unit.id)
-                unit.check_port(tcp, udp, responds=status is not None and status.ready)
+                unit.check_port(tcp, udp)
                 if unit.cgroup:
                     unit.egress.scan(self._network, OWNED_TABLE, unit.cgroup.inode)
 
@@ -228,6 +249,8 @@ class Units:
         is_ready = state.is_active and companion.active_state in ("activating", "active")
         unit.life.observe(state.invocation, companion.invocation, is_ready=is_ready)
         unit.state, unit.apparmor_problem = state, apparmor_problem(state)
+        unit.scan(self._listeners())
+        self._changed.set()
         self._units[unit.name] = unit
         return unit
 

@@ -86,6 +86,15 @@ def without_listener(addresses: Iterable[tuple[str, int]]) -> frozenset[tuple[st
     )
 
 
+def has_listener(address: str, port: int) -> bool:
+    """Return whether the kernel lists a TCP listener at an address of this host."""
+    try:
+        found = (listener for family in _ADDRESS_BYTES for listener in listeners(family))
+        return any(listener.port == port and listener.accepts(address) for listener in found)
+    except OSError:
+        return False
+
+
 def is_local(address: str) -> bool:
     """Return whether the IP address belongs to this host: it is a loopback address, or a socket can be bound to it."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET

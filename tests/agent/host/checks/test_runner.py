@@ -1,3 +1,4 @@
+import select
 import socket
 from collections import Counter
 from collections.abc import Sequence
@@ -359,3 +360,16 @@ async def test_an_alias_reports_maintenance_before_another_failure(host: Host, a
     )
     await trio.sleep(1)
     assert last_resort_mark(host.state.check("service:proxy")) == IN_MAINTENANCE
+
+
+@pytest.mark.parametrize(("name", "connects"), [("api responds", False), ("my own check", True)])
+async def test_only_a_check_that_the_user_wrote_connects_to_a_listener(host: Host, autojump_clock, name, connects):
+    (port,) = free_ports(1)
+    check = {"Name": name, "TCP": f"127.0.0.1:{port}", "Interval": "5s"}
+    with socket.create_server(("127.0.0.1", port)) as listener:
+        await host.state.add_service(service_definition({"Name": "api", "Port": port, "Check": check}), source="config")
+        await trio.sleep(12)
+        assert host.status("service:api") == "passing"
+        assert bool(select.select([listener], [], [], 0)[0]) == connects
+    await trio.sleep(6)
+    assert host.status("service:api") == "critical"
