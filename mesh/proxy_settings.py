@@ -29,6 +29,7 @@ PAGE_BYTES_MAX: Final = 32 * 1024
 SERVICES_MAX: Final = 1024  # per sidecar, as for declared upstreams; each service costs memory in every worker
 KEEPALIVE_MAX_S: Final = 32767.0  # the Linux limit
 KEEPALIVE_PROBES_MAX: Final = 127  # the Linux limit
+HOLD_S_MAX: Final = 30.0  # for which calls wait through a restart
 WORKLOAD_PRELOAD_SERVICES: Final = 128  # the default of `preload_services` for containers and units
 
 
@@ -136,6 +137,7 @@ _PAGE: Final[Form[str]] = _checked(
     lambda given: given or None,
 )
 _KEEPALIVE_MS: Final = number(round(KEEPALIVE_MAX_S * 1000))
+_HOLD_MS: Final = number(round(HOLD_S_MAX * 1000))
 _HEAD_KIB: Final = _count(HEAD_KIB_MAX)
 
 
@@ -368,6 +370,13 @@ class ProxySettings:
     call_unhealthy_containers = Setting(
         _FLAG, False, "A container whose `HEALTHCHECK` fails gets calls while no other instance is healthy",
         since=LEVEL_0_7, restricts=False, proxies="sidecars", in_new_clusters=True,
+    )
+    hold_requests_ms = Setting(
+        _HOLD_MS, 30000, "How long requests [wait for a restarting](../how-to/zero-downtime-deployments.md) container "
+        "or unit, or 0 for no wait", since=LEVEL_0_7, restricts=False, proxies="sidecars",
+    )
+    hold_connections_ms = Setting(
+        _HOLD_MS, 10000, "The same for TCP connections", since=LEVEL_0_7, restricts=False, proxies="sidecars",
     )
     owner = Setting(  # any other value is a label; see `mesh.model.owners`
         _checked("a string", lambda _: True, str), "", "`worker`, or `external` for [Envoy](../how-to/envoy.md)",

@@ -36,6 +36,7 @@ from agent.dataplane.telemetry.traffic_metrics import count_calls, count_egress,
 from agent.dataplane.tls.identities import Identities
 from agent.dataplane.tls.tickets import TicketSecret
 from agent.dataplane.upstream.dialed import Dialed
+from agent.dataplane.upstream.hold import Hold
 from agent.dataplane.upstream.local_calls import LocalCalls
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.usage import ServiceKey, UsageLog
@@ -48,7 +49,7 @@ from mesh.proxy.any_port import inbound_at
 from mesh.proxy.description import Description, Refusal
 from mesh.proxy.host_counts import HostCounts, Row, no_rows
 from mesh.proxy.outdated import OutdatedConnections, OutdatedRequest, merged
-from mesh.proxy.resources import ListenerKey, ServedListener, listener_changes, listeners
+from mesh.proxy.resources import ListenerKey, ServedListener, listener_changes, listeners, successions
 from mesh.proxy.route_matching import compile_routes
 from mesh.proxy.sidecar_config import (
     InboundListener,
@@ -218,8 +219,8 @@ class Tables:
     def _namespace_removed(self, name: str) -> None:
         """Close the connections in a network namespace. The agent closes its listeners."""
         for acceptor in self._all_acceptors():
-            namespace = acceptor.router.target.home
-            if namespace is not None and namespace.name == name:
+            namespace, hold = acceptor.router.target.home, acceptor.router.target.hold
+            if namespace is not None and namespace.name == name and (hold is None or not hold.is_active):
                 acceptor.abort_all()
         for handler in self._reactor.handlers():
             if isinstance(handler, Dialed):
@@ -257,6 +258,8 @@ class Tables:
         keys = (item.service_key for item in former)
         before = {key: self._acceptors.pop(key) for key in keys if key in self._acceptors}
         self._pairs.collect(before.values(), self._reactor.time())
+        for old, new in successions(former, served):
+            self._hand_over(old, new, before)
         renewed = tuple(self._called.renew(called, served))
         for item in served + renewed:
             if is_on_demand(item):
@@ -267,7 +270,7 @@ class Tables:
             acceptor = self._configure(item, acceptor)
             if item.has_socket:
                 self._listeners.serve(item.key, acceptor)
-        self._join_ports(changed, served)
+        self._join_ports(changed | {sidecar.proxy_id for sidecar in sidecars}, served)
         self._gateways.update(replaced, sidecars, served)
         self._join_virtual(served)
         self._keep_used(former, served, before)
@@ -279,6 +282,8 @@ class Tables:
             namespace = item.sidecar.network_namespace
             has_restarted = namespaces.get(item.sidecar.proxy_id, namespace) != namespace  # a next request would fail
             self._keep_counts(acceptor)
+            if acceptor.target.hold is not None:
+                acceptor.target.hold.update(None)
             acceptor.drain(idle_s=0.0 if has_restarted else DEPARTED_IDLE_S)
             if isinstance(acceptor, TcpAcceptor):
                 acceptor.request_reconnects()
@@ -292,6 +297,18 @@ class Tables:
             self._forget(acceptor)
         self._update_drained(changed, served + renewed)
         self.taps.attach()
+
+    def _hand_over(self, old: ServedListener, new: ServedListener, acceptors: dict[AcceptorKey, Acceptor]) -> None:
+        """Give a successor the acceptor, with its held calls and its callers' pooled connections."""
+        acceptor = acceptors[old.service_key]
+        home = acceptor.target.home
+        if (home is None) == bool(new.sidecar.network_namespace):
+            return  # a unit has replaced a container, or the reverse
+        if home is not None:
+            home.name = new.sidecar.network_namespace
+        acceptors[new.service_key] = acceptors.pop(old.service_key)
+        if old.sidecar.proxy_id in self._selectors:
+            self._selectors[new.sidecar.proxy_id] = self._selectors.pop(old.sidecar.proxy_id)
 
     def _keep_counts(self, acceptor: Acceptor) -> None:
         """Store a departing listener's counts for the agent's next reading. A job can start and exit between two."""
@@ -414,6 +431,11 @@ class Tables:
         identity = self._identities.of(item.sidecar)
         if acceptor.applied != (config, identity):
             acceptor.update(config, identity)
+        target = acceptor.target
+        if target.hold is None and item.hold is not None:
+            target.hold = Hold(self._reactor, item.sidecar.service)
+        if target.hold is not None:
+            target.hold.update(item.hold)
         self._acceptors[item.service_key] = acceptor
         return acceptor
 

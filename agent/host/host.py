@@ -550,6 +550,7 @@ class Host:
             nursery.start_soon(self._keep_running, "service records", self.stored.run)
             nursery.start_soon(self._keep_running, "local instances", self._local.run)
             nursery.start_soon(self._keep_running, "workload ports", self.workloads.keep_announced_ports)
+            nursery.start_soon(self._keep_running, "workload restarts", self.workloads.follow_restarts)
             if self._host_token is not None:
                 follow_names = partial(
                     self._owned_names.run, self._host_token.is_known, self._runtime.random_source("names")

@@ -13,6 +13,7 @@ KIND_KEY: Final = "mesh-workload"  # in an instance's metadata
 NAME_KEY: Final = "mesh-workload-name"
 PROJECT_KEY: Final = "mesh-project"  # of Compose
 CLOSED_PORTS_KEY: Final = "mesh-closed-ports"  # the optional ports that do not listen, such as `80,443`
+HOLD_KEY: Final = "hold-calls"  # `false` turns off the holding of calls during its restarts
 
 WorkloadKind = Literal["container", "unit", "command"]
 Health = Literal["passing", "starting", "unhealthy", "critical"]
@@ -62,6 +63,8 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", f
     egress_hosts: Annotated[tuple[str, ...], Meta(max_length=128)] = ()
     egress_mode: EgressMode | None = None
     outbound_port: Annotated[int, Meta(ge=0, le=65535)] = 0
+    process: _Run = ""
+    has_broken_check: bool = False
 
 
 class FailedCalls(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True):
@@ -114,6 +117,10 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     ] = None
     egress_ports: Annotated[tuple[_Port, ...], Meta(description="The ports that the mode concerns; empty for all")] = ()
     interfaces: Annotated[tuple[str, ...], Meta(description="Its own addresses, if it can have neighbours")] = ()
+    restarting: Annotated[bool, Meta(description="True while calls wait for it to become ready")] = False
+    held_ports: Annotated[
+        dict[str, tuple[_Port, ...]], Meta(description="The ports of its restarting neighbours, by their address")
+    ] = {}
 
 
 class WorkloadList(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -127,7 +127,8 @@ class Health(Load):
 
     __slots__ = (
         "_answered_at", "_connect_s", "_ejector", "_errors", "_expires_at", "_failed_at", "_notice", "_oldest_at",
-        "_penalty_s", "_probe", "_tag", "accrual", "doubtful", "gate", "healthy", "key", "peers", "record",
+        "_penalty_s", "_probe", "_tag", "accrual", "doubtful", "gate", "healthy", "is_stopping", "key", "peers",
+        "record",
     )  # fmt: skip
 
     def __init__(self, ejector: "Ejector", key: str) -> None:
@@ -136,6 +137,7 @@ class Health(Load):
         self.gate = Gate()
         self.healthy = True  # by its health checks
         self.doubtful = False  # it is not healthy, but may work
+        self.is_stopping = False  # its sidecar may hold calls, so a wait is no evidence against it
         self.peers: Peers | None = None  # set if the default rules apply
         self.record: OutlierRecord | None = None
         self.accrual: FailureAccrualGate | None = None
@@ -214,7 +216,7 @@ class Health(Load):
     def began(self, call: object, now: float, *, pinned: bool) -> bool:
         """Record the start of a call. Return whether it is a probe."""
         ejector, gate = self._ejector, self.gate
-        if self.peers is not None and not pinned:
+        if self.peers is not None and not pinned and not self.is_stopping:
             self.waiting[call] = now
             if self.peers.yielding is not None:
                 self.peers.progressed(self, _BEGUN)
@@ -305,6 +307,9 @@ class Health(Load):
 
     def failed(self, call: object, kind: FailureKind, now: float, *, probe: bool, pinned: bool) -> None:
         """Record an attempt without a complete response."""
+        if self.is_stopping and kind == "per-try-timeout":
+            self.ended(call, now, probe=probe)
+            return
         began_at = self._stop_waiting(call)
         if kind == "per-try-timeout":
             self._timed_out(began_at, now)
@@ -320,7 +325,7 @@ class Health(Load):
         """Record that a call has ended, or its caller has left. A long wait is a timeout, unless it `is_idle`."""
         if call in self.waiting:
             began_at = self._stop_waiting(call)
-            if not is_idle:
+            if not is_idle and not self.is_stopping:
                 self._timed_out(began_at, now)
                 if now - began_at > (FACTOR * self.usual_s or LATE_MARGIN_S):
                     self._blame("hanging", now, probe=False, pinned=False)

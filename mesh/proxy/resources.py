@@ -15,6 +15,7 @@ from mesh.proxy.sidecar_config import (
     ConfigChange,
     FilterChain,
     GatewayListener,
+    HoldConfig,
     InboundListener,
     OutboundListener,
     SidecarConfig,
@@ -98,6 +99,12 @@ class ServedListener(msgspec.Struct, frozen=True, dict=True):
         listener = self.listener
         return AUTO if not isinstance(listener, ChainListener) and listener.detects else listener.protocol
 
+    @property
+    def hold(self) -> HoldConfig | None:
+        """The limits for holding its calls. Nobody waits for a successor to open an undeclared port."""
+        is_declared = isinstance(self.listener, InboundListener) and not self.listener.on_demand
+        return self.sidecar.hold if is_declared else None
+
     @cached_property  # each redirected connection looks its acceptor up by this
     def service_key(self) -> tuple[str, str, str, str, int, str]:
         """Return the listener's identity. Its connections and pools survive updates that keep this key."""
@@ -150,6 +157,17 @@ def listeners(config: WorkerConfig | Iterable[SidecarConfig]) -> tuple[ServedLis
         for sidecar in (config.sidecars if isinstance(config, WorkerConfig) else config)
         for listener in _listeners_of(sidecar)
     )
+
+
+def successions(
+    former: Iterable[ServedListener], served: Iterable[ServedListener]
+) -> list[tuple[ServedListener, ServedListener]]:
+    """Pair each listener that holds calls with the one for the same service and port in the next container or unit."""
+    holding = {(old.sidecar.spiffe_id, old.row_key): old for old in former if old.hold is not None}
+    if not holding:
+        return []
+    pairs = [(holding.get((new.sidecar.spiffe_id, new.row_key)), new) for new in served]
+    return [(old, new) for old, new in pairs if old is not None and old.service_key != new.service_key]
 
 
 def acting_as(gateway: SidecarConfig, chain: FilterChain) -> SidecarConfig:

@@ -106,6 +106,7 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     denied: Annotated[tuple[str, ...], _ALLOWED_ADDRESSES] = ()
     doubtful: Annotated[bool, HARMLESS_0_6] = False  # not healthy, but next in the order of `mesh.proxy.failover`
     is_on_host: Annotated[bool, HARMLESS_0_7] = False  # workers dial it on loopback; see `mesh.proxyconfig.own_host`
+    is_stopping: Annotated[bool, HARMLESS_0_7] = False  # or restarting, so its sidecar may hold calls
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -474,6 +475,14 @@ class TrustBundle(msgspec.Struct, frozen=True):
     peer: str = ""
 
 
+class HoldConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The limits for holding calls during one restart, which `began_at` identifies. See `mesh.proxy.hold_queue`."""
+
+    began_at: Annotated[float, HARMLESS_0_7]
+    requests_s: Annotated[float, ProxySettings.hold_requests_ms]
+    connections_s: Annotated[float, ProxySettings.hold_connections_ms]
+
+
 class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     """The proxy of one service instance. Certificates and keys are PEM."""
 
@@ -532,6 +541,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     in_process_calls: Annotated[bool, ProxySettings.in_process_calls] = True
     scale_workers: Annotated[bool, ProxySettings.scale_workers] = False  # read by the agent
     host_address: Annotated[str, HARMLESS_0_7] = ""  # the source of callers that dial it as `is_on_host`
+    hold: Annotated[HoldConfig | None, HARMLESS_0_7] = None  # while its container or unit restarts
 
     @property
     def is_pod(self) -> bool:

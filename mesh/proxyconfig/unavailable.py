@@ -1,6 +1,7 @@
 """The virtual addresses at which a workload's connections are refused, because no instance would accept them.
 
 A sidecar can only close a connection that the kernel has already accepted, and a wait such as `nc -z` then succeeds.
+So an instance that restarts counts only for the callers that could reach its service earlier in their run.
 """
 
 from collections.abc import Collection
@@ -9,20 +10,37 @@ from mesh.proxy.sidecar_config import OutboundListener, SidecarConfig
 from mesh.traffic.route import Forward
 
 
-def unavailable_ports(config: SidecarConfig, addresses: Collection[str]) -> tuple[tuple[str, int], ...]:
-    """Return those of the addresses that lead to no listening instance, each with a port, or with 0 for all."""
+def serving_addresses(config: SidecarConfig) -> set[str]:
+    """Return the addresses that lead to a listening instance which does not stop or restart."""
+    return {listener.bind_address for listener in config.outbound if _may_respond(listener, can_wait=False)}
+
+
+def unavailable_ports(
+    config: SidecarConfig, addresses: Collection[str], reached: Collection[str] = ()
+) -> tuple[tuple[str, int], ...]:
+    """Return those of the addresses that lead to no listening instance, each with a port, or with 0 for all.
+
+    `reached` has the earlier results of `serving_addresses`.
+    """
     listeners = [one for one in config.outbound if one.bind_address in addresses]
-    closed = {(one.bind_address, one.bind_port) for one in listeners if not _may_respond(one)}
+    closed = {
+        (one.bind_address, one.bind_port)
+        for one in listeners
+        if not _may_respond(one, can_wait=one.bind_address in reached)
+    }
     partly_open = {one.bind_address for one in listeners if (one.bind_address, one.bind_port) not in closed}
     return tuple(sorted((address, port) for address, port in closed if bool(port) == (address in partly_open)))
 
 
-def _may_respond(listener: OutboundListener) -> bool:
+def _may_respond(listener: OutboundListener, *, can_wait: bool) -> bool:
     rules = (rule for host in listener.routes.hosts for rule in host.rules)
     if listener.on_demand or any(not isinstance(rule.action, Forward) or rule.retry for rule in rules):
         return True
     return any(
         target.dynamic is not None
-        or any(one.healthy or target.load_balancing.panic_threshold for one in target.endpoints)
+        or any(
+            (one.healthy and (can_wait or not one.is_stopping)) or target.load_balancing.panic_threshold
+            for one in target.endpoints
+        )
         for target in (listener.target, *listener.targets)
     )

@@ -38,7 +38,7 @@ from mesh.proxy.sidecar_config import (
     SidecarProtocol,
     TargetConfig,
 )
-from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_of, ip_address, matching_instances
+from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_id, endpoint_of, ip_address, matching_instances
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
 from mesh.proxyconfig.own_host import OwnHost
@@ -375,19 +375,23 @@ class UpstreamRender:
         """
         selected = [self.selected(instances) for instances in target.instances]
         endpoints, warnings = self._endpoints_of(target, port, groups, selected)
+        stopping: list[ServiceHealth] = []
         if any(groups) and not any(one.healthy for one in endpoints):  # first only the mesh gateways
             remotes, mode = self._here.remotes.with_last_resorts, self._settings.gateway_mode
             groups = [RemoteGroup(one, remotes, mode) if one.elsewhere else None for one in target.instances]
             endpoints, warnings = self._endpoints_of(target, port, groups, selected)
         if endpoints and not any(endpoint.healthy for endpoint in endpoints):
-            has_stopping = any(is_stopping(row) for rows in selected for row in rows)
-            for admit in (as_running_last_resort, as_last_resort) if has_stopping else (as_last_resort,):
+            stopping = [row for rows in selected for row in rows if is_stopping(row)]
+            for admit in (as_running_last_resort, as_last_resort) if stopping else (as_last_resort,):
                 selected = [list(map(admit, rows)) for rows in selected]
                 endpoints, warnings = self._endpoints_of(target, port, groups, selected)
                 if any(endpoint.healthy for endpoint in endpoints):
                     break
         if self._here.cut_off_node is not None and not any(endpoint.healthy for endpoint in endpoints):
             endpoints, warnings = self._endpoints_of(target, port, groups, self._recovered(groups, selected))
+        # Without a server, the end of a restart on another host would never arrive.
+        if marked := {endpoint_id(row) for row in stopping if self._here.cut_off_node in (None, row.node.node)}:
+            endpoints = tuple(replace(endpoint, is_stopping=endpoint.id in marked) for endpoint in endpoints)
         self._warnings += warnings
         if doubts and not all(one.healthy for one in endpoints):
             failing = [[without_doubtful_checks(row) for row in rows if row.status == "critical"] for rows in selected]

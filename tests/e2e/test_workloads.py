@@ -183,7 +183,7 @@ def test_an_instance_gets_calls_only_while_it_listens_and_is_healthy(world):
 
 
 def test_the_only_instance_gets_calls_while_it_is_unhealthy_or_drained_but_not_in_maintenance(world):
-    fields = {"Ports": [PORT], "Address": world.spare[0].address, "Meta": {"hold-calls": "false"}}
+    fields = {"Ports": [PORT], "Address": world.spare[0].address, "Process": "1", "Meta": {"hold-calls": "false"}}
 
     def is_called():
         world.client.call("GET", "/v1/mesh/propagation")
@@ -198,6 +198,7 @@ def test_the_only_instance_gets_calls_while_it_is_unhealthy_or_drained_but_not_i
         assert "Its HEALTHCHECK fails" in world.run("check").output
         world.client.call("PUT", "/v1/agent/workload/api0/drain")
         assert is_called()
+        assert not world.client.call("PUT", "/v1/agent/workload/api0/successor")
         world.client.call("PUT", "/v1/agent/service/maintenance/api0?enable=true")
         assert not is_called()
 
@@ -209,6 +210,42 @@ def test_a_restarted_container_is_served_in_its_new_namespace(world):
         world.broker.remove("api0.1")
         with world.api(0, run="2"), world.serving(0):
             assert world.client.workloads()["api0"]["Ready"]
+
+
+def test_calls_wait_for_a_successor_in_another_container_but_a_starting_caller_is_refused(world):
+    client = world.client
+
+    def is_refused(caller):
+        return [world.names["api"], 0] in client.workloads()[caller]["Unavailable"]
+
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        with world.api(0, Process="old"), world.serving(0):
+            assert not is_refused("shop-web-1")
+            client.call("PUT", "/v1/agent/workload/api0/drain")
+            responses = [pool.submit(world.call, "api")]
+        assert "api0" not in client.workloads()
+        assert client.call("PUT", "/v1/agent/workload/api0/successor")
+        assert stack.enter_context(world.api(1, Process="new", ClosedPorts=[PORT]))["Restarting"]
+        responses.append(pool.submit(world.call, "api"))
+        stack.callback(client.remove, "waiter")
+        client.enroll("waiter", "web")
+        assert (is_refused("waiter"), is_refused("shop-web-1")) == (True, False)
+        with world.spare[1].entered():
+            stack.callback(Application(world.spare[1].address, PORT, name="new").stop)
+        report = partial(client.enroll, "api1", "api", "api1.1", Ports=[PORT], Address=world.spare[1].address)
+        assert report(Process="new", Health="starting")["Restarting"]
+        assert not any(response.done() for response in responses)
+        report(Process="new")
+        assert [response.result() for response in responses] == [(200, b"new")] * 2
+        wait_until(lambda: not is_refused("waiter"))
+
+
+def test_a_held_call_fails_after_a_plain_stop(world):
+    with world.api(0, Process="old"), world.serving(0):
+        world.client.call("PUT", "/v1/agent/workload/api0/drain")
+    assert world.call("api")[0] == 503
+    assert "no successor has started" in world.client.agent.log.read_text()
+    wait_until(lambda: not world.client.call("GET", "/v1/health/connect/api"))
 
 
 def test_draining_and_crashing_fail_no_later_call(world):

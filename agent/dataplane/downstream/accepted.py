@@ -5,6 +5,7 @@ import socket
 from typing import Final
 
 from agent.dataplane.io.connection import NEVER, Connection, shown_address
+from agent.dataplane.io.peer_monitor import has_peer_closed
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.socket_calls import is_readable
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
@@ -82,6 +83,10 @@ class Accepted(Connection):
     def paused(self) -> bool:
         """True while reading is paused."""
         return self._paused
+
+    def has_closed_unread(self) -> bool:
+        """Return whether the client has closed its side while reading is paused."""
+        return self._paused and (has_peer_closed(self.sock) if self.memory is None else self.memory.has_peer_closed())
 
     @property
     def remote_address(self) -> str:

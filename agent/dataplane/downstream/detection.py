@@ -230,10 +230,13 @@ class Undecided(TcpAccepted):
     # ---- the client
 
     def data_received(self, data: bytes) -> None:
-        if self._is_relay:
+        if self._relay is not None:
             self._forward(data)
             return
         self._first += data
+        if self._is_relay:
+            self._buffered()
+            return
         protocol = client_protocol(self._first)
         if protocol == "opaque":
             self._listener.saw_opaque(is_greeting=False)
@@ -248,6 +251,9 @@ class Undecided(TcpAccepted):
             wait_s = LINE_WAIT_S if self._listener.expects_http(self) else PIECE_WAIT_S
             self._at_deadline = "relay"
             self.set_deadline(min(now + wait_s, self._line_ends_at))
+
+    def unsent_bytes(self) -> int:
+        return len(self._first)
 
     def _forward(self, data: bytes) -> bool:
         """Relay the client's bytes. Return False if they have ended the connection instead."""
@@ -269,8 +275,7 @@ class Undecided(TcpAccepted):
         """Forward a half-close. A client that has sent nothing may still wait for a greeting."""
         far = self._upstream
         if self._is_relay:
-            if self._relay is not None:  # otherwise `far_ready` forwards it
-                super().eof_received()
+            super().eof_received()
         elif self._first:
             self._become_relay()
         elif self._at_deadline == "speculate":
@@ -374,7 +379,7 @@ class Undecided(TcpAccepted):
         if far is not None and far.established:
             self.far_ready(far)
         else:
-            self.pause_reading()
+            self._buffered()
             self._connect()
 
     def _become_http(self) -> None:

@@ -48,7 +48,7 @@ from mesh.proxy.http_exchange import Exchange, Plan
 from mesh.proxy.interfaces import Caller, Timer
 from mesh.proxy.pool import may_multiplex
 from mesh.proxy.relay_guard import Http2Guard, RelayGuard
-from mesh.proxy.replies import Reply
+from mesh.proxy.replies import DENIED, Reply
 from mesh.proxy.route_matching import Route
 from mesh.proxy.stalls import Waiting
 from mesh.proxy.verbatim import VerbatimChecks, is_tunnel
@@ -211,14 +211,19 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
             meets_tls = self.tls.allows(accepted)
             has_grace = relays_only and not isinstance(accepted.caller, UserRef)
             for exchange in accepted.exchanges:
-                if authorizer is None or (has_grace and not exchange.relaying):
+                is_held = self.target.hold is not None and exchange.channel is None and not exchange.response_started
+                if authorizer is None or (has_grace and not exchange.relaying and not is_held):
                     continue
                 if exchange.wait is not None and not exchange.decision:
                     continue  # it is authorized when it resumes
                 verdict = authorizer.authorize_again(accepted, exchange.request)
                 if not (meets_tls and verdict.allowed):
                     self.metrics.denied += 1
-                    exchange.revoke(verdict.text)
+                    if is_held:
+                        exchange.decision = verdict.text
+                        exchange.fail(DENIED)
+                    else:
+                        exchange.revoke(verdict.text)
                 elif (
                     exchange.relaying
                     and is_tunnel(exchange.request)

@@ -27,6 +27,7 @@ from mesh.proxy.capacity import STREAMS_LOAD
 from mesh.proxy.detection import client_protocol
 from mesh.proxy.failover import MOVES_MAX
 from mesh.proxy.hashing import xxh64
+from mesh.proxy.hold_queue import HeldCall
 from mesh.proxy.liveness import Keepalive
 from mesh.proxy.port_selection import selects_relay
 from mesh.proxy.proxy_protocol import proxy_line
@@ -91,6 +92,7 @@ class TcpAccepted(Accepted):
         "decision", "drain", "first_service", "flags", "has_finished", "has_given_up", "has_stalled", "hello_random",
         "imported", "is_returned", "named_endpoint", "on_response", "progressed_at", "server_name", "target",
         "termination",
+        "was_held",
     )  # fmt: skip
 
     def __init__(
@@ -106,6 +108,7 @@ class TcpAccepted(Accepted):
         self._upstream: TcpDialed | None = None
         self._tried: tuple[Endpoint, ...] = ()
         self._moves = 0
+        self.was_held = False  # it is then read before the relay starts, which shows whether the client has left
         self._retained = b""  # what the client has sent, until the next sidecar's status arrives
         self._owes_status = False  # to the calling sidecar
         self.is_returned = False  # that status was a rejection
@@ -150,6 +153,11 @@ class TcpAccepted(Accepted):
         if not tried and not self._has_room():
             self.termination = self.reactor.warn_overloaded().details
             self._give_up("OM")
+            return
+        hold = target.hold
+        if hold is not None and not tried and hold.connections.is_open and hold.connections.add(HeldConnection(self)):
+            self.was_held = True
+            self.resume_reading()
             return
         try:
             endpoint = self.choose()
@@ -438,8 +446,20 @@ class TcpAccepted(Accepted):
             metrics.protocols[protocol] = metrics.protocols.get(protocol, 0) + 1
         if self.drain is not None:
             self.drain.from_client(data)
-        assert self._relay is not None
-        self._relay_bytes(self._relay, data)
+        if self._relay is None:
+            self._retained += data
+            self._buffered()
+        else:
+            self._relay_bytes(self._relay, data)
+
+    def unsent_bytes(self) -> int:
+        """Return the number of the client's bytes that wait for the relay to start."""
+        return len(self._retained)
+
+    def _buffered(self) -> None:
+        self.progressed_at = self.reactor.now
+        if not self.was_held or self.unsent_bytes() > REPLAY_BYTES_MAX:
+            self.pause_reading()
 
     def reader_of(self, count: int) -> "TcpDialed | None":
         """Return the upstream side for splicing, but only after the first bytes have shown the protocol."""
@@ -461,9 +481,9 @@ class TcpAccepted(Accepted):
         self.has_given_up = self.reactor.now - self.progressed_at >= _GIVE_UP_S_MIN
         if self.has_given_up and self.awaits_response and self._upstream is not None:
             self._upstream.endpoint.health.ended(self._upstream, self.reactor.now, probe=False)
-        assert self._relay is not None
-        self.has_finished = self._relay.bytes_out > 0
-        self._relay.ended(self)
+        if self._relay is not None:  # otherwise `far_ready` forwards it
+            self.has_finished = self._relay.bytes_out > 0
+            self._relay.ended(self)
 
     def write_drained(self) -> None:
         if self._relay is not None:
@@ -506,6 +526,31 @@ class TcpAccepted(Accepted):
     def released(self) -> None:
         self.reactor.capacity.release(self)
         self._upstream = self._relay = None
+
+
+class HeldConnection(HeldCall):
+    """A connection that has not chosen an endpoint yet."""
+
+    def __init__(self, accepted: TcpAccepted) -> None:
+        self._accepted = accepted
+
+    def has_left(self) -> bool:
+        accepted = self._accepted
+        if accepted.closed or accepted.closing:
+            return True
+        if accepted.saw_eof:
+            return accepted.has_given_up or not accepted.unsent_bytes()
+        return accepted.has_closed_unread()
+
+    def is_answered(self) -> bool:
+        accepted = self._accepted
+        return accepted.closed or bool(accepted.flags) or (accepted.is_relaying and not accepted.is_unanswered)
+
+    def resume(self) -> None:
+        self._accepted._dial()
+
+    def drop(self) -> None:
+        self._accepted.abort()
 
 
 class TcpDialed(Dialed):

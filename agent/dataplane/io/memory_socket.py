@@ -88,6 +88,9 @@ class MemorySocket:
         is_opening = self.session is not None or self._handshakes is not None
         return self._unread_bytes > 0 or self._got_end or self._was_reset or is_opening
 
+    def has_peer_closed(self) -> bool:
+        return self._got_end or self._was_reset
+
     def _is_writable(self) -> bool:
         peer = self._peer
         if peer is None or not peer._unread_bytes:

@@ -67,6 +67,7 @@ class Endpoint:
         self.removed = False
         self.health = Health(target.ejector, self.key)
         self.health.healthy, self.health.doubtful = config.healthy, config.doubtful
+        self.health.is_stopping = config.is_stopping
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality
@@ -89,6 +90,7 @@ class Endpoint:
         if recovered:
             self.joined_at = self.target.reactor.now
         self.health.healthy, self.health.doubtful = config.healthy, config.doubtful
+        self.health.is_stopping = config.is_stopping
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality

@@ -13,6 +13,7 @@ from agent.dataplane.upstream.caller_endpoints import CallerEndpoints
 from agent.dataplane.upstream.channel import HttpChannel
 from agent.dataplane.upstream.dynamic_endpoints import DynamicEndpoints, Rejected, Unresolved
 from agent.dataplane.upstream.endpoint import FAILURE_EWMA_S, Endpoint, key_of
+from agent.dataplane.upstream.hold import HeldRequest, Hold
 from agent.dataplane.upstream.http2_channel import ClientStream
 from agent.dataplane.upstream.multiplexed import REQUEST_BYTES_MAX, MultiplexedStream
 from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
@@ -105,6 +106,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         self._locality = ""
         self.dynamic: DynamicEndpoints | None = None  # set if each call has its own destination
         self.callers: CallerEndpoints | None = None  # set if connections have their caller's address
+        self.hold: Hold | None = None  # of a sidecar's application
         self._bindings = Bindings()
         self._resolving: set[Attempt] = set()  # those that wait for a DNS lookup
         self.rng = rng
@@ -418,6 +420,9 @@ class PooledTarget(TargetBase, ExchangeTarget):
 
     def acquire(self, attempt: Attempt, exchange: Exchange) -> None:
         """Choose an endpoint and get a channel for the attempt, or reject the attempt with a local reply."""
+        hold = self.hold
+        if hold is not None and hold.requests.is_open and hold.requests.add(HeldRequest(attempt, exchange)):
+            return
         bound = self._bindings.find(exchange) if len(self._bindings.channels) else None
         if bound is None and authenticates_connection(exchange.forwarded.headers):
             attempt.has_login = True
@@ -629,6 +634,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
         metrics.keep_endpoints({endpoint.place for endpoint in self._all_endpoints()})
         yield from metrics.samples()
         yield from self._health_samples()
+        if self.hold is not None:
+            yield from self.hold.requests.samples(metrics.labels) + self.hold.connections.samples(metrics.labels)
 
     def _health_samples(self) -> Iterator[Sample]:
         """Yield the samples of circuit breakers and ejections."""

@@ -14,7 +14,7 @@ from agent.host.services.local_state import LocalState
 from mesh.health import alias_result
 from mesh.model.catalog import NodeServices
 from mesh.model.check import Check, CheckDefinition
-from mesh.model.host_workloads import probe_check_id
+from mesh.model.host_workloads import health_check_id, probe_check_id
 from mesh.model.last_resort import PORT_CLOSED, STARTING, STOPPING, last_resort_mark
 from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks
 from mesh.names import fold
@@ -65,7 +65,7 @@ def local_aliases(
     for key, (definition, others) in aliases.items():
         critical = [rows[other] for other in others if rows[other].status == "critical"]
         output = rows[key].output.removesuffix(PORT_CLOSED)
-        if not _only_rank(critical):  # the output quotes only the first
+        if not _only_rank(definition.alias_service, critical):  # the output quotes only the first
             output = output.removesuffix(STARTING)
         failing = [state.definition(check.check_id) for check in critical]
         is_port_closed = failing and all(check and is_port_check(check, state) for check in failing)
@@ -74,9 +74,12 @@ def local_aliases(
         yield definition, CheckResult(rows[key].status, output)
 
 
-def _only_rank(critical: list[Check]) -> bool:
-    """Return whether an instance with these failing checks is still a last resort."""
-    return all(last_resort_mark(check) in (STARTING, STOPPING) for check in critical)
+def _only_rank(service_id: str, critical: list[Check]) -> bool:
+    """Return whether an instance with these failing checks is still a last resort. A restart excuses its port."""
+    marks = {check.check_id: last_resort_mark(check) for check in critical}
+    if marks.get(health_check_id(service_id)) == STOPPING:
+        marks.pop(probe_check_id(service_id), None)
+    return all(mark in (STARTING, STOPPING) for mark in marks.values())
 
 
 def is_port_check(definition: CheckDefinition, state: LocalState) -> bool:

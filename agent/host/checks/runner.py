@@ -168,6 +168,11 @@ class CheckRunner:
             job.hurried.set()
             await poll_until(lambda: job.scope.cancel_called or (job.result_from >= now and not self._updates))
 
+    def hurry(self, check_id: str) -> None:
+        """End the pause before the next run of an interval check."""
+        if (job := self._jobs.get(fold(check_id))) is not None:
+            job.hurried.set()
+
     def expose(self, services: Collection[str]) -> Mapping[str, tuple[ExposedCheck, ...]]:
         """Make the checks of `services` connect through their sidecars instead of directly to the application.
 

@@ -358,7 +358,8 @@ class Synchronizer:
             catalog_node=known.node,
             deferred_checks=self._defer(known, checks),
         )
-        for _, together in itertools.groupby(commands, command_stage):
+        # Callers must learn of a workload's successor before they lose the workload.
+        for _, together in itertools.groupby(sorted(commands, key=known.removes_workload), command_stage):
             await self._apply_all(known, tuple(together))
         for service in services:
             self._record_catalog_tags(service)
@@ -518,6 +519,10 @@ class _CatalogCache:
         self._owners: dict[str, str] = {}
         for check in checks:
             self._put(check)
+
+    def removes_workload(self, command: Command) -> bool:
+        service = self.services.get(fold(command.service_id)) if isinstance(command, Deregister) else None
+        return service is not None and KIND_KEY in service.meta
 
     def take(self, command: Command) -> None:
         """Update this cached copy of the catalog with a Register or Deregister command that was sent to the servers."""

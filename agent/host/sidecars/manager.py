@@ -70,7 +70,7 @@ from mesh.model.query import (
 )
 from mesh.model.scopes import ANY_LABEL
 from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without_listeners
-from mesh.proxy.sidecar_config import SidecarConfig
+from mesh.proxy.sidecar_config import HoldConfig, SidecarConfig
 from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.alternatives import has_alternative
 from mesh.proxyconfig.inputs import HostInputs
@@ -183,6 +183,7 @@ class SidecarManager:
         self._networks = SharedNetworks()  # a departing container stays in it, for the bytes that it has sent
         self._certificates = SidecarCertificates(leaves)
         self._wanted = WantedConfigs()
+        self._holds: dict[int, HoldConfig] = {}  # by sidecar port, which a successor takes over
         self._collisions: Mapping[str, Mapping[ListenerKey, str]] = {}  # by proxy ID: listeners used by other sidecars
         self.deliveries = Subscribers[[]]()  # notified after each push
         self._defaults_subscribers = Subscribers[[]]()
@@ -378,6 +379,13 @@ class SidecarManager:
         sidecar, cluster, host = self._sidecars.get(proxy_id), self._cluster, self._host
         chain = sidecar and cluster.chains.of(sidecar.proxy.destination_service_name, sidecar.namespace)
         return bool(chain and has_alternative(f"{host.node}/{proxy_id}", chain, cluster.instances, host.datacenter))
+
+    def set_hold(self, port: int, hold: HoldConfig | None) -> None:
+        """Have the workload's sidecar at a port hold new calls, or with None release them."""
+        if self._holds.pop(port, None) != hold:
+            self._mark_changed(key for key, sidecar in self._sidecars.items() if sidecar.service.port == port)
+        if hold is not None:
+            self._holds[port] = hold
 
     def workload_config(self) -> EffectiveConfig | None:
         """Return the configuration with all rules that can select a workload, or None if it is not loaded."""
@@ -723,6 +731,8 @@ class SidecarManager:
         config = accepted = self._served_config(proxy_id)
         if leaf is not None and self._knows_default:
             config = self._renderer.render(sidecar, leaf, self._leaves.roots, accepted) or accepted
+        if config is not None and config.hold != (hold := self._holds.get(config.workload_slot)):
+            config = replace(config, hold=hold)
         self._wanted.put(proxy_id, None if config is None else self._isolation.confine(sidecar, config))
         if self._isolation.has_news:
             self._stale.set()

@@ -11,6 +11,7 @@ from mesh.model.destinations import split_label
 from mesh.model.egress import HOST_FORM, is_allowlist_item
 from mesh.model.host_workloads import (
     CLOSED_PORTS_KEY,
+    HOLD_KEY,
     KIND_KEY,
     NAME_KEY,
     WorkloadSpec,
@@ -79,6 +80,8 @@ def _validate(spec: WorkloadSpec) -> None:
         raise InvalidRequest(f"the application's address {spec.address[:80]!r} is not an IP address")
     if spec.check_path and not (spec.ports and not spec.optional_ports and spec.check_path.startswith("/")):
         raise InvalidRequest("a health check needs a port, and a path such as /health")
+    if spec.meta.get(HOLD_KEY, "true") not in ("true", "false"):
+        raise InvalidRequest(f"the metadata {HOLD_KEY} must be true or false")
     if not all(map(is_allowlist_item, spec.egress_hosts)):
         raise InvalidRequest(f"EgressHosts must be {HOST_FORM}")
     if (spec.interfaces or spec.outbound_port) and spec.kind != "container":

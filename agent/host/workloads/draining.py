@@ -12,6 +12,9 @@ from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 DRAIN_S_MAX: Final = 8.0  # less than the 10 s after which Docker kills a container
 QUIET_S: Final = 1.0  # without new calls, if some callers cannot confirm that they have moved
 DRAIN_POLL_S: Final = 0.1
+LAST_CALLS_S: Final = 0.4  # for the requests in flight at the last instance, whose new calls are held meanwhile
+_LAST_CONNECTIONS_S: Final = 0.15  # for a login that has just begun; a busy connection may never end
+_LAST_POLL_S: Final = 0.03
 
 
 async def wait_until_idle(views: WorkerViews, proxy_id: str, quiet_s: float, can_move: Callable[[], bool]) -> None:
@@ -24,6 +27,17 @@ async def wait_until_idle(views: WorkerViews, proxy_id: str, quiet_s: float, can
         if trio.current_time() >= quiet_at and not (requests or connections):
             return
         await trio.sleep(max(DRAIN_POLL_S, min(QUIET_S / 4, quiet_at - trio.current_time())))
+
+
+async def wait_for_last_calls(views: WorkerViews, proxy_id: str) -> None:
+    """Give the calls that began just before a hold a moment to finish. Raises Unreachable."""
+    connections_end_at = trio.current_time() + _LAST_CONNECTIONS_S
+    with trio.move_on_after(LAST_CALLS_S):
+        while True:
+            _, requests, connections = await _activity(views, proxy_id)
+            if not (requests or (connections and trio.current_time() < connections_end_at)):
+                return
+            await trio.sleep(_LAST_POLL_S)
 
 
 async def _activity(views: WorkerViews, proxy_id: str) -> tuple[int, int, int]:

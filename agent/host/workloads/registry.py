@@ -3,12 +3,14 @@
 import logging
 import socket
 import zlib
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Final, Protocol, cast
 
 import trio
+from msgspec.structs import replace
 
 from agent.cluster.ca.leaves import Leaf
 from agent.cluster.state.contact import ServerContact
@@ -22,8 +24,9 @@ from agent.host.workloads.definition import (
     require_id,
     workload_definition,
 )
-from agent.host.workloads.draining import DRAIN_POLL_S, DRAIN_S_MAX, QUIET_S, wait_until_idle
+from agent.host.workloads.draining import DRAIN_POLL_S, DRAIN_S_MAX, QUIET_S, wait_for_last_calls, wait_until_idle
 from agent.host.workloads.failed_calls import FailedCallLog
+from agent.host.workloads.restarts import Restarts
 from agent.system.net.addresses import LOOPBACK
 from agent.system.polling import poll_until
 from mesh.acl.authorizer import AclAuthorizer
@@ -49,7 +52,7 @@ from mesh.model.last_resort import NOT_PASSED_YET, STARTING, STOPPING
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.neighbours import admits_only_neighbours, served_neighbours
-from mesh.proxyconfig.unavailable import unavailable_ports
+from mesh.proxyconfig.unavailable import serving_addresses, unavailable_ports
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -58,6 +61,7 @@ LOOK_S: Final = 2.0  # not every problem of a sidecar is announced
 ANNOUNCE_S: Final = 1.0  # for a probe, and for callers to learn its result
 RULES_S: Final = 3.0  # for root's process, which may be stopped
 STORED_RULES_S: Final = 4.0  # after the agent's start, until a server has responded or the host counts as cut off
+RESTART_POLL_S: Final = 0.2  # for the time limits of restarts, and for a successor's HTTP check
 FAILURES_MAX: Final = 256
 _RANGE_FULL: Final = "new names may not resolve, because no address is left; set connect.virtual_ip_cidr_v4 to a /16"
 _UNHEALTHY: Final = "It is not running, or its own health check does not pass"
@@ -104,6 +108,9 @@ class Workloads:
         self._failures: dict[str, WorkloadStatus] = {}  # by folded ID, oldest first
         self._warnings: dict[str, tuple[str, ...]] = {}  # by folded ID
         self._applied: dict[str, EgressMode | None] = {}  # the modes in root's rules, by ID
+        self._restarts = Restarts(state, sidecars)
+        self._exited: dict[str, WorkloadSpec] = {}  # the removed workloads that stay registered for a successor
+        self._reached: dict[str, set[str]] = {}  # the addresses that each could call in its current run
         self._lock = trio.Lock()
         self._changed = trio.Event()
         state.subscribe(self._wake)
@@ -169,13 +176,17 @@ class Workloads:
         """Return all workloads, sorted by ID."""
         found = dict(self._failures)
         for service in self._state.services():
-            if service.proxy is None and (status := self._status(service.service_id)) is not None:
+            is_listed = service.proxy is None and service.service_id not in self._exited
+            if is_listed and (status := self._status(service.service_id)) is not None:
                 found[fold(status.id)] = status
         return tuple(found[key] for key in sorted(found))
 
     def addresses(self) -> dict[str, str]:
         """Return the address of each service's name on this host, sorted by name."""
         return dict(sorted(self._sidecars.addresses.assigned.items()))
+
+    def _spec(self, workload_id: str) -> WorkloadSpec | None:
+        return self._enrollments[workload_id][0] if workload_id in self._enrollments else None
 
     def _is_serving(self, workload_id: str) -> bool:
         proxy_id = workload_id + SIDECAR_SUFFIX
@@ -191,6 +202,10 @@ class Workloads:
         reported = self._state.definition(health_check_id(workload_id))
         config = self._sidecars.accepted.get(proxy_id)
         near = list(served_neighbours(config)) if config else []
+        reached = self._reached.setdefault(workload_id, set())
+        if config and hosts:
+            reached |= serving_addresses(config)
+        spec = self._spec(workload_id)
         return WorkloadStatus(
             id=service.service_id,
             service=service.service,
@@ -204,13 +219,15 @@ class Workloads:
             denied_hosts=self._sidecars.denied_names(proxy_id),
             virtual_network=self._sidecars.addresses.network,
             wildcard_names=self._sidecars.wildcard_names(proxy_id),
-            unavailable=unavailable_ports(config, set(hosts.values())) if config and hosts else (),
+            unavailable=unavailable_ports(config, set(hosts.values()), reached) if config and hosts else (),
             neighbours={address: other.removesuffix(SIDECAR_SUFFIX) for address, other, _ in near},
             admitted=tuple(address for address, _, is_allowed in near if is_allowed),
             egress_mode=config.egress_mode if config and hosts is not None else None,
             egress_ports=config.egress_ports if config else (),
             interfaces=ProxySettings(proxy.config).container_interfaces,
             serving=is_serving,
+            restarting=self._restarts.is_starting(workload_id),
+            held_ports=self._restarts.held_ports(spec.process, near) if spec else {},
             ready=is_serving and all(one.status != "critical" for one in self._state.checks_of(workload_id)),
             problems=(
                 *self._warnings.get(fold(workload_id), ()),
@@ -223,6 +240,7 @@ class Workloads:
         """Register or update a workload, and wait until its sidecar serves. Raise Unreachable after SERVED_S."""
         if spec.health == "critical" and self._proxy_of(workload_id) is not None:  # before any wait
             self._state.update_check(health_check_id(workload_id), status="critical", output=_UNHEALTHY)
+            self._restarts.publish(workload_id)
         former, deadline = self._status(workload_id), trio.current_time() + SERVED_S
         if former is None and spec.service not in self.records.by_name:
             await self._require_servers(spec.service, deadline)
@@ -242,7 +260,8 @@ class Workloads:
             raise Unreachable(f"the sidecar of {spec.service} did not start within {SERVED_S:g} s: {reasons}")
         self._attach(workload_id)
         await self._report_health(workload_id, spec)
-        if spec.kind == "container" and spec.ports and former is not None and former.run == spec.run:
+        is_update = former is not None and former.run == spec.run and workload_id not in self._restarts.slots
+        if spec.kind == "container" and spec.ports and is_update:
             await self._announce(workload_id, spec)
         if self._failures.pop(fold(workload_id), None):
             self._wake()
@@ -257,6 +276,7 @@ class Workloads:
             problem = f"It does not listen on port {spec.ports[0]}" if spec.ports[0] in spec.closed_ports else ""
             status: CheckStatus = "critical" if problem else "passing"
             await self._checks.heartbeat(probe_check_id(workload_id), status=status, output=problem)
+        self._restarts.publish(workload_id)
 
     def _health_output(self, workload_id: str, spec: WorkloadSpec) -> str:
         is_last_resort = spec.health == "unhealthy" and self._settings(workload_id).call_unhealthy_containers
@@ -268,7 +288,7 @@ class Workloads:
 
     def _defaults_changed(self) -> None:
         for workload_id, (spec, _, _) in self._enrollments.items():
-            if spec.health == "unhealthy":
+            if spec.health == "unhealthy" and workload_id not in self._restarts.slots:
                 output = self._health_output(workload_id, spec)
                 self._state.update_check(health_check_id(workload_id), status="critical", output=output)
 
@@ -302,15 +322,62 @@ class Workloads:
         taken = state.service(workload_id)
         if taken is not None and KIND_KEY not in taken.meta:
             raise Refused(f"this host already has a service with the ID {workload_id}; remove that first")
+        if predecessor := self._predecessor(spec) if former is None else "":
+            self._restarts.hand_over(predecessor, workload_id)
         ports = self._outbound_port(workload_id, spec, former), self._sidecar_port(workload_id, spec.service)
-        definition = workload_definition(workload_id, spec, *ports)
+        self._restarts.observe(workload_id, spec)
+        slot = self._restarts.slots.get(workload_id)
+        closed = tuple(port for port in spec.closed_ports if not (slot and port in slot.restart.ports))
+        definition = workload_definition(workload_id, replace(spec, closed_ports=closed), *ports)
         is_new_run = former is None or former.run != spec.run
         await state.add_service(definition, replace_checks=is_new_run or not spec.ports, token=token, rights=rights)
         self._warnings[fold(workload_id)] = spec.warnings
         self._enrollments[workload_id] = spec, token, rights
+        self._exited.pop(workload_id, None)
         if is_new_run:
+            self._reached.pop(workload_id, None)
             for check_id in (health_check_id(workload_id), probe_check_id(workload_id)):
                 state.update_check(check_id, status="critical", output=f"The {spec.kind} is starting")
+        self._restarts.publish(workload_id)
+        if predecessor:
+            await self._deregister(predecessor)
+
+    def _predecessor(self, spec: WorkloadSpec) -> str:
+        """Return the ID of the exited workload whose held calls a new one takes over, or ""."""
+        candidates = [
+            (exited.name != spec.name, workload_id)
+            for workload_id, exited in self._exited.items()
+            if (exited.service, exited.kind) == (spec.service, spec.kind) and workload_id in self._restarts.slots
+        ]
+        return min(candidates)[1] if candidates and spec.ports else ""
+
+    async def follow_restarts(self) -> None:
+        """End the restarts that are complete or overdue, until cancelled."""
+        while True:
+            while not (self._restarts.slots or self._exited):
+                await self._changed.wait()
+            await trio.sleep(RESTART_POLL_S)
+            async with self._lock:
+                for workload_id in {*self._restarts.slots, *self._exited}:
+                    await self._review_restart(workload_id)
+
+    async def _review_restart(self, workload_id: str) -> None:
+        spec = self._spec(workload_id)
+        self._restarts.observe(workload_id, spec)
+        if workload_id in self._restarts.slots:
+            if spec and spec.check_path and self._restarts.is_starting(workload_id):
+                self._checks.hurry(probe_check_id(workload_id))
+        elif spec is None:
+            await self._deregister(workload_id)
+        elif self._proxy_of(workload_id):
+            await self._report_health(workload_id, spec)
+            await self._register(workload_id, *self._enrollments[workload_id])  # with its closed ports
+
+    def expect_successor(self, workload_id: str) -> bool:
+        """Extend the wait for a stopped workload's successor. Return False if no call waits for one."""
+        if slot := self._restarts.slots.get(workload_id):
+            slot.restart.receive_pending_successor(trio.current_time())
+        return slot is not None and not self._restarts.is_starting(workload_id)
 
     def _sidecar_port(self, workload_id: str, service: str) -> int:
         """Return the port at which other hosts expect a sidecar, or 0 to keep its port or to allocate one.
@@ -318,6 +385,8 @@ class Workloads:
         During an outage they learn of no other. A sidecar that started beside its predecessor then moves to that port.
         """
         record, sidecar = self.records.by_name.get(service), self._state.service(workload_id + SIDECAR_SUFFIX)
+        if slot := self._restarts.slots.get(workload_id):
+            return 0 if sidecar else slot.port
         free = list(filter(self._state.is_free_sidecar_port, record.ports if record else ()))
         if sidecar is not None:
             announced = self._sidecars.announced_ports(service) if self._contact.is_cut_off else set()
@@ -350,6 +419,7 @@ class Workloads:
     async def report_failure(self, workload_id: str, failure: WorkloadFailure) -> None:
         """Deregister a workload, and record why it could not be enrolled, until it is enrolled or removed."""
         require_id(workload_id)
+        self._restarts.end(workload_id, "its successor could not be enrolled")
         await self.remove(workload_id)
         self._failures[fold(workload_id)] = WorkloadStatus(
             id=workload_id,
@@ -366,7 +436,7 @@ class Workloads:
     async def drain(self, workload_id: str) -> None:
         """Make a workload the last resort until its next run, and wait for the callers that can move. Raises NotFound.
 
-        An idle TCP connection does not delay this, because a pool keeps it until the application ends it.
+        Hold the calls of the others. An idle TCP connection delays nothing, because a pool may keep it forever.
         """
         if self._proxy_of(workload_id) is None:
             raise NotFound(f"this host has no workload {workload_id}; `mesh status` lists them")
@@ -375,32 +445,55 @@ class Workloads:
         )
         await self._state.add_check(check, source="config")  # this source is not persisted
         self._state.update_check(check.check_id, status="critical", output=STOPPING)
-        can_move = partial(self._sidecars.has_alternative, workload_id + SIDECAR_SUFFIX)
-        if self._has_only_neighbours(workload_id) or not can_move():
-            return
+        proxy_id = workload_id + SIDECAR_SUFFIX
+        can_move = partial(self._sidecars.has_alternative, proxy_id)
+        if workload_id not in self._restarts.slots and can_move():
+            if not self._has_only_neighbours(workload_id):
+                await self._move_callers(proxy_id, can_move)
+            if can_move():  # otherwise the other instances have stopped meanwhile
+                return
+        if spec := self._spec(workload_id):
+            running = (other.process for other, _, _ in self._enrollments.values())
+            self._restarts.signal(workload_id, spec, self._settings(workload_id), running)
+        if workload_id in self._restarts.slots:
+            await self._restarts.wait_for_workers(workload_id)
+            with suppress(Unreachable):
+                await wait_for_last_calls(self._views, proxy_id)
+
+    async def _move_callers(self, proxy_id: str, can_move: Callable[[], bool]) -> None:
         with trio.move_on_after(DRAIN_S_MAX) as limit, suppress(Unreachable):  # without a worker, there are no calls
             if await self._callers.announce():
                 quiet_s = DRAIN_POLL_S if await self._callers.wait_for_callers() else QUIET_S
             else:  # other hosts keep calling, so a longer wait would not help
                 quiet_s, limit.deadline = DRAIN_POLL_S, trio.current_time() + QUIET_S
-            await wait_until_idle(self._views, workload_id + SIDECAR_SUFFIX, quiet_s, can_move)
+            await wait_until_idle(self._views, proxy_id, quiet_s, can_move)
 
     async def remove(self, workload_id: str) -> None:
-        """Deregister a workload if it exists, and forget its failure."""
+        """Deregister a workload if it exists, once no call waits for its successor, and forget its failure."""
         if self._failures.pop(fold(workload_id), None):
             self._wake()
         async with self._lock:
             self._warnings.pop(fold(workload_id), None)
             self._applied.pop(workload_id, None)
-            self._enrollments.pop(workload_id, None)
-            proxy = self._proxy_of(workload_id)
-            announced = self._sidecars.announced_ports(proxy.destination_service_name) if proxy else ()
-            self.records.detach(workload_id + SIDECAR_SUFFIX, announced)
-            if proxy is None:
+            if enrollment := self._enrollments.pop(workload_id, None):
+                self._exited[workload_id] = enrollment[0]
+            self._restarts.observe(workload_id, None)
+            self._wake()
+            if workload_id in self._restarts.slots or not await self._deregister(workload_id):
                 return
-            await self._state.remove_service(workload_id)
         with trio.move_on_after(ANNOUNCE_S), self._contact.until_cut_off():
             await self._callers.announce()
+
+    async def _deregister(self, workload_id: str) -> bool:
+        """Remove a workload's registration, and return whether it had one."""
+        proxy = self._proxy_of(workload_id)
+        announced = self._sidecars.announced_ports(proxy.destination_service_name) if proxy else ()
+        self.records.detach(workload_id + SIDECAR_SUFFIX, announced)
+        if proxy is not None:
+            await self._state.remove_service(workload_id)
+        self._exited.pop(workload_id, None)
+        self._reached.pop(workload_id, None)
+        return proxy is not None
 
 
 def _is_free(port: int) -> bool:

@@ -20,6 +20,7 @@ from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.host_workloads import FailedCalls, WorkloadFailure, WorkloadList, WorkloadSpec, WorkloadStatus
 from mesh.nftables import virtual_range
 from mesh.proxyconfig.plain_names import NameAddresses
+from mesh.workloads.restart import SUCCESSOR_S
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -27,8 +28,10 @@ T = TypeVar("T")
 
 AGENT_WAIT_S: Final = 10.0  # covers a restart of the agent; at boot, Docker's API waits this long too
 DRAIN_S: Final = 10.0  # the agent gives up after 8 s
+_UPDATE_S: Final = 1.0
 _PREDICTION_S: Final = 5.0
 _RETRY_S: Final = 0.25
+_SUCCESSOR_POLL_S: Final = SUCCESSOR_S / 3
 _SYNC_RETRY_S: Final = 0.25, 10.0
 _PAIR_S: Final = 0.0003  # between two lists, for each pair of neighbours, because their cost grows with those
 _LIST_WAIT: Final = "20s"  # less than the client's timeout
@@ -105,9 +108,24 @@ class AgentLink:
         deadline = (trio.current_time() if self.is_connected else self._lost_at) + AGENT_WAIT_S
         try:
             with trio.fail_after(DRAIN_S):
-                await _retry_until(deadline, partial(self._call, "PUT", f"workload/{workload_id}/drain"))
+                await _retry_until(deadline, partial(self._send_drain, workload_id))
         except (MeshError, trio.TooSlowError) as error:
             _LOG.warning("cannot drain %s: %s", workload_id, str(error) or "timed out")
+
+    def watch_successor(self, workload_id: str, is_pending: Callable[[], Awaitable[bool]]) -> None:
+        """Have the agent keep holding a stopped workload's calls while its successor waits to start."""
+
+        async def report() -> None:
+            path = f"workload/{workload_id}/successor"
+            with trio.move_on_after(SUCCESSOR_S) as waiting, suppress(MeshError, OSError):  # the agent logs the end
+                while True:
+                    await trio.sleep(_SUCCESSOR_POLL_S)
+                    if await is_pending():
+                        waiting.deadline = trio.current_time() + SUCCESSOR_S
+                        if not _decode(await self._call("PUT", path), bool):
+                            return
+
+        self._nursery.start_soon(report)
 
     async def run(self) -> NoReturn:
         """Follow the agent's list, and correct it. Start this after the sources have named their workloads."""
@@ -184,6 +202,12 @@ class AgentLink:
             await self._call("PUT", f"{path}/failure", wanted)
         else:
             await self._register(workload_id, wanted)
+
+    async def _send_drain(self, workload_id: str) -> None:
+        if workload_id in self._syncing:  # the agent must know of a crash, and must not take it for a stop
+            with trio.move_on_after(_UPDATE_S), suppress(MeshError):
+                await self.refresh(workload_id)
+        await self._call("PUT", f"workload/{workload_id}/drain")
 
     async def _register(self, workload_id: str, spec: WorkloadSpec) -> WorkloadStatus:
         status = _decode(await self._call("PUT", f"workload/{workload_id}", spec), WorkloadStatus)

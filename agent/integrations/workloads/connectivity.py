@@ -124,8 +124,12 @@ class Connectivity:
             for address in addresses
             if address in record.neighbours
         }
+        redirected = {address: neighbour.listening.get(address, ()) for address, neighbour in near.items()}
+        if status and self._agent.is_connected:
+            for address, ports in status.held_ports.items():
+                redirected[address] = tuple(sorted({*redirected.get(address, ()), *ports}))
         container.reach = Reachability(
-            neighbours={address: one.listening.get(address, ()) for address, one in near.items()},
+            neighbours=redirected,
             direct=tuple(
                 (address, port)
                 for address, one in near.items()

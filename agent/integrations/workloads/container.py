@@ -35,6 +35,7 @@ _HEALTH: Final[dict[str, Health]] = {
     "starting": "starting",
     "unhealthy": "unhealthy",
 }
+CANNOT_RUN: Final = 126, 127  # the exit statuses for a program that is not executable, or is missing
 _WARNINGS_MAX: Final = 16  # a range of published ports has one for each
 _EPHEMERAL_PORT_MIN: Final = 32768  # a UDP socket above it usually waits for replies
 
@@ -114,6 +115,7 @@ class Container:
         self.namespace = f"{record.id[:12]}-{record.pid}"
         self.virtual_network = record.virtual_network  # in its rules
         self.changed = trio.Event()  # the engine has reported an event
+        self.is_stopping = False
         self.stored = b""  # the record in its file
         self.names = ContainerNames(record.hosts_file, record.hostname)
         self.conflicts: tuple[str, ...] = ()  # the warnings about names that its neighbours have
@@ -124,6 +126,9 @@ class Container:
         self.bound: dict[int, str] = {}  # the addresses of the ports that do not listen at `address`
         self.reach = Reachability()
         self.logs_refusals = False
+        self.health_command: list[str] = []
+        self.early_status: int | None = None  # of the HEALTHCHECK, when Mesh last ran it during a restart
+        self._has_failed_check = False  # in the engine's latest run, which may have come too early
         self.egress = WorkloadEgress(Path(record.hosts_file).with_name(EGRESS_FILE))
         record.resolvers = record.resolvers or container_resolvers(Path(record.hosts_file).with_name("resolv.conf"))
         self.follow_egress(None)
@@ -210,7 +215,12 @@ class Container:
     def update(self, details: Details) -> None:
         """Take over the result of `inspect`."""
         record, health = self.record, details.state.health
+        former = record.health
         record.health = (health.status if health else "") or "starting" if details.config.has_healthcheck else ""
+        if record.health != former and self.early_status == 0:
+            self.early_status = None  # the engine's result is newer
+        self.health_command = details.config.health_command
+        self._has_failed_check = bool(health and health.failing_streak)
         record.has_missed_checks &= record.health != "healthy"
         if details.state.paused:  # the kernel still accepts its connections
             record.health = "paused"
@@ -233,6 +243,10 @@ class Container:
         record, labels = self.record, self.record.labels
         listening = {*self.listening.get(self.address, ()), *self.bound}
         is_excused = record.has_missed_checks and record.health == "unhealthy"
+        health = "starting" if is_excused else _HEALTH.get(record.health, "critical")
+        if health in ("starting", "unhealthy") and self.early_status == 0:
+            health = "passing"
+        is_broken = self.early_status in CANNOT_RUN or (self.is_stopping and self._has_failed_check)
         return WorkloadSpec(
             service=labels.service,
             kind="container",
@@ -251,7 +265,9 @@ class Container:
             meta=instance_meta(labels),
             check_path=labels.check_path,
             network_namespace=self.namespace,
-            health="starting" if is_excused else _HEALTH.get(record.health, "critical"),
+            health=health,
+            process=self.run,
+            has_broken_check=is_broken and health != "passing",
             warnings=self._warnings(),
         )
 

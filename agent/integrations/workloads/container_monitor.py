@@ -9,12 +9,13 @@ import trio
 
 from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.connectivity import Connectivity
-from agent.integrations.workloads.container import RECORDS, Container
+from agent.integrations.workloads.container import CANNOT_RUN, RECORDS, Container
 from agent.integrations.workloads.container_lives import ContainerLives
 from agent.integrations.workloads.engine import Engine
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.errors import MeshError
+from mesh.proxy_settings import HOLD_S_MAX
 from mesh.workloads.labels import (
     CONTAINER_TABLE,
 )
@@ -24,6 +25,8 @@ _LOG = logging.getLogger("mesh.workloads")
 CHECK_INTERVAL_S: Final = 5.0  # of a container's rules, which only a privileged process inside it can change
 _INSPECT_BACKOFF_S: Final = 0.01, 2.0  # a container chooses how often its health changes
 _CHECK_INTERVAL_S_MAX: Final = 60.0  # while its rules keep changing, or cannot be set
+_READY_POLL_S: Final = 0.05
+_READY_BACKOFF_S: Final = 0.2, 0.5  # between two runs of a HEALTHCHECK
 _INSPECT_RETRY_S: Final = 1.0
 
 
@@ -65,6 +68,29 @@ class ContainerMonitor:
                 if str(error) != logged:
                     _LOG.warning("cannot check the container %s: %s", record.name, error)
                 logged = str(error)
+
+    async def check_readiness(self, container: Container, engine: Engine) -> None:
+        """Run a successor's HEALTHCHECK while calls wait for it, because the engine's first run may take 30 s.
+
+        This leaves the engine's own status alone, so a failure uses up none of the check's retries.
+        """
+        record, backoff = container.record, Backoff(*_READY_BACKOFF_S)
+        with trio.move_on_after(HOLD_S_MAX):
+            while record.health and container.early_status not in (0, *CANNOT_RUN):
+                status = self._agent.statuses.get(container.workload_id)
+                if status is not None and status.run.startswith(container.run) and not status.restarting:
+                    return
+                listens = any(port in ports for ports in container.listening.values() for port in record.labels.ports)
+                if not (status and status.restarting and listens and container.health_command):
+                    await trio.sleep(_READY_POLL_S)
+                    continue
+                try:
+                    container.early_status = await engine.execute(record.id, container.health_command)
+                    self.publish(container)
+                except (MeshError, OSError) as error:
+                    if not backoff.failures:
+                        _LOG.warning("cannot run the HEALTHCHECK of the container %s: %s", record.name, error)
+                await backoff.sleep()
 
     async def inspect_on_events(self, container: Container, engine: Engine) -> NoReturn:
         record, backoff = container.record, Backoff(*_INSPECT_BACKOFF_S, steady_s=_INSPECT_BACKOFF_S[1])

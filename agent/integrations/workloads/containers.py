@@ -6,8 +6,11 @@ mesh/workloads/container_life.py has the phases.
 
 import logging
 import os
+import signal
 import time
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Final
 from weakref import WeakValueDictionary
@@ -241,7 +244,10 @@ class Containers:
         if len(request.arguments) < 2:
             raise ProtocolError("the request is incomplete")
         container = self._running.get(request.arguments[0])
-        if container is not None and container.is_stopped_by(request.arguments[1]):
+        if container is not None and request.arguments[1] == str(signal.SIGKILL.value):
+            if self._lives[container.record.id].phase is Phase.DRAINED:  # it may have been serving until now
+                await self._agent.drain(container.workload_id)
+        elif container is not None and container.is_stopped_by(request.arguments[1]):
             await self._drain(container)
 
     async def _drain_all(self, _request: Request) -> None:
@@ -251,9 +257,16 @@ class Containers:
 
     async def _drain(self, container: Container) -> None:
         if self._lives[container.record.id].phase is Phase.RUNNING:
+            container.is_stopping = True
+            with suppress(OSError):  # it has exited
+                self._monitor.publish(container)
             await self._agent.drain(container.workload_id)
             with self._lives.changing(container.record.id) as life:
                 life.drain(container.run, trio.current_time())
+
+    async def _has_successor(self, record: Record) -> bool:
+        is_starting = self._lives[record.id].phase is Phase.STARTING
+        return is_starting or await self._engines[record.engine].has_pending(record.labels.service)
 
     # ---- one container
 
@@ -279,6 +292,7 @@ class Containers:
             nursery.start_soon(self._monitor.check_often, container)
             nursery.start_soon(self._names.follow, container)
             nursery.start_soon(self._monitor.inspect_on_events, container, self._engines[record.engine])
+            nursery.start_soon(self._monitor.check_readiness, container, self._engines[record.engine])
             nursery.start_soon(self._labels.apply, container, self._running)
             nursery.start_soon(self._connectivity.follow_rules, container)
             if record.labels.is_automatic or record.labels.ports:
@@ -291,6 +305,8 @@ class Containers:
             del self._running[record.id]
             self._connectivity.wake()
             self._agent.remove(container.workload_id)
+            if container.is_stopping and record.labels.ports:
+                self._agent.watch_successor(container.workload_id, partial(self._has_successor, record))
             (RECORDS / f"{record.id}.json").unlink(missing_ok=True)
             _LOG.info("container %s has exited", record.name)
         container.close()

@@ -20,7 +20,7 @@ import trio
 from agent.common.http.api_client import AgentClient, ApiError, Params
 from agent.integrations.workloads.unused_names import engine_has_own_dns
 from agent.system.files import replace_file
-from mesh.errors import LimitExceeded, MeshError, NotFound, ProtocolError, Refused, Unreachable
+from mesh.errors import ConfigError, LimitExceeded, MeshError, NotFound, ProtocolError, Refused, Unreachable
 from mesh.workloads.bypasses import container_bypasses
 from mesh.workloads.container_life import Seen, Start
 from mesh.workloads.labels import (
@@ -58,6 +58,7 @@ _EVENTS: Final = {
         *("connect", "disconnect"),
     ],
 }
+_LOCKED_S: Final = 0.3  # a longer `inspect` waits for the container's start
 _JOURNAL_ATTEMPTS: Final = 20  # Podman's event passes through the journal
 _JOURNAL_RETRY_S: Final = 0.1
 
@@ -71,6 +72,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
     labels: dict[str, str] | None = None
     healthcheck: _Healthcheck | None = None
+    shell: list[str] | None = None
     stop_signal: str | int = ""
     hostname: str = ""
     exposed_ports: dict[str, object] | None = None
@@ -80,9 +82,22 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         """True unless the image has no HEALTHCHECK, or it is disabled."""
         return self.healthcheck is not None and (self.healthcheck.test or ["NONE"])[0] != "NONE"
 
+    @property
+    def health_command(self) -> list[str]:
+        """The program of its HEALTHCHECK with its arguments, or an empty list."""
+        form, *words = (self.healthcheck and self.healthcheck.test) or ["NONE"]
+        return {"CMD": words, "CMD-SHELL": [*(self.shell or ("/bin/sh", "-c")), *words]}.get(form, [])
+
+
+class _Exec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    id: str = ""
+    running: bool = False
+    exit_code: int | None = None
+
 
 class _Health(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     status: str = ""
+    failing_streak: int = 0
 
 
 class _State(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -487,6 +502,32 @@ class Engine:
         """Start a container."""
         await self._call("POST", f"/containers/{container_id}/start")
 
+    async def execute(self, container_id: str, command: list[str]) -> int | None:
+        """Run a command as the engine runs a HEALTHCHECK, and return its exit status, if the engine reports one."""
+        settings = {"Cmd": command, "AttachStdout": True, "AttachStderr": True}
+        path = "/exec/" + decode(await self._call("POST", f"/containers/{container_id}/exec", body=settings), _Exec).id
+        try:
+            async with self._http.stream("POST", f"{path}/start", json={}) as response:
+                async for _ in response.aiter_raw():  # the output ends with the command
+                    pass
+        except httpx.HTTPError as error:
+            raise Unreachable(f"cannot run a command with {self.name}: {error}") from error
+        result = decode(await self._call("GET", f"{path}/json"), _Exec)
+        return None if result.running else result.exit_code
+
+    async def has_pending(self, service: str) -> bool:
+        """Return whether a service has a container that was created and has not started, as Compose leaves it."""
+        params = {"all": "1", "filters": json.dumps({"status": ["created"]})}
+        for summary in decode(await self._call("GET", "/containers/json", params), list[Summary]):
+            with suppress(ConfigError):  # it is not for the mesh
+                labels = parse_labels({key: value for key, value in (summary.labels or {}).items() if value})
+                if labels.service == service and not labels.is_one_off:
+                    with trio.move_on_after(_LOCKED_S):
+                        if (await self.inspect(summary.id)).state.error:
+                            continue
+                    return True
+        return False
+
     async def follow(self, changed: Callable[[str], None]) -> None:
         """Call `changed` with "" once connected, and then with the container of each event, until the stream ends."""
         self._require_running()
@@ -510,9 +551,9 @@ class Engine:
         if not self._proof.exists():
             raise Unreachable(f"{self.name} has no {self._proof}; run `mesh workloads enable`")
 
-    async def _call(self, method: str, path: str, params: Params | None = None) -> bytes:
+    async def _call(self, method: str, path: str, params: Params | None = None, *, body: object = None) -> bytes:
         self._require_running()
-        return await self._client.call(method, path, None, params)
+        return await self._client.call(method, path, body, params)
 
 
 class Podman(Engine):

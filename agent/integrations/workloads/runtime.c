@@ -36,7 +36,7 @@
 #define DEFERRAL "Mesh: the start is deferred"
 
 /* The times to connect cover a restart of the process. A signal is sent even if the drain fails. */
-enum { START_CONNECT_S = 10, START_S = 60, KILL_CONNECT_S = 2, KILL_S = 15, ATTEMPTS_PER_S = 20 };
+enum { START_CONNECT_S = 10, START_S = 60, KILL_CONNECT_S = 2, KILL_S = 15, FORCED_KILL_S = 1, ATTEMPTS_PER_S = 20 };
 enum { CONTAINER_S = 300 }; /* a large Compose project starts all its containers together */
 
 static const char *const RUNTIMES[] = {"runc", "crun", "/usr/sbin/runc", "/usr/bin/runc", "/usr/bin/crun", NULL};
@@ -312,8 +312,10 @@ int main(int count, char **arguments) {
         if (number != SIGTERM && number != SIGINT && number != SIGQUIT && number != SIGKILL) return 0;
         arguments[count - 1] = "9";
     }
-    if (equal(command, "kill") && count - at > 2 && !equal(arguments[count - 1], "9") &&
-        append("signal-container") && append(arguments[count - 2]) && append(arguments[count - 1]))
-        call(KILL_CONNECT_S, KILL_S);
+    if (equal(command, "kill") && count - at > 2 && append("signal-container") && append(arguments[count - 2]) &&
+        append(arguments[count - 1])) {
+        int is_forced = equal(arguments[count - 1], "9");
+        call(is_forced ? 0 : KILL_CONNECT_S, is_forced ? FORCED_KILL_S : KILL_S);
+    }
     return execute_runtime(arguments);
 }

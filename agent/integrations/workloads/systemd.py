@@ -142,6 +142,12 @@ def show_with_sockets(names: Iterable[str]) -> dict[str, UnitState]:
     return states | (show_units(sockets) if sockets else {})
 
 
+def has_start_job(unit: str) -> bool:
+    """Return whether systemd is going to start a unit. A restart job becomes a start job after the stop."""
+    jobs = run_program("systemctl", "list-jobs", "--no-legend", "--full").splitlines()
+    return any(job.split()[1:3] in ([unit, "start"], [unit, "restart"]) for job in jobs)
+
+
 def units_by_port() -> dict[int, set[str]]:
     """Return the units whose processes listen on each TCP port."""
     tables = (path.read_text().splitlines()[1:] for path in Path("/proc/net").glob("tcp*"))

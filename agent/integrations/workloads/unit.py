@@ -129,6 +129,7 @@ class Unit:
             kind=self._kind,
             name=self.name,
             run=self.life.run,
+            process=self.state.invocation if self.is_running() else "",
             ports=(self.port,) if self.port else (),
             closed_ports=(self.port,) if self.port and not self.is_listening else (),
             meta=self.definition.meta,

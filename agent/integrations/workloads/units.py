@@ -24,6 +24,7 @@ from agent.integrations.workloads.missed_starts import repeat_missed_starts
 from agent.integrations.workloads.resolvers import host_resolvers
 from agent.integrations.workloads.systemd import (
     UnitState,
+    has_start_job,
     mounts_hosts_file,
     read_definitions,
     run_program,
@@ -183,8 +184,13 @@ class Units:
         with trio.move_on_after(_SIBLING_WAIT_S):
             while unit.is_running() and any(self._is_starting(one, unit) for one in self._units.values()):
                 await self._agent.changed.wait()
+        unit.scan(self._listeners())  # this request also follows a crash
+        if self._units.get(unit.name) is unit:
+            self._agent.keep(unit.id, unit.wanted())
         await self._agent.drain(unit.id)
         unit.life.end_drain(run)
+        self._changed.set()
+        self._agent.watch_successor(unit.id, partial(trio.to_thread.run_sync, has_start_job, unit.name))
 
     def _is_starting(self, unit: Unit, sibling: Unit) -> bool:
         is_same = unit.definition.service == sibling.definition.service

@@ -13,6 +13,7 @@ from mesh.gateways.gateway_api.parents import Parent, parents_of
 from mesh.gateways.gateway_api.references import References, condition, references_of
 from mesh.gateways.gateway_api.routes import Route
 from mesh.gateways.model import Gateway, GatewaySet, Listener, Status
+from mesh.gateways.sites import SITE_PREFIX
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.backend_tls import BACKEND_TLS_POLICY
 from mesh.resources.gateway_api.gateway_schemas import GATEWAY_CLASS, NAMESPACE, REFERENCE_GRANT
@@ -103,7 +104,8 @@ def _gateway(parent: Parent, listeners: Mapping[ListenerKey, RoutedListener]) ->
         _on_addresses(served, parent),
         service=parent.gateway.name,
         namespace=parent.gateway.namespace,
-        missing_status=500,
+        # The Gateway API requires 500. But a site's service leaves the catalog whenever its container is stopped.
+        missing_status=503 if parent.source.name.startswith(SITE_PREFIX) else 500,
         closed=_on_addresses([one.closed for one in parent.sections if one.closed is not None], parent),
     )
 

@@ -119,13 +119,22 @@ class AgentWorkloadsApi(Endpoints):
 
     @route(
         "PUT /v1/agent/workload/:id/drain",
-        "Take a workload out of rotation, and wait up to 8 s for its requests",
+        "Move a workload's calls to other instances within 8 s, or else hold them for its successor",
         _WRITE,
         others=(NOT_FOUND,),
     )
     async def _drain(self, request: ApiRequest) -> ApiResponse:
         await self._workloads.drain(request.captures["id"])
         return empty_response()
+
+    @route(
+        "PUT /v1/agent/workload/:id/successor",
+        "Report that a stopped workload's successor is pending, and return whether calls wait for it",
+        _WRITE,
+        answer=bool,
+    )
+    def _expect_successor(self, request: ApiRequest) -> ApiResponse:
+        return json_response(self._workloads.expect_successor(request.captures["id"]))
 
     @route(
         "PUT /v1/agent/workload/:id/failure",

@@ -1,0 +1,88 @@
+"""The calls that wait at a sidecar while its application restarts (`mesh.workloads.restart`).
+
+Holding only delays a call. At any limit the call goes on to the application's port, and succeeds or fails as it would
+have without the wait. The time limit counts from the first held call, and not for each. Otherwise the threads of a site
+with an optional cache would get stuck again and again.
+
+Held calls resume a few at a time, because a listen queue may have only five places. New calls do not queue behind them.
+"""
+
+from collections import deque
+from typing import Final, Protocol
+
+from mesh.proxy_settings import HOLD_S_MAX
+
+CALLS_MAX: Final = 1024  # Envoy's default for pending requests
+UNANSWERED_MAX: Final = 4  # of the resumed calls
+PATIENCE_S: Final = 0.1  # after which a resumed call, such as a long poll, no longer counts among those
+RESUME_INTERVAL_S: Final = 0.002
+SWEEP_INTERVAL_S: Final = 0.25  # for the calls whose callers have left
+
+
+class HeldCall(Protocol):
+    """A request or a connection. A queue calls either `resume` or `drop`, once."""
+
+    def has_left(self) -> bool:
+        """Return whether the call has ended, or its caller has stopped waiting."""
+
+    def is_answered(self) -> bool:
+        """Return whether the resumed call has a response or has failed."""
+
+    def resume(self) -> None:
+        """Pass the call to the application."""
+
+    def drop(self) -> None:
+        """End the call without delivering it."""
+
+
+class HoldQueue:
+    """The held calls of one kind, oldest first, with counts since the queue was created."""
+
+    def __init__(self) -> None:
+        self.calls: deque[HeldCall] = deque()
+        self.closes_at = 0.0
+        self.held = 0
+        self.dropped = 0
+        self.overflowed = 0
+        self._limit_s = 0.0
+        self._resumed: list[tuple[HeldCall, float]] = []
+
+    def open(self, limit_s: float, now: float) -> None:
+        """Hold calls, or with 0 stop holding them. The queue also closes by itself, because the agent may die."""
+        self._limit_s = limit_s
+        self.closes_at = now + (HOLD_S_MAX if limit_s and not self.calls else limit_s)
+
+    def add(self, call: HeldCall, now: float) -> bool:
+        """Hold a call, or return False if it has to go on now."""
+        if now >= self.closes_at:
+            return False
+        if len(self.calls) >= CALLS_MAX:
+            self.overflowed += 1
+            return False
+        self.closes_at = min(self.closes_at, now + self._limit_s)
+        self.calls.append(call)
+        self.held += 1
+        return True
+
+    def next_deadline(self, now: float) -> float:
+        """Return the time for `handle_timer`, which is needed only while there are `calls`."""
+        return min(self.closes_at, now + SWEEP_INTERVAL_S) if now < self.closes_at else now + RESUME_INTERVAL_S
+
+    def handle_timer(self, now: float) -> None:
+        """Drop the calls that nobody waits for, and resume some others if the queue has closed."""
+        self._resumed = [(call, at) for call, at in self._resumed if now < at + PATIENCE_S and not call.is_answered()]
+        for _ in range(len(self.calls)):
+            call = self.calls.popleft()
+            if call.has_left():
+                self.dropped += 1
+                call.drop()
+            elif now < self.closes_at:
+                self.calls.append(call)
+            elif len(self._resumed) < UNANSWERED_MAX:
+                self._resumed.append((call, now))
+                call.resume()
+            else:
+                self.calls.appendleft(call)
+                return
+        if not self.calls:
+            self._resumed = []

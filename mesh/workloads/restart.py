@@ -1,0 +1,135 @@
+"""The restart of an instance whose callers have nowhere else to go. Its sidecar holds their new calls meanwhile.
+
+    STOPPING --> VACANT --> STARTING --> OVER
+      |  ^         ^           |
+      v  |         |           +--> STOPPING, if the successor is restarted too
+    LINGERING -----+
+
+Until the next start, `docker restart` looks like `docker stop`. So any stop of a serving instance is a likely restart,
+and a successor has a few seconds to appear. That time is renewed while one is known to be pending. A crash and a first
+start begin no restart.
+"""
+
+import math
+from enum import Enum, auto
+from typing import Final
+
+import msgspec
+
+from mesh.proxy_settings import HOLD_S_MAX
+
+SUCCESSOR_S: Final = 3.0  # after the exit, or after the latest sign of a successor
+LISTENING_S: Final = 3.0  # a process that listens for longer after its stop signal may ignore the signal
+EXIT_S: Final = 12.0  # Docker kills a container after 10 s
+LINGERING_S: Final = 60.0
+
+
+class Phase(Enum):
+    STOPPING = auto()
+    LINGERING = auto()  # it still listens, and gets calls until it closes its port or is killed
+    VACANT = auto()  # it has exited
+    STARTING = auto()  # its successor is not ready yet
+    OVER = auto()
+
+
+class Outcome(Enum):
+    READY = "its successor is ready"
+    NO_SUCCESSOR = "no successor has started"
+    SUCCESSOR_EXITED = "its successor has exited"
+    NOT_READY = "its successor was not ready in time"
+    NO_EXIT = "it has not exited"
+
+
+class Process(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of the old or the new instance. `id` differs for each start."""
+
+    id: str
+    declared: frozenset[int] = frozenset()
+    listening: frozenset[int] = frozenset()
+    is_active: bool = True  # by systemd, and by the HTTP check that was registered with Mesh
+    passes_check: bool = True  # its HEALTHCHECK, if it has one
+    has_broken_check: bool = False
+
+
+_TIMEOUTS: Final = {Phase.VACANT: Outcome.NO_SUCCESSOR, Phase.STARTING: Outcome.NOT_READY}
+
+
+class Restart:
+    """One restart, from the stop signal on. `ports` are those that the successor has to open."""
+
+    def __init__(self, stopping: Process, now: float) -> None:
+        self.phase = Phase.STOPPING
+        self.outcome: Outcome | None = None
+        self.ports = stopping.listening
+        self.ignores_check = stopping.has_broken_check
+        self.held_since = now
+        self._process = stopping
+        self._entered_at = now
+        self._expected_at = -math.inf
+        self._has_lingered = False
+
+    @property
+    def holds_calls(self) -> bool:
+        return self.phase not in (Phase.LINGERING, Phase.OVER)
+
+    @property
+    def _may_linger(self) -> bool:
+        return self.phase is Phase.STOPPING and not self._has_lingered and self.ports <= self._process.listening
+
+    def receive_signal(self, now: float) -> None:
+        """Handle a further stop signal or a kill."""
+        if self.phase in (Phase.LINGERING, Phase.STARTING):
+            self._enter(Phase.STOPPING, now)
+
+    def receive_exit(self, now: float) -> None:
+        if self.phase is Phase.STARTING:
+            self._end(Outcome.SUCCESSOR_EXITED)
+        elif self.phase in (Phase.STOPPING, Phase.LINGERING):
+            self._enter(Phase.VACANT, now)
+
+    def receive_pending_successor(self, now: float) -> None:
+        self._expected_at = now
+
+    def receive_process(self, process: Process, now: float) -> None:
+        """Take over the state of the running process. A new one implies the exit of the previous one."""
+        if process.id != self._process.id:
+            self.receive_exit(now)
+            if self.phase is Phase.VACANT:
+                self._enter(Phase.STARTING, now)
+        self._process = process
+        if self.phase is Phase.LINGERING and not self.ports <= process.listening:
+            self._enter(Phase.STOPPING, now)
+        elif self.phase is Phase.STARTING and self._is_ready(process):
+            self._end(Outcome.READY)
+
+    def _is_ready(self, process: Process) -> bool:
+        listens = bool(process.listening) and self.ports & process.declared <= process.listening
+        is_excused = self.ignores_check or process.has_broken_check
+        return listens and process.is_active and (process.passes_check or is_excused)
+
+    def next_deadline(self) -> float:
+        if not self.holds_calls:
+            return self._entered_at + LINGERING_S if self.phase is Phase.LINGERING else math.inf
+        if self._may_linger:
+            due_at = self._entered_at + LISTENING_S
+        else:
+            wait_s = {Phase.STOPPING: EXIT_S, Phase.VACANT: SUCCESSOR_S}.get(self.phase, math.inf)
+            due_at = max(self._entered_at + wait_s, self._expected_at + SUCCESSOR_S)
+        return min(due_at, self.held_since + HOLD_S_MAX)
+
+    def handle_timer(self, now: float) -> None:
+        if now < self.next_deadline():
+            return
+        if self._may_linger:
+            self._has_lingered = True
+            self._enter(Phase.LINGERING, now)
+        else:
+            self._end(_TIMEOUTS.get(self.phase, Outcome.NO_EXIT))
+
+    def _enter(self, phase: Phase, now: float) -> None:
+        if self.phase is Phase.LINGERING:
+            self.held_since = now
+        self.phase, self._entered_at = phase, now
+
+    def _end(self, outcome: Outcome) -> None:
+        self.phase, self.outcome = Phase.OVER, outcome

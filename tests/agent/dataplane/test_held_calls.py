@@ -1,0 +1,109 @@
+"""A sidecar holds calls while its application restarts."""
+
+import select
+import time
+
+import pytest
+from msgspec.structs import replace
+
+from agent.dataplane.control import Ack
+from mesh.proxy.sidecar_config import HoldConfig, WorkerConfig
+from tests.support.agents.processes import wait_until
+
+pytestmark = pytest.mark.slow
+
+POST = b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 5\r\n\r\norder"
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+HOLD = HoldConfig(began_at=1.0, requests_s=30.0, connections_s=30.0)
+KINDS = {"http": ("http", False), "tcp": ("tcp", False), "auto-http": ("http", True), "auto-tcp": ("tcp", True)}
+
+
+class Restarting:
+    """The sidecars web and api. The second holds calls."""
+
+    def __init__(self, pair, protocol, detects, **arguments):
+        self.pair, self.hops = pair, pair.hops()
+        web, self.api = self.hops.apply(protocol=protocol, detects=detects, **arguments).sidecars
+        self.web = replace(web, outbound=(replace(web.outbound[0], detects=detects),), peers_are_verbatim=True)
+        self.message = POST if protocol == "http" else b"\0order"
+        self.change(hold=HOLD, workload_slot=21000)
+
+    def change(self, **fields):
+        self.api, version = replace(self.api, **fields), self.pair.next_version()
+        assert self.pair.worker.configure(WorkerConfig(version, (self.web, self.api))) == Ack(version)
+
+    def call(self):
+        client = self.hops.client()
+        client.send(self.message)
+        return client
+
+    def wait_for_held(self, count):
+        wait_until(lambda: self.pair.worker.counter("mesh_held_calls_active") == count)
+        assert not select.select([self.hops.listener], [], [], 0)[0]
+
+    def serve(self, client):
+        app = self.hops.app()
+        app.read_until(b"order")
+        app.send(OK)
+        assert client.read_message()[1] == b"ok"
+
+
+@pytest.fixture(params=[True, False], ids=["in process", "sockets"])
+def in_process(request):
+    return request.param
+
+
+@pytest.fixture(params=KINDS)
+def restarting(request, pair, in_process):
+    return Restarting(pair, *KINDS[request.param], in_process=in_process)
+
+
+def test_a_successor_with_another_proxy_id_gets_the_held_call(restarting):
+    client = restarting.call()
+    restarting.wait_for_held(1)
+    restarting.change(proxy_id="successor")
+    restarting.wait_for_held(1)
+    restarting.change(hold=None)
+    restarting.serve(client)
+
+
+def test_a_call_is_dropped_when_its_caller_leaves(restarting):
+    client = restarting.call()
+    restarting.wait_for_held(1)
+    time.sleep(0.2)  # an immediate half-close would only mark the end of the message
+    client.close()
+    restarting.wait_for_held(0)
+
+
+def test_a_deny_ends_a_held_call(restarting):
+    client = restarting.call()
+    restarting.wait_for_held(1)
+    restarting.change(inbound=replace(restarting.api.inbound, default_allow=False), hold=None)
+    assert b" 403 " in client.read_head() if restarting.message == POST else client.was_reset()
+    restarting.wait_for_held(0)
+
+
+def test_a_call_goes_on_at_the_limit_without_word_from_the_agent(restarting):
+    restarting.change(hold=replace(HOLD, requests_s=0.1, connections_s=0.1))
+    restarting.serve(restarting.call())
+    assert restarting.pair.worker.counter("mesh_held_calls_total") >= 1
+
+
+def test_a_configured_timeout_ends_a_held_request(pair):
+    restarting = Restarting(pair, "http", False, request_timeout_s=0.2)
+    assert b" 504 " in restarting.call().read_head()
+    restarting.wait_for_held(0)
+
+
+@pytest.mark.parametrize("detects", [False, True])
+def test_a_greeting_and_a_large_upload_pass_after_the_hold(pair, detects):
+    restarting = Restarting(pair, "tcp", detects)
+    silent = restarting.hops.client()
+    restarting.wait_for_held(1)
+    restarting.message = bytes(range(256)) * 400
+    restarting.call()
+    restarting.wait_for_held(2)
+    restarting.change(hold=None)
+    restarting.hops.app().send(b"220 ready")
+    assert silent.read(9) == b"220 ready"
+    assert restarting.hops.app().read(len(restarting.message)) == restarting.message
