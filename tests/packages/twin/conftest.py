@@ -1,19 +1,15 @@
 """The shared deployment, and the results in .results/twin."""
 
-import os
 import shutil
-import subprocess
 import time
 from contextlib import ExitStack
 
 import pytest
 
-from tests.packages.machines import ROOT
-from tests.packages.twin.deployment import deployment
+from tests.packages.twin.deployment import deployment, released_deb
 from tests.packages.twin.experiment import Experiment
-from tests.packages.twin.table import HEADER, Row
+from tests.packages.twin.table import HEADER, RESULTS, Row
 
-RESULTS = ROOT / ".results/twin"
 _LINES = pytest.StashKey[list[str]]()
 
 
@@ -26,8 +22,7 @@ class SharedDeployment(ExitStack):
         deb = None
         if release:
             self.close()
-            subprocess.run([ROOT / ".ci/install", "released_deb"], env=os.environ | {"RELEASE": release}, check=True)
-            (deb,) = ROOT.glob(f".tools/deb-{release}/*.deb")
+            deb = released_deb(release)
         self._deployed = self._deployed or self.enter_context(deployment(packages, logs, deb))
         return self._deployed
 
@@ -49,17 +44,23 @@ def release():
 
 
 @pytest.fixture
-def twin(request, packages, shared_deployment, release):
-    name = request.node.callspec.id
-    logs = RESULTS / name
-    shutil.rmtree(logs, ignore_errors=True)
-    logs.mkdir(parents=True)
+def report(request):
+    """A function that adds a row to the table, under the test's parameter ID."""
+    RESULTS.mkdir(parents=True, exist_ok=True)
     lines = request.config.stash.setdefault(_LINES, [*HEADER])
 
-    def report(row):
-        lines.append(row.line(name))
+    def add(row):
+        lines.append(row.line(request.node.callspec.id))
         (RESULTS / "table.md").write_text("\n".join((*lines, "")))
 
+    return add
+
+
+@pytest.fixture
+def twin(request, packages, shared_deployment, release, report):
+    logs = RESULTS / request.node.callspec.id
+    shutil.rmtree(logs, ignore_errors=True)
+    logs.mkdir()
     experiment = Experiment(shared_deployment.get(packages, logs, release), logs, report)
     started_s = time.time()
     yield experiment

@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from agent.cluster.ca.leaf_files import LeafFiles
-from tests.packages.machines import COMPOSE_ROOT, Machine, machines
+from tests.packages.machines import COMPOSE_ROOT, ROOT, Machine, machines
 from tests.packages.twin.stack import (
     ALL_APPS,
     ALLOWED,
@@ -35,7 +36,7 @@ from tests.support.agents.processes import wait_until
 DAY_S = 24 * 3600
 RENEWAL_AGE_S_MAX = 47 * 3600
 REPAIR_S = 120.0
-_IMAGE = """systemctl enable --now docker && install -dm 1777 empty/{tmp,run} &&
+IMAGE = """systemctl enable --now docker && install -dm 1777 empty/{tmp,run} &&
 tar -c /bin /sbin /lib* /etc -C empty tmp run | docker import --change 'ENV PATH=/usr/sbin:/usr/bin' - programs"""
 _CLOCK_FILE = "/usr/lib/faketime.txt"  # where the workers' sandbox can read it
 _CLOCK_REREAD_S = 2.1
@@ -47,6 +48,14 @@ Environment=FAKETIME_DONT_FAKE_MONOTONIC=0 FAKETIME_FORCE_MONOTONIC_FIX=0 NO_FAK
 def concurrently(function: Callable, arguments: Iterable) -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(function, arguments))
+
+
+def released_deb(commit: str) -> Path:
+    folder = ROOT / f".tools/deb-{commit}"
+    if not folder.with_suffix(".installed").exists():
+        subprocess.run([ROOT / ".ci/install", "released_deb"], env=os.environ | {"RELEASE": commit}, check=True)
+    (deb,) = folder.glob("*.deb")
+    return deb
 
 
 class Deployment:
@@ -150,7 +159,7 @@ class Deployment:
     def _start_apps(self, host: Machine) -> None:
         apps = {name: app for name, app in APPS.items() if app.host == host.name}
         if any(app.container for app in apps.values()):
-            host.require(f"{_IMAGE} && mkdir {MESH} {PLAIN}")
+            host.require(f"{IMAGE} && mkdir {MESH} {PLAIN}")
             for side in SIDES:
                 write(host, f"{side}/compose.yaml", compose_file(side, host.name))
             host.require(f"cd {PLAIN} && docker compose up -d")

@@ -6,7 +6,7 @@ import msgspec
 
 from tests.packages.machines import DATA_DISK, Machine
 from tests.packages.twin.deployment import DAY_S, Deployment
-from tests.packages.twin.stack import APPS, CLIENT, SERVER
+from tests.packages.twin.stack import APPS, CLIENT, SERVER, App
 from tests.packages.workload_hosts import write, write_unit
 
 
@@ -82,8 +82,8 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     on_units: str = ""
     watch_s: float = 2.0  # how long all routes must work afterwards
 
-    def commands(self, side: str, apps: Sequence[str]) -> list[str]:
-        containers = [name for name in apps if APPS[name].container]
+    def commands(self, side: str, apps: Sequence[str], known: dict[str, App] = APPS) -> list[str]:
+        containers = [name for name in apps if known[name].container]
         units = [f"{side}-{name}" for name in apps if name not in containers]
         templates = ((f"cd {side} && {self.on_containers}", containers), (self.on_units, units))
         return [

@@ -80,11 +80,11 @@ def apps_on(host: str) -> list[str]:
     return [name for name, app in APPS.items() if app.host == host]
 
 
-def compose_file(side: str, host: str) -> str:
+def compose_file(side: str, host: str, apps: dict[str, App] = APPS) -> str:
     """Return a host's part of the project. Its containers mount the host's programs, so the image is small."""
     services = {}
-    for name in apps_on(host):
-        if (app := APPS[name]).container:
+    for name, app in apps.items():
+        if app.host == host and app.container:
             services[name] = app.container | {
                 "image": "programs",
                 "restart": "always",

@@ -4,6 +4,9 @@ import math
 
 import msgspec
 
+from tests.packages.machines import ROOT
+
+RESULTS = ROOT / ".results/twin"
 _LINE = "| {:30} | {:26} | {:>12} | {:>9} | {:>7} | {} |"
 HEADER = (
     _LINE.format("Test", "Step", "Without Mesh", "With Mesh", "Later", "Where Mesh is worse"),
@@ -23,6 +26,18 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     def line(self, test: str) -> str:
         times = map(_seconds, (self.plain_s, self.mesh_s, self.later_s))
         return _LINE.format(test, self.step, *times, "; ".join(self.faults))
+
+
+class Counts(msgspec.Struct, frozen=True, kw_only=True):
+    """A row that compares numbers of calls or lines."""
+
+    step: str
+    plain: int | str
+    mesh: int | str
+    faults: list[str]
+
+    def line(self, test: str) -> str:
+        return _LINE.format(test, self.step, self.plain, self.mesh, "", "; ".join(self.faults))
 
 
 def _seconds(value: float | None) -> str:
