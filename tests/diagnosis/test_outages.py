@@ -321,7 +321,7 @@ def test_no_server_can_verify_the_token(lab, with_acls):
     with_acls.kill()
     start(client, join)
     assert "recovery token" in first_finding(client, "no server could verify the ACL token", f"-token={ROOT_TOKEN}")
-    first_finding(client, "no agent responds at its join addresses", f"-token={recovery}")
+    first_finding(client, "all servers are down or unreachable", f"-token={recovery}")
     start(with_acls)
     passes(client, f"-token={ROOT_TOKEN}")
 
