@@ -13,14 +13,12 @@ import msgspec
 import trio
 
 from agent.cluster.acl.host_token import HostToken
-from agent.cluster.acl.owned_names import OwnedNames
 from agent.cluster.ca.leaves import LeafManager
 from agent.cluster.credentials.resolver import ResolverContext, Use
 from agent.cluster.credentials.store import Credentials
 from agent.cluster.gossip.servers import ServerList, parse_server
 from agent.cluster.jwks.key_sets import KeySets
 from agent.cluster.state.backends.server_calls import Datacenter
-from agent.cluster.state.contact import ServerContact
 from agent.cluster.state.intention_default import IntentionDefault
 from agent.cluster.state.open_requests import OpenRequests
 from agent.cluster.state.stored_inputs import FILE as RECORDS_FILE
@@ -34,6 +32,7 @@ from agent.host.gateways.user_api import UserApiServers
 from agent.host.propagation import HostPropagation
 from agent.host.proxy_monitor import ProxyMonitor
 from agent.host.services.local_state import LocalState, Source
+from agent.host.services.owned_names import OwnedNames
 from agent.host.services.owners import ProxyOwners
 from agent.host.services.records import ServiceRecords
 from agent.host.services.synchronizer import Synchronizer
@@ -64,6 +63,7 @@ from agent.system.journal import Journal
 from agent.system.net.addresses import LOOPBACK, has_ipv6
 from agent.system.netns.client import BrokerClient
 from agent.system.runtime import Runtime
+from agent.system.server_contact import ServerContact
 from agent.system.version import CONSUL_API_VERSION
 from mesh.acl.owners import name_of
 from mesh.errors import ConfigError, MeshError, PermissionDenied

@@ -12,10 +12,10 @@ from typing import Final
 import trio
 
 from agent.cluster.acl.resolver import Resolver
-from agent.cluster.state.contact import ServerContact
 from agent.common.rpc.calls import HostTokenCall
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
+from agent.system.server_contact import ServerContact
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.acl.authorizer import AclAuthorizer

@@ -17,9 +17,9 @@ from typing import Final, Literal, TypeVar, cast
 import msgspec
 import trio
 
-from agent.cluster.state.contact import ServerContact
 from agent.system.journal import Journal
 from agent.system.polling import poll_until
+from agent.system.server_contact import ServerContact
 from mesh.errors import LimitExceeded, ProtocolError
 from mesh.wire import Codec, encode
 

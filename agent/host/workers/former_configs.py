@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from agent.cluster.state.contact import ServerContact
 from agent.system.files import sync_folder
+from agent.system.server_contact import ServerContact
 from mesh.ca.key_pairs import validity_s
 from mesh.errors import ProtocolError
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig

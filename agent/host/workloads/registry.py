@@ -11,7 +11,6 @@ from typing import Final, Protocol, cast
 import trio
 
 from agent.cluster.ca.leaves import Leaf
-from agent.cluster.state.contact import ServerContact
 from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.checks.runner import CheckRunner
 from agent.host.services.local_state import LocalState
@@ -28,6 +27,7 @@ from agent.host.workloads.definition import (
 from agent.host.workloads.failed_calls import FailedCallLog
 from agent.system.net.addresses import LOOPBACK
 from agent.system.polling import poll_until
+from agent.system.server_contact import ServerContact
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import TRANSPARENT_PORT, declared_ports
 from mesh.acl.tenants import AGENT

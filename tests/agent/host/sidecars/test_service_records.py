@@ -8,14 +8,13 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from agent.cluster.acl.owned_names import OwnedNames
 from agent.cluster.ca.leaves import EXPIRED_DENIAL_S, LeafManager
 from agent.cluster.jwks.key_sets import KeySets
-from agent.cluster.state.contact import LONG_OUTAGE_S, RECOVERY_S, ServerContact
 from agent.cluster.state.stored_inputs import FILE, RETRY_S, UNFOLLOWED_S, StoredInputs
 from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.services import records
 from agent.host.services.local_state import LocalState
+from agent.host.services.owned_names import OwnedNames
 from agent.host.services.owners import ProxyOwners
 from agent.host.sidecars import HostInputs, SidecarManager, Tracing
 from agent.host.sidecars.departures import OUTBOUND_S
@@ -24,6 +23,7 @@ from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.stored_results import StoredResults
 from agent.host.workloads.definition import workload_definition
 from agent.system.journal import Journal
+from agent.system.server_contact import LONG_OUTAGE_S, RECOVERY_S, ServerContact
 from mesh.acl.owners import FORMER
 from mesh.errors import PermissionDenied
 from mesh.jwt.rules import KeySource
