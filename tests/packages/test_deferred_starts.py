@@ -72,12 +72,16 @@ def test_a_start_waits_for_a_missing_part_unless_the_container_is_stopped_or_rem
         concurrently(
             *(f"kill -9 $({engine} inspect -f '{{{{.State.Pid}}}}' crashed)" for engine in RUN),
             *(run(engine, "new", checked) for engine in RUN),
-            *(f"{run(engine, 'stopped', '--restart always')} && {engine} stop stopped" for engine in RUN),
+            *(
+                f"{run(engine, 'stopped', '--restart always --stop-signal WINCH')} && {engine} stop -t 999 stopped"
+                for engine in RUN
+            ),
             *(f"{run(engine, 'removed', '--restart always')} && {engine} rm -f removed" for engine in RUN),
         )
     )
     for engine in RUN:
         app.eventually(f"{engine} logs crashed", "the start is deferred")
+        app.require(f"{engine} kill --signal USR1 new")
         assert app.run(f"{engine} exec new touch /started/exec")[0]
     ping = "docker run --rm --network container:new busybox ping -c1 -W1 127.0.0.1"
     assert app.run(ping)[0]

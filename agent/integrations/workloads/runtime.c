@@ -242,6 +242,11 @@ static int defer(char **arguments, int count, const char *id, const char *state,
     return store(DEFERRED, id, state, request + length - state);
 }
 
+/* Return whether a signal is taken for a stop. A reload or a log rotation must not leave a container down. */
+static int is_stop_signal(int number) {
+    return number && number != SIGHUP && number != SIGUSR1 && number != SIGUSR2 && number != SIGCONT;
+}
+
 /* Handle `proceed` or `reject`, which is the argument `at`. */
 static int end_deferral(char **arguments, int count, int at) {
     char *id = arguments[count - 1];
@@ -308,8 +313,7 @@ int main(int count, char **arguments) {
         }
     }
     if (equal(command, "kill") && exists(DEFERRED, arguments[count - 2])) { /* no application handles signals yet */
-        int number = atoi(arguments[count - 1]);
-        if (number != SIGTERM && number != SIGINT && number != SIGQUIT && number != SIGKILL) return 0;
+        if (!is_stop_signal(atoi(arguments[count - 1]))) return 0;
         arguments[count - 1] = "9";
     }
     if (equal(command, "kill") && count - at > 2 && !equal(arguments[count - 1], "9") &&
