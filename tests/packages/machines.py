@@ -155,7 +155,7 @@ def _create_data_disk(work: Path) -> list[str]:
     disk, folders = work / "disk", ("mesh", "mesh-workloads")
     for folder in folders:
         (disk / folder).mkdir(parents=True)
-    subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", "-d", disk, work / "disk.img", "256M"], check=True)
+    subprocess.run(["mkfs.ext4", "-q", "-m0", "-b4096", "-d", disk, work / "disk.img", "384M"], check=True)
     return [f"--bind={disk}:{DATA_DISK}", *(f"--bind={disk / folder}:/var/lib/{folder}" for folder in folders)]
 
 

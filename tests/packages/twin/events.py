@@ -43,7 +43,7 @@ def _process(unit: str) -> Callable[[Machine, bool], None]:
             write(host, f"{folder}/missing.conf", f"[Unit]\nConditionPathExists=!{folder}/missing")
             host.require(f"systemctl daemon-reload && systemctl stop {unit}")
         else:
-            host.require(f"rm {folder}/missing && systemctl start --no-block {unit}")
+            host.require(f"rm {folder}/missing && systemctl start {unit}")  # it has returned once it is ready
 
     return set_missing
 

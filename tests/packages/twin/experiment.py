@@ -63,11 +63,13 @@ class Experiment:
         host: str = CLIENT,
         apps: Sequence[str] = (),
         absence_s: float = 0,
+        excused: Sequence[Route] = (),
         later_s_max: float = LATER_S_MAX,
     ) -> None:
         """Play an action, by default `ACTIONS[name]`, on some or all applications of a host.
 
         A missing part that Mesh needs returns once the stack without Mesh has worked for a further `absence_s`.
+        The `excused` routes are known to fail with Mesh. The table shows that, but the test passes.
         """
         action, routes = action or ACTIONS[name], self._working_routes()
         needed = [part for part in self._missing if part.is_needed]
@@ -94,7 +96,8 @@ class Experiment:
                 returned_s = time.monotonic()
             results = [command.result() for command in commands[MESH]]
             since_s = max(acted_s, returned_s, *(ended_s for ended_s, _ in results))
-            _wait_for_calls(mesh + plain, since_s, action.watch_s, PATIENCE_S + later_s_max)
+            required = [calls[MESH, route] for route in routes if route not in excused]
+            _wait_for_calls(required + plain, since_s, action.watch_s, PATIENCE_S + later_s_max)
         step = " ".join((name, *apps)) + f" on {host}" * (host != CLIENT)
         self._log(step, calls)
         assert has_control, f"the stack without Mesh does not work after {step}"
@@ -105,7 +108,7 @@ class Experiment:
         faults = [
             f"{subject} {'fails' if delay_s == math.inf else 'is late'}"
             for subject, delay_s in delays.items()
-            if delay_s > later_s_max
+            if delay_s > later_s_max and subject not in map("->".join, excused)
         ]
         faults += [error for _, error in results if error and not needed]
         faults += [

@@ -4,6 +4,8 @@ import math
 
 import msgspec
 
+from tests.packages.twin.comparison import LATER_S_MAX
+
 _LINE = "| {:30} | {:26} | {:>12} | {:>9} | {:>7} | {} |"
 HEADER = (
     _LINE.format("Test", "Step", "Without Mesh", "With Mesh", "Later", "Where Mesh is worse"),
@@ -22,7 +24,8 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
     def line(self, test: str) -> str:
         times = map(_seconds, (self.plain_s, self.mesh_s, self.later_s))
-        return _LINE.format(test, self.step, *times, "; ".join(self.faults))
+        is_late = (self.later_s or 0) > LATER_S_MAX
+        return _LINE.format(test, self.step, *times, "; ".join(self.faults) or "a known limit" * is_late)
 
 
 def _seconds(value: float | None) -> str:
