@@ -551,9 +551,7 @@ class Host:
             nursery.start_soon(self._keep_running, "local instances", self._local.run)
             nursery.start_soon(self._keep_running, "workload ports", self.workloads.keep_announced_ports)
             if self._host_token is not None:
-                follow_names = partial(
-                    self._owned_names.run, self._host_token.is_known, self._runtime.random_source("names")
-                )
+                follow_names = partial(self._owned_names.run, self._host_token, self._runtime.random_source("names"))
                 nursery.start_soon(self._keep_running, "owned names", tracked(follow_names))
             nursery.start_soon(self._keep_running, "leaves", tracked(self.leaves.run))
             nursery.start_soon(self._keep_running, "certificates", tracked(self.credentials.run))

@@ -37,8 +37,8 @@ class Phase(Enum):
 class Cause(Enum):
     """The reason for a failed enrollment."""
 
-    UNREACHABLE = auto()  # the agent or the engine does not respond
-    UNAVAILABLE = auto()  # the agent cannot serve it now, as for a new service without a server
+    UNREACHABLE = auto()  # the agent, the engine or the server that a new service needs does not respond
+    UNAVAILABLE = auto()  # the agent cannot serve it now, as when its sidecar does not start
     DENIED = auto()  # an operator has to change something
 
 

@@ -184,3 +184,22 @@ def test_a_project_with_dependencies_returns_after_a_redeployment_or_a_reboot_in
 
         output = host.require("mesh compose remove")
         assert ("record of root-db" in output, "Warning" in output) == (True, False), output
+
+
+@pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="needs the packages: run `.ci/run packages`")
+def test_a_project_gains_and_loses_services_without_a_server_and_keeps_them_after_a_restore():
+    with workload_hosts("server", "app", root=COMPOSE_ROOT) as (server, app):
+        write(app, "compose.yaml", PROJECT)
+        app.require(f"systemctl enable --now docker && {IMAGE} && mesh compose add && docker compose up -d")
+        server.require("mesh snapshot save early.snap && systemctl stop mesh")
+        edited = PROJECT.replace("front:", "fresh:").replace(", depends_on: [web]", "")
+        write(app, "compose.yaml", edited.replace("{db: {condition: service_healthy}}", "[fresh]"))
+        assert "no server responds" in app.require("mesh compose add")
+        app.require("VERSION=2 docker compose up -d --remove-orphans")
+        app.eventually("docker exec root-web-1 wget -qO- db", "version 2")
+        assert "no record of root-fresh" in app.require("docker logs root-fresh-1")
+        server.require("systemctl start mesh")
+        app.eventually("docker exec root-fresh-1 wget -qO- db", "version 2")
+        server.require("mesh snapshot restore early.snap")
+        app.eventually("journalctl -u mesh", "runs root-fresh, so it has claimed that again")
+        server.eventually("mesh catalog services", "root-fresh")

@@ -12,7 +12,7 @@ from typing import Final
 import click
 import msgspec
 
-from agent.cli.common.client import Api
+from agent.cli.common.client import Api, ErrorResponse
 from agent.cli.common.flags import F, GoCommand, GoGroup, api_flags
 from agent.cli.common.installation import host_token, stored_token
 from agent.cli.common.output import print_table, printable
@@ -21,7 +21,7 @@ from agent.cli.setup.changes import Changes, dry_run_flag, transaction
 from agent.integrations.workloads.engine import decode
 from agent.integrations.workloads.projects import PROJECTS, REMOVED_PROJECTS, AddedProject, added_projects
 from agent.integrations.workloads.systemd import run_program
-from mesh.errors import ConfigError, Refused
+from mesh.errors import OUTAGES, ConfigError, Refused
 from mesh.model.intention import WILDCARD
 from mesh.proxy_settings import ProxySettings
 from mesh.traffic.effective import is_http_like
@@ -95,7 +95,8 @@ def add(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_run:
         if not joining:
             raise Refused(f"no service of the project {project.name} can join the mesh")
         services = [one.service for one in joining.values()]
-        for warning in (*project_warnings(project, joining), *_cluster_warnings(api, services)):
+        of_cluster, has_server = _consult_servers(api, override, services)
+        for warning in (*project_warnings(project, joining), *of_cluster):
             click.echo(printable(f"Warning: {warning}"), err=True)
         added = {one: labels.service for one, labels in joining.items() if "runtime" not in project.services[one]}
         try:
@@ -107,7 +108,8 @@ def add(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_run:
         if given.is_default and not dry_run:
             fix = "if COMPOSE_FILE is set, pass its files with -f, and then append the new file to it"
             _require_only_runtime(_config(given.command()), project, joining, fix)
-        owners.claim(changes, api, services)
+        if has_server:
+            owners.claim(changes, api, services)
         outside = tuple(sorted(project.services.keys() - joining.keys()))
         written_at = override.stat().st_mtime if override.exists() else 0.0
         record = AddedProject(
@@ -217,6 +219,16 @@ def _print_services(project: Project, joining: dict[str, Labels]) -> None:
         for name, service in sorted(project.services.items())
     ]
     print_table(("Service", "Name in the mesh"), rows)
+
+
+def _consult_servers(api: Api, override: Path, services: Sequence[str]) -> tuple[list[str], bool]:
+    """Return the warnings, and whether a server responds. Only a project that is in the mesh can do without one."""
+    try:
+        return list(_cluster_warnings(api, services)), True
+    except ErrorResponse as error:
+        if error.code not in OUTAGES or MARK not in _read(override):
+            raise
+    return ["no server responds, so a service that has not run on this host will start only when one is back"], False
 
 
 def _cluster_warnings(api: Api, services: Sequence[str]) -> Iterator[str]:

@@ -45,8 +45,8 @@ class HostToken:
         self._node = node
         self._is_enabled = is_enabled
         self._path = Path(data_dir) / FILE if data_dir else None
-        self._offline_names: Set[str] | None = None
-        self.set_offline_names(set())
+        self.offline_names: Set[str] = set()
+        self._offline = self._offline_rights()
         self.contact = ServerContact()
         self.is_known = trio.Event()  # set once the host has a token
         self.replacements = Subscribers[[]]()
@@ -63,10 +63,13 @@ class HostToken:
 
     def set_offline_names(self, names: Set[str]) -> None:
         """Set the names that the token may run while no server responds."""
-        if names != self._offline_names:
-            node, self._offline_names = self._node, names
-            rules = *host_rules(node), *owner_rules(AclOwner(node=fold(node), claimed=tuple(names)))
-            self._offline = AclAuthorizer(rules, accessor=f"host {node}", host=fold(node))
+        if names != self.offline_names:
+            self.offline_names = names
+            self._offline = self._offline_rights()
+
+    def _offline_rights(self) -> AclAuthorizer:
+        rules = *host_rules(self._node), *owner_rules(AclOwner(node=fold(self._node), claimed=(*self.offline_names,)))
+        return AclAuthorizer(rules, accessor=f"host {self._node}", host=fold(self._node))
 
     @property
     def mode(self) -> Mode:

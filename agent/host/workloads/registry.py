@@ -32,7 +32,7 @@ from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import TRANSPARENT_PORT, declared_ports
 from mesh.acl.tenants import AGENT
 from mesh.effective.config import EffectiveConfig
-from mesh.errors import LimitExceeded, NotFound, Refused, Unreachable
+from mesh.errors import Code, LimitExceeded, NotFound, Refused, Unreachable
 from mesh.model.catalog import Proxy
 from mesh.model.check import CheckDefinition, CheckStatus
 from mesh.model.egress import EgressMode
@@ -61,6 +61,7 @@ LOOK_S: Final = 2.0  # not every problem of a sidecar is announced
 ANNOUNCE_S: Final = 1.0  # for a probe, and for callers to learn its result
 RULES_S: Final = 3.0  # for root's process, which may be stopped
 STORED_RULES_S: Final = 4.0  # after the agent's start, until a server has responded or the host counts as cut off
+LEADER_S: Final = 4.0  # `docker inspect` hangs while a start waits
 FAILURES_MAX: Final = 256
 _RANGE_FULL: Final = "new names may not resolve, because no address is left; set connect.virtual_ip_cidr_v4 to a /16"
 _UNHEALTHY: Final = "It is not running, or its own health check does not pass"
@@ -224,13 +225,11 @@ class Workloads:
         """Register or update a workload, and wait until its sidecar serves. Raise Unreachable after SERVED_S."""
         if spec.health == "critical" and self._proxy_of(workload_id) is not None:  # before any wait
             self._state.update_check(health_check_id(workload_id), status="critical", output=_UNHEALTHY)
-        former, deadline = self._status(workload_id), trio.current_time() + SERVED_S
-        if former is None and spec.service not in self.records.by_name:
-            await self._require_servers(spec.service, deadline)
+        former = self._status(workload_id)
         async with self._lock:
             await self._register(workload_id, spec, token, rights)
             self._applied[workload_id] = spec.egress_mode
-        with trio.move_on_at(deadline):
+        with trio.move_on_after(SERVED_S):
             while self._proxy_of(workload_id) is not None and not self._is_serving(workload_id):
                 await self.wait_for_change()
         status = self._status(workload_id)
@@ -251,12 +250,15 @@ class Workloads:
         latest = self._status(workload_id)
         return latest if latest and latest.egress_mode else status  # a start depends on the mode
 
-    async def _require_servers(self, service: str, deadline: float) -> None:
+    async def require_record_or_server(self, workload_id: str, service: str) -> None:
         """Keep a new service unregistered during an outage, because its neighbours would wait for its rules too."""
-        with trio.move_on_at(deadline):
-            await poll_until(lambda: not self._contact.is_cut_off)
+        if service in self.records.by_name or self._proxy_of(workload_id) is not None:
             return
-        raise Unreachable(f"{service} is new on this host, so it needs a server, and none responds; run `mesh check`")
+        with trio.move_on_after(LEADER_S):
+            await poll_until(self._contact.has_leader)
+        if self._contact.is_cut_off:
+            text = f"this host has no record of {service}, so that needs a server, and none responds"
+            raise Unreachable(text, code=Code.NO_SERVERS)
 
     async def _announce(self, workload_id: str, spec: WorkloadSpec) -> None:
         """Probe a container whose port has opened or closed, and wait until its callers can use an open one."""

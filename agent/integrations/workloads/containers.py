@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from agent.common.http.api_client import ApiError
 from agent.integrations.workloads.agent_link import AgentLink, is_outage
 from agent.integrations.workloads.capabilities import Capabilities
 from agent.integrations.workloads.connectivity import Connectivity
@@ -35,7 +36,7 @@ from agent.integrations.workloads.label_keeper import LabelKeeper
 from agent.integrations.workloads.name_keeper import NameKeeper
 from agent.system.netns.broker import Broker
 from agent.system.netns.requests import Request, RequestHandler
-from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
+from mesh.errors import Code, MeshError, ProtocolError, Refused, Unreachable
 from mesh.workloads.bypasses import bypass_problem
 from mesh.workloads.container_life import Cause, Phase, Start
 from mesh.workloads.labels import (
@@ -297,6 +298,7 @@ class Containers:
 
 
 def _cause_of(error: MeshError | OSError) -> Cause:
-    if isinstance(error, Unreachable):
+    lacks_server = isinstance(error.__cause__, ApiError) and error.__cause__.code in (Code.NO_SERVERS, Code.NO_LEADER)
+    if isinstance(error, Unreachable) or lacks_server:
         return Cause.UNREACHABLE
     return Cause.UNAVAILABLE if is_outage(error) else Cause.DENIED

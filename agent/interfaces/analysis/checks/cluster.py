@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.common.parsing.error_texts import cause_of, failing_check_in, name_in
 from agent.interfaces.analysis.checks.finding import Finding, Level, config_finding
 from agent.interfaces.analysis.traffic_metrics import Traffic
@@ -363,6 +364,9 @@ def check_members(members: Sequence[Member]) -> Iterator[Finding]:
     lost = sorted(member.name for member in members if member.status == _FAILED)
     if lost:
         fix = f"restart the agent, or remove it permanently: mesh force-leave {lost[0]}"
+        servers = [member.name for member in members if member.tags.get("role") == SERVER_ROLE]
+        if servers and set(servers).issubset(lost):
+            fix = f"start the server {servers[0]}; if it is lost for good, restore a backup with `mesh init -restore`"
         yield Finding("cluster", "members", "warning", f"{len(lost)} failed: {list_names(lost)}", fix)
     else:
         yield Finding("cluster", "members", "well", f"{sum(one.status == _ALIVE for one in members)} alive")

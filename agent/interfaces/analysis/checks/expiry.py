@@ -7,6 +7,7 @@ from typing import Final
 from agent.interfaces.analysis.checks.cluster import AgentSelf
 from agent.interfaces.analysis.checks.finding import Finding
 
+PUBLIC_WARNING_S: Final = 90 * 86400
 _RECONNECT: Final = "restore this host's connection to a server, which renews certificates automatically"
 
 
@@ -22,12 +23,13 @@ def check_expiry(own: AgentSelf, now: datetime, *, has_leader: bool) -> Iterator
     if service := stats.get("overdue" if has_leader else "service"):
         is_valid, end = end_of("overdue" if has_leader else "service")
         calls = f"calls between {service} and other hosts {'will stop' if is_valid else 'stopped'} at {end}"
-        text = f"{calls}, when its certificate {'expires' if is_valid else 'expired'}; calls within this host continue"
+        text = f"{calls}, when its certificate {'expires' if is_valid else 'expired'} as this host's first"
+        text += "; calls within this host continue"
         if "overdue" in stats:
             text = f"a renewal was missed: {text}"
         fix = "find out why renewal fails: mesh monitor" if has_leader else _RECONNECT
         yield Finding("certificates", "renewal", "warning" if is_valid else "failure", text, fix)
-    if not has_leader and (name := stats.get("public")):
+    if not has_leader and (name := stats.get("public")) and float(stats["public_left_s"]) < PUBLIC_WARNING_S:
         is_valid, end = end_of("public")
         text = f"{name} {'expires' if is_valid else 'expired'} at {end}, as the first that this host's proxies serve"
         fix = "restore this host's connection to a server; without one, only certificates in files can be replaced"

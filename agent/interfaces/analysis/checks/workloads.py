@@ -12,7 +12,7 @@ from mesh.model.host_workloads import WorkloadList
 from mesh.names import fold
 from mesh.proxy.external_match import is_ip_address
 
-_LOG_ADVICE = "correct that, and start it again; see also: journalctl -u mesh-workloads"
+_LOG_ADVICE = "correct that, and start it again unless it starts by itself; see also: journalctl -u mesh-workloads"
 
 
 def check_workloads(found: WorkloadList, reported: Collection[str]) -> Iterator[Finding]:

@@ -101,6 +101,7 @@ class AgentWorkloadsApi(Endpoints):
     async def _enroll(self, request: ApiRequest) -> ApiResponse:
         workload_id, spec = request.captures["id"], _body(request, WorkloadSpec)
         workload_definition(workload_id, spec, TRANSPARENT_PORT)  # a claim is permanent, so validate first
+        await self._workloads.require_record_or_server(workload_id, spec.service)
         rights = await self._claim(request, required_names(spec.service, spec.meta), spec.kind)
         return json_response(await self._workloads.enroll(workload_id, spec, request.token, rights))
 

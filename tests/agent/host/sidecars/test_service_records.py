@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from agent.cluster.acl.host_token import HostToken
 from agent.cluster.ca.leaves import EXPIRED_DENIAL_S, LeafManager
 from agent.cluster.jwks.key_sets import KeySets
 from agent.cluster.state.stored_inputs import FILE, RETRY_S, UNFOLLOWED_S, StoredInputs
@@ -237,9 +238,9 @@ async def test_a_lost_name_stops_its_sidecar_for_good_but_a_restored_backup_does
 ):
     await backend.apply(AclSet(AclOwner(node="host", claimed=("web",))))
     async with boot(has_server=True) as host, trio.open_nursery() as nursery:
-        (has_token := trio.Event()).set()
+        (token := HostToken(None, "host", "", is_enabled=bool)).is_known.set()
         names = OwnedNames(backend, host.stored, "host", host.leaves.withdraw)
-        nursery.start_soon(names.run, has_token, random.Random())
+        nursery.start_soon(names.run, token, random.Random())
         await host.start("web")
         deny_certificates(backend)
         await backend.apply(AclSet(AclOwner(node=FORMER, claimed=("web",) if is_revoked else ())))
