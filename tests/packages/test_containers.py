@@ -392,6 +392,19 @@ def test_podman_enrolls_checks_and_drains_a_container(hosts):
     assert counts["failed"] == 0
 
 
+def test_podman_restarts_the_only_instance_without_waiting_for_its_check_interval(hosts):
+    app, _ = hosts
+    app.require("podman import image.tar busybox")
+    flags = "-d --name only --runtime mesh -l mesh.service=only -l mesh.port=80 --health-interval 1h"
+    server = "rm -f /ready; trap exit TERM; httpd; sleep 2; touch /ready; sleep 600 & wait"
+    app.require(f"{PODMAN} {flags} --health-cmd 'test -e /ready' busybox sh -c '{server}'")
+    app.eventually("podman healthcheck run only")
+    app.require("podman restart only")
+    app.eventually("journalctl -u mesh | grep 'stopped holding calls to only'", "its successor is ready")
+    app.require("podman exec only test -e /ready && podman rm --force only")
+    wait_until_gone(app, "only")
+
+
 def test_each_container_costs_at_most_2_mib(hosts):
     app, _ = hosts
     before = used_kib(app)

@@ -261,7 +261,9 @@ class TcpAccepted(Accepted):
 
     def is_busy(self, now: float) -> bool:
         """Return whether a call may be in flight: the server owes a response, or bytes have moved recently."""
-        return self._relay is None or self._relay.awaits_far or now - self.progressed_at < BUSY_S
+        if self._relay is None:
+            return not self.was_held
+        return self._relay.awaits_far or now - self.progressed_at < BUSY_S
 
     def count_bytes(self) -> None:
         """Add the bytes since the last call to the service graph's counters. Call it for reports and at the end."""

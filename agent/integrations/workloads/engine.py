@@ -58,7 +58,6 @@ _EVENTS: Final = {
         *("connect", "disconnect"),
     ],
 }
-_LOCKED_S: Final = 0.3  # a longer `inspect` waits for the container's start
 _JOURNAL_ATTEMPTS: Final = 20  # Podman's event passes through the journal
 _JOURNAL_RETRY_S: Final = 0.1
 
@@ -521,10 +520,8 @@ class Engine:
         for summary in decode(await self._call("GET", "/containers/json", params), list[Summary]):
             with suppress(ConfigError):  # it is not for the mesh
                 labels = parse_labels({key: value for key, value in (summary.labels or {}).items() if value})
-                if labels.service == service and not labels.is_one_off:
-                    with trio.move_on_after(_LOCKED_S):
-                        if (await self.inspect(summary.id)).state.error:
-                            continue
+                is_replica = labels.service == service and not labels.is_one_off
+                if is_replica and not (await self.inspect(summary.id)).state.error:
                     return True
         return False
 

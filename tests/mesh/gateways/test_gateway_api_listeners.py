@@ -256,3 +256,10 @@ def test_a_policy_that_targets_a_gateway_selects_only_its_service(target):
         [{"name": "edge"}],
         {},
     )
+
+
+@pytest.mark.parametrize(("name", "status"), [("expose.shop.example", 503), ("shop", 500)])
+def test_the_missing_backend_of_an_exposed_site_is_only_unavailable(name, status):
+    edge = gateway(allowedListeners={"namespaces": {"from": "Same"}})
+    compiled = Cluster(edge, listener_set(name, listener("site", hostname="shop.example"))).compiled
+    assert [found.missing_status for found in compiled.gateways if found.source.name == name] == [status]
