@@ -616,6 +616,9 @@ class TcpDialed(Dialed):
             self._asked_at = now
         if self.is_abandoned:
             self.abort()
+        elif now > self._dialed_at + endpoint.target.connect_timeout_s and self._downstream.has_left():
+            self.abort()
+            self._downstream.cut("the client left while it waited for a busy instance")
         else:
             self._downstream.far_ready(self)
 

@@ -119,6 +119,19 @@ async def test_a_handshake_that_the_destination_has_given_up_is_repeated(autojum
         assert await (await world.app()).receive_some() == b"x"
 
 
+@pytest.mark.usefixtures("sockets")
+async def test_a_late_handshake_delivers_nothing_from_a_client_that_has_just_left(autojump_clock, world_of):
+    world = world_of(protocol="tcp", target={"waits_if_busy": True})
+    stall_destination(world, 14.0)
+    async with await world.connect() as client:
+        await client.send_all(b"x")
+        await trio.sleep(11)
+    received = b""
+    with trio.move_on_after(30):
+        received, _ = await until_end(await world.app())
+    assert b"x" not in received
+
+
 @protocols
 async def test_a_port_that_has_never_responded_fails_at_the_default_timeout(autojump_clock, protocol):
     async with calling(protocol, []) as mesh:
