@@ -65,6 +65,7 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", f
     outbound_port: Annotated[int, Meta(ge=0, le=65535)] = 0
     process: _Run = ""
     has_broken_check: bool = False
+    ignores_signal: bool = False
 
 
 class FailedCalls(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True):

@@ -13,7 +13,8 @@ from typing import Final, Protocol
 from mesh.proxy_settings import HOLD_S_MAX
 
 CALLS_MAX: Final = 1024  # Envoy's default for pending requests
-UNANSWERED_MAX: Final = 4  # of the resumed calls
+UNANSWERED_MAX: Final = 4  # of the resumed calls, at first
+GROWTH_PER_S: Final = 20  # of that limit, so that a full queue empties in about three seconds without any response
 PATIENCE_S: Final = 0.1  # after which a resumed call, such as a long poll, no longer counts among those
 RESUME_INTERVAL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.25  # for the calls whose callers have left
@@ -78,7 +79,7 @@ class HoldQueue:
                 call.drop()
             elif now < self.closes_at:
                 self.calls.append(call)
-            elif len(self._resumed) < UNANSWERED_MAX:
+            elif len(self._resumed) < UNANSWERED_MAX + int(GROWTH_PER_S * (now - self.closes_at)):
                 self._resumed.append((call, now))
                 call.resume()
             else:

@@ -7,7 +7,7 @@ has already replaced their containers. Mesh starts those in Compose's place, und
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from mesh.workloads.labels import COMPOSE_SERVICE
+from mesh.workloads.labels import COMPOSE_PROJECT, COMPOSE_SERVICE
 
 _DEPENDS_ON: Final = "com.docker.compose.depends_on"  # such as `db:service_healthy:false,cache:service_started:false`
 _CREATION_S: Final = 120.0  # Compose creates all containers before it starts the first
@@ -33,3 +33,10 @@ def has_ready_dependencies(labels: Mapping[str, str], project: Collection[tuple[
         if not replicas or not all(condition in met for met in replicas):
             return False
     return True
+
+
+def restarts_with(labels: Mapping[str, str], other: Mapping[str, str]) -> bool:
+    """Return whether Compose stops a container while it replaces the `other`, because of `restart: true`."""
+    dependencies = (item.split(":") for item in labels.get(_DEPENDS_ON, "").split(","))
+    names = {parts[0] for parts in dependencies if parts[2:] == ["true"]}
+    return labels.get(COMPOSE_PROJECT) == other.get(COMPOSE_PROJECT) and other.get(COMPOSE_SERVICE) in names

@@ -19,14 +19,14 @@ import msgspec
 from mesh.proxy_settings import HOLD_S_MAX
 
 SUCCESSOR_S: Final = 3.0  # after the exit, or after the latest sign of a successor
-LISTENING_S: Final = 3.0  # a process that listens for longer after its stop signal may ignore the signal
+LISTENING_S: Final = 1.0  # until a process that ignores its stop signal gets calls again
 EXIT_S: Final = 12.0  # Docker kills a container after 10 s
 LINGERING_S: Final = 60.0
 
 
 class Phase(Enum):
     STOPPING = auto()
-    LINGERING = auto()  # it still listens, and gets calls until it closes its port or is killed
+    LINGERING = auto()  # it ignores the signal, and gets calls until it closes its port or is killed
     VACANT = auto()  # it has exited
     STARTING = auto()  # its successor is not ready yet
     OVER = auto()
@@ -49,6 +49,7 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     is_active: bool = True  # by systemd, and by the HTTP check that was registered with Mesh
     passes_check: bool = True  # its HEALTHCHECK, if it has one
     has_broken_check: bool = False
+    ignores_signal: bool = False  # listening does not show that: a server that shuts down may leave its port open
 
 
 _TIMEOUTS: Final = {Phase.VACANT: Outcome.NO_SUCCESSOR, Phase.STARTING: Outcome.NOT_READY}
@@ -74,7 +75,8 @@ class Restart:
 
     @property
     def _may_linger(self) -> bool:
-        return self.phase is Phase.STOPPING and not self._has_lingered and self.ports <= self._process.listening
+        still_serves = self._process.ignores_signal and self.ports <= self._process.listening
+        return self.phase is Phase.STOPPING and still_serves and not self._has_lingered
 
     def receive_signal(self, now: float) -> None:
         """Handle a further stop signal or a kill."""

@@ -240,6 +240,18 @@ def test_calls_wait_for_a_successor_in_another_container_but_a_starting_caller_i
         wait_until(lambda: not is_refused("waiter"))
 
 
+def test_a_held_call_moves_to_an_instance_that_started_before_the_stop(world):
+    with ThreadPoolExecutor() as pool, world.api(1, Process="new", ClosedPorts=[PORT]):
+        with world.api(0, Process="old"), world.serving(0):
+            world.client.call("PUT", "/v1/agent/workload/api0/drain")
+            response = pool.submit(world.call, "api")
+        with pytest.raises(TimeoutError):
+            response.result(timeout=4)
+        world.client.enroll("api1", "api", "api1.1", Ports=[PORT], Address=world.spare[1].address, Process="new")
+        with world.serving(1):
+            assert response.result() == (200, b"api1")
+
+
 def test_a_held_call_fails_after_a_plain_stop(world):
     with world.api(0, Process="old"), world.serving(0):
         world.client.call("PUT", "/v1/agent/workload/api0/drain")

@@ -19,7 +19,7 @@ from agent.system.polling import poll_until
 from mesh.model.host_workloads import HOLD_KEY, WorkloadSpec, health_check_id, probe_check_id
 from mesh.model.last_resort import STARTING, STOPPING, last_resort_mark
 from mesh.proxy.sidecar_config import HoldConfig
-from mesh.proxy_settings import ProxySettings
+from mesh.proxy_settings import HOLD_S_MAX, ProxySettings
 from mesh.workloads.restart import Outcome, Phase, Process, Restart
 
 _LOG = logging.getLogger("mesh.workloads")
@@ -46,6 +46,7 @@ class Restarts:
         self.slots: dict[str, Slot] = {}
         self._state = state
         self._sidecars = sidecars
+        self._starting: dict[str, tuple[str, float]] = {}  # those that do not listen: their service, and since when
         self._unchecked: set[str] = set()  # the successors whose HEALTHCHECK was ignored, and has not passed since
 
     def signal(self, workload_id: str, spec: WorkloadSpec, settings: ProxySettings, running: Iterable[str]) -> None:
@@ -83,6 +84,10 @@ class Restarts:
 
     def observe(self, workload_id: str, spec: WorkloadSpec | None) -> None:
         """Take over a workload's state, or with None its removal, and apply the time limits."""
+        if spec is not None and spec.process and spec.ports and spec.closed_ports == spec.ports:
+            self._starting.setdefault(workload_id, (spec.service, trio.current_time()))
+        else:
+            self._starting.pop(workload_id, None)
         if spec is None or spec.health == "passing":
             self._unchecked.discard(workload_id)
         if (slot := self.slots.get(workload_id)) is None:
@@ -92,10 +97,13 @@ class Restarts:
             restart.receive_process(self._process(workload_id, spec), now)
         else:
             restart.receive_exit(now)
+        siblings = (start for other, start in self._starting.items() if other != workload_id)
+        if any(service == slot.service and now < since + HOLD_S_MAX for service, since in siblings):
+            restart.receive_pending_successor(now)  # it started first; callers move the released calls to it
         did_hold = restart.holds_calls
         restart.handle_timer(now)
         if did_hold and restart.phase is Phase.LINGERING:
-            _LOG.info("%s still listens after its stop signal, so it gets calls until it exits", workload_id)
+            _LOG.info("%s ignores its stop signal, so it gets calls until it exits", workload_id)
         if restart.outcome is None:
             self.publish(workload_id)
             return
@@ -148,6 +156,7 @@ class Restarts:
             declared=frozenset(spec.ports),
             listening=frozenset(spec.ports).difference(spec.closed_ports),
             is_active=spec.health != "critical" and responds,
+            ignores_signal=spec.ignores_signal,
             passes_check=spec.health == "passing",
             has_broken_check=spec.has_broken_check or (spec.health != "passing" and workload_id in self._unchecked),
         )

@@ -1,6 +1,7 @@
 """One running container: its process, its network namespace and its hosts file."""
 
 import os
+import re
 import signal
 from collections.abc import Iterator
 from contextlib import suppress
@@ -13,7 +14,7 @@ import trio
 
 from agent.integrations.workloads.container_names import ContainerNames
 from agent.integrations.workloads.egress import WorkloadEgress
-from agent.integrations.workloads.engine import Bundle, Details, Engine, RuntimeState
+from agent.integrations.workloads.engine import Bundle, Config, Details, Engine, RuntimeState
 from agent.integrations.workloads.resolvers import container_resolvers, host_resolvers
 from agent.integrations.workloads.source import RUN_DIR
 from agent.system.netns.network import Network
@@ -115,7 +116,7 @@ class Container:
         self.namespace = f"{record.id[:12]}-{record.pid}"
         self.virtual_network = record.virtual_network  # in its rules
         self.changed = trio.Event()  # the engine has reported an event
-        self.is_stopping = False
+        self.is_stopping = self.ignores_signal = False
         self.stored = b""  # the record in its file
         self.names = ContainerNames(record.hosts_file, record.hostname)
         self.conflicts: tuple[str, ...] = ()  # the warnings about names that its neighbours have
@@ -126,7 +127,7 @@ class Container:
         self.bound: dict[int, str] = {}  # the addresses of the ports that do not listen at `address`
         self.reach = Reachability()
         self.logs_refusals = False
-        self.health_command: list[str] = []
+        self.config = Config()
         self.early_status: int | None = None  # of the HEALTHCHECK, when Mesh last ran it during a restart
         self._has_failed_check = False  # in the engine's latest run, which may have come too early
         self.egress = WorkloadEgress(Path(record.hosts_file).with_name(EGRESS_FILE))
@@ -212,6 +213,14 @@ class Container:
         """Return whether a signal, by number or name, asks the container to exit. Others, such as SIGHUP, do not."""
         return _signal_number(name) in (signal.SIGTERM, _signal_number(self.record.stop_signal))
 
+    def begin_stop(self, signal_name: str) -> None:
+        """Note a stop signal. The kernel discards it unless the first process catches or awaits it. Raises OSError."""
+        self.is_stopping, folder = True, Path(f"/proc/{self.record.pid}")
+        masks = re.findall(rb"(?m)^Sig(?:Cgt|Blk):\s*(\w+)", (folder / "status").read_bytes())
+        bit = 1 << max(0, _signal_number(signal_name) - 1)
+        is_caught = any(int(mask, 16) & bit for mask in masks)
+        self.ignores_signal = not is_caught and b"sigtimedwait" not in (folder / "wchan").read_bytes()
+
     def update(self, details: Details) -> None:
         """Take over the result of `inspect`."""
         record, health = self.record, details.state.health
@@ -219,8 +228,8 @@ class Container:
         record.health = (health.status if health else "") or "starting" if details.config.has_healthcheck else ""
         if record.health != former and self.early_status == 0:
             self.early_status = None  # the engine's result is newer
-        self.health_command = details.config.health_command
-        self._has_failed_check = bool(health and health.failing_streak)
+        self.config = details.config
+        self._has_failed_check = bool(health and health.log and health.log[-1].exit_code)
         record.has_missed_checks &= record.health != "healthy"
         if details.state.paused:  # the kernel still accepts its connections
             record.health = "paused"
@@ -267,6 +276,7 @@ class Container:
             network_namespace=self.namespace,
             health=health,
             process=self.run,
+            ignores_signal=self.ignores_signal,
             has_broken_check=is_broken and health != "passing",
             warnings=self._warnings(),
         )

@@ -1,6 +1,7 @@
 """Keeps a running container's record, rules and registration up to date."""
 
 import logging
+import math
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -81,11 +82,12 @@ class ContainerMonitor:
                 if status is not None and status.run.startswith(container.run) and not status.restarting:
                     return
                 listens = any(port in ports for ports in container.listening.values() for port in record.labels.ports)
-                if not (status and status.restarting and listens and container.health_command):
+                if not (status and status.restarting and listens and container.config.health_command):
                     await trio.sleep(_READY_POLL_S)
                     continue
                 try:
-                    container.early_status = await engine.execute(record.id, container.health_command)
+                    with trio.move_on_after(container.config.health_timeout_s):
+                        container.early_status = await engine.execute(record.id, container.config.health_command)
                     self.publish(container)
                 except (MeshError, OSError) as error:
                     if not backoff.failures:
@@ -104,5 +106,7 @@ class ContainerMonitor:
                 await trio.sleep(_INSPECT_RETRY_S)
             else:
                 inspected_at = trio.current_time()
-                await container.changed.wait()
+                # A failed run of a HEALTHCHECK causes no event while the status stays `starting`.
+                with trio.move_on_after(CHECK_INTERVAL_S if record.health == "starting" else math.inf):
+                    await container.changed.wait()
                 await trio.sleep_until(inspected_at + backoff.fail(inspected_at))

@@ -249,26 +249,31 @@ class Containers:
             if self._lives[container.record.id].phase is Phase.DRAINED:  # it may have been serving until now
                 await self._agent.drain(container.workload_id)
         elif container is not None and container.is_stopped_by(request.arguments[1]):
-            await self._drain(container)
+            await self._drain(container, request.arguments[1])
 
     async def _drain_all(self, _request: Request) -> None:
         async with trio.open_nursery() as nursery:
             for container in self._running.values():
-                nursery.start_soon(self._drain, container)
+                nursery.start_soon(self._drain, container, container.record.stop_signal or "TERM")
 
-    async def _drain(self, container: Container) -> None:
+    async def _drain(self, container: Container, signal_name: str) -> None:
         if self._lives[container.record.id].phase is Phase.RUNNING:
-            container.is_stopping = True
             with suppress(OSError):  # it has exited
+                container.begin_stop(signal_name)
                 self._monitor.publish(container)
             await self._agent.drain(container.workload_id)
+            self._watch_successor(container)
             with self._lives.changing(container.record.id) as life:
                 life.drain(container.run, trio.current_time())
 
-    async def _has_successor(self, record: Record) -> bool:
-        service = record.labels.service
-        is_starting = any(container.service == service for container in self._starting)
-        return is_starting or await self._engines[record.engine].has_pending(service)
+    def _watch_successor(self, container: Container) -> None:
+        if container.is_stopping and container.record.labels.ports:
+            self._agent.watch_successor(container.workload_id, partial(self._has_successor, container))
+
+    async def _has_successor(self, stopped: Container) -> bool:
+        is_starting = any(container.service == stopped.service for container in self._starting)
+        engine = self._engines[stopped.record.engine]
+        return is_starting or await engine.has_pending(stopped.service, stopped.config.labels or {})
 
     # ---- one container
 
@@ -307,8 +312,7 @@ class Containers:
             del self._running[record.id]
             self._connectivity.wake()
             self._agent.remove(container.workload_id)
-            if container.is_stopping and record.labels.ports:
-                self._agent.watch_successor(container.workload_id, partial(self._has_successor, record))
+            self._watch_successor(container)
             (RECORDS / f"{record.id}.json").unlink(missing_ok=True)
             _LOG.info("container %s has exited", record.name)
         container.close()

@@ -22,6 +22,7 @@ from agent.integrations.workloads.unused_names import engine_has_own_dns
 from agent.system.files import replace_file
 from mesh.errors import ConfigError, LimitExceeded, MeshError, NotFound, ProtocolError, Refused, Unreachable
 from mesh.workloads.bypasses import container_bypasses
+from mesh.workloads.compose_dependents import restarts_with
 from mesh.workloads.container_life import Seen, Start
 from mesh.workloads.labels import (
     RUNTIME,
@@ -64,6 +65,7 @@ _JOURNAL_RETRY_S: Final = 0.1
 
 class _Healthcheck(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     test: list[str] | None = None
+    timeout_ns: int = msgspec.field(name="Timeout", default=0)
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -85,7 +87,12 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     def health_command(self) -> list[str]:
         """The program of its HEALTHCHECK with its arguments, or an empty list."""
         form, *words = (self.healthcheck and self.healthcheck.test) or ["NONE"]
-        return {"CMD": words, "CMD-SHELL": [*(self.shell or ("/bin/sh", "-c")), *words]}.get(form, [])
+        in_shell = [*(self.shell or ("/bin/sh", "-c")), " ".join(words)]
+        return {"NONE": [], "CMD": words, "CMD-SHELL": in_shell}.get(form, [form, *words])
+
+    @property
+    def health_timeout_s(self) -> float:
+        return (self.healthcheck or _Healthcheck()).timeout_ns / 1e9 or math.inf
 
 
 class _Exec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -96,7 +103,7 @@ class _Exec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 class _Health(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     status: str = ""
-    failing_streak: int = 0
+    log: list[_Exec] | None = None
 
 
 class _State(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -224,6 +231,13 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         policy = self.host_config.restart_policy or _RestartPolicy()
         has_failed = self.host_config.runtime == RUNTIME and bool(self.state.error) and not self.state.running
         return has_failed and policy.name in ("always", "unless-stopped")
+
+
+def _is_replica(labels: dict[str, str], service: str) -> bool:
+    with suppress(ConfigError):  # it is not for the mesh
+        parsed = parse_labels({key: value for key, value in labels.items() if value})
+        return parsed.service == service and not parsed.is_one_off
+    return False
 
 
 def _port_numbers(ports: dict[str, object] | None, protocol: str) -> set[int]:
@@ -514,14 +528,14 @@ class Engine:
         result = decode(await self._call("GET", f"{path}/json"), _Exec)
         return None if result.running else result.exit_code
 
-    async def has_pending(self, service: str) -> bool:
-        """Return whether a service has a container that was created and has not started, as Compose leaves it."""
-        params = {"all": "1", "filters": json.dumps({"status": ["created"]})}
-        for summary in decode(await self._call("GET", "/containers/json", params), list[Summary]):
-            with suppress(ConfigError):  # it is not for the mesh
-                labels = parse_labels({key: value for key, value in (summary.labels or {}).items() if value})
-                is_replica = labels.service == service and not labels.is_one_off
-                if is_replica and not (await self.inspect(summary.id)).state.error:
+    async def has_pending(self, service: str, stopped_labels: dict[str, str]) -> bool:
+        """Return whether a stopped container's replacement, or a dependency that restarts it, is about to start."""
+        for summary in decode(await self._call("GET", "/containers/json", {"all": 1}), list[Summary]):
+            labels = summary.labels or {}
+            if restarts_with(stopped_labels, labels) or (summary.state == "created" and _is_replica(labels, service)):
+                state = (await self.inspect(summary.id)).state
+                is_starting = state.running and state.health is not None and state.health.status == "starting"
+                if is_starting or (summary.state == "created" and not state.error):
                     return True
         return False
 

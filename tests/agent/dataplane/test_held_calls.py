@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import Ack
 from mesh.proxy.sidecar_config import HoldConfig, WorkerConfig
+from mesh.traffic.policy import OutlierDetection
 from tests.support.agents.processes import wait_until
 
 pytestmark = pytest.mark.slow
@@ -107,3 +108,17 @@ def test_a_greeting_and_a_large_upload_pass_after_the_hold(pair, detects):
     restarting.hops.app().send(b"220 ready")
     assert silent.read(9) == b"220 ready"
     assert restarting.hops.app().read(len(restarting.message)) == restarting.message
+
+
+@pytest.mark.parametrize("is_stopping", [True, False])
+def test_a_callers_timeouts_do_not_eject_an_instance_that_restarts(pair, is_stopping):
+    target = {"request_timeout_s": 0.2, "outlier": OutlierDetection(max_ejection_percent=100)}
+    restarting = Restarting(pair, "http", False, target=target)
+    (listener,) = restarting.web.outbound
+    endpoints = (replace(listener.target.endpoints[0], is_stopping=is_stopping),)
+    listener = replace(listener, target=replace(listener.target, endpoints=endpoints))
+    restarting.web = replace(restarting.web, outbound=(listener,))
+    restarting.change()
+    for _ in range(8):
+        restarting.call().read_head()
+    assert pair.worker.counter("mesh_endpoint_ejected") == (not is_stopping)

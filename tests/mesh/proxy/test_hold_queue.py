@@ -52,12 +52,18 @@ def test_a_full_queue_resumes_as_fast_as_the_application_responds():
     queue, calls = opened(30.0), [Call() for _ in range(CALLS_MAX + 1)]
     assert [queue.add(call, 1.0) for call in calls].count(False) == queue.overflowed == 1
     queue.open(0.0, 2.0)
-    for now in (2.0, 2.05):
+    for now in (2.0, 2.04):
         queue.handle_timer(now)
         assert [call for call in calls if call.ends] == calls[:UNANSWERED_MAX]
     for call in calls:
         call.has_response = True
     assert run_until_empty(queue, 2.05) < 3.0
+
+
+def test_a_full_queue_empties_in_seconds_even_if_nothing_responds():
+    queue = opened(1.0)
+    assert all(queue.add(Call(), 0.0) for _ in range(CALLS_MAX))
+    assert 3.0 < run_until_empty(queue, 0.0) < 4.5
 
 
 def test_each_call_ends_once_and_is_never_delivered_after_its_caller_has_left():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.workloads.compose_dependents import has_ready_dependencies, is_left_behind, met_conditions
+from mesh.workloads.compose_dependents import has_ready_dependencies, is_left_behind, met_conditions, restarts_with
 
 LABEL = "com.docker.compose.depends_on"
 HEALTHY, STARTING = ("running", "healthy", 0), ("running", "starting", 0)
@@ -33,3 +33,12 @@ def test_only_a_dependent_container_from_the_time_of_the_deferral_is_left_behind
 def test_every_replica_has_to_meet_the_condition(depends_on, replicas, expected):
     project = [({"com.docker.compose.service": "db"}, met_conditions(*state)) for state in replicas]
     assert has_ready_dependencies({LABEL: depends_on}, project) is expected
+
+
+def test_only_a_dependency_with_restart_true_in_the_same_project_restarts_a_container():
+    def labels(**values):
+        return {f"com.docker.compose.{key}": value for key, value in values.items()}
+
+    web = labels(project="shop", depends_on="db:service_healthy:true,cache:service_started:false")
+    others = labels(project="shop", service="db"), labels(project="shop", service="cache"), labels(service="db")
+    assert [restarts_with(web, other) for other in others] == [True, False, False]

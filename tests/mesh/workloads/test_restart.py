@@ -10,6 +10,7 @@ from mesh.workloads.restart import Outcome, Phase, Process, Restart
 PORTS = frozenset((80, 443))
 OLD = Process(id="old", declared=PORTS | {9000}, listening=PORTS)
 NEW = replace(OLD, id="new")
+DEAF = replace(OLD, ignores_signal=True)
 CLOSED, UNCHECKED = replace(NEW, listening=frozenset()), replace(NEW, passes_check=False)
 EXIT, SIGNAL, PENDING = Restart.receive_exit, Restart.receive_signal, Restart.receive_pending_successor
 
@@ -46,8 +47,9 @@ def held_s(phases):
         pytest.param({1: CLOSED, 2: SIGNAL, 3: replace(NEW, id="next")}, Outcome.READY, 3, id="two restarts"),
         pytest.param({1: UNCHECKED}, Outcome.NOT_READY, 30, id="never ready"),
         pytest.param({1: replace(UNCHECKED, has_broken_check=True)}, Outcome.READY, 1, id="check cannot run"),
-        pytest.param({10: SIGNAL, 11: EXIT, 12: NEW}, Outcome.READY, 5, id="serves until it is killed"),
-        pytest.param({}, Outcome.NO_EXIT, 3, id="ignores the signal"),
+        pytest.param({0: DEAF, 10: SIGNAL, 11: EXIT, 12: NEW}, Outcome.READY, 3, id="serves until it is killed"),
+        pytest.param({8: EXIT, 9: NEW}, Outcome.READY, 9, id="listens while it shuts down"),
+        pytest.param({0: DEAF}, Outcome.NO_EXIT, 1, id="ignores the signal"),
     ],
 )
 def test_calls_wait_only_while_a_successor_is_likely(events, outcome, seconds):
@@ -67,10 +69,10 @@ def test_any_order_of_events_has_a_bounded_hold_that_ends_for_its_reason():
             run = str(now) if rng.random() < 0.15 else run
             states = [replace(state, id=run) for state in (NEW, CLOSED, CLOSED, UNCHECKED)]
             events[now] = rng.choice([EXIT, SIGNAL, PENDING, PENDING, *states])
-        restart, phases = play(events)
+        restart, phases = play(events, rng.choice((OLD, DEAF)))
         outcomes.add(restart.outcome)
         ended_at = len(phases) - 1
-        assert held_s(phases) <= (33 if Phase.LINGERING in phases else 30) or SIGNAL in events.values(), seed
+        assert held_s(phases) <= 30 + (Phase.LINGERING in phases), seed
         assert ended_at - restart.held_since <= 30 or phases[-2] is Phase.LINGERING, seed
         if restart.outcome is Outcome.READY:
             assert events[ended_at].id != "old", seed

@@ -61,4 +61,4 @@ def test_a_neighbour_that_caches_the_address_loses_no_call(host):
         host.require(f"docker compose {command}")
         assert set(results()[before:]) == {"200"}, command + host.require("journalctl -n 50 -u 'mesh*'")
     log = host.require("journalctl -u mesh")
-    assert (log.count("its successor is ready"), log.count("still listens after its stop signal")) == (3, 1), log
+    assert (log.count("its successor is ready"), log.count("ignores its stop signal")) == (3, 1), log
