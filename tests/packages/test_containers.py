@@ -399,9 +399,11 @@ def test_podman_restarts_the_only_instance_without_waiting_for_its_check_interva
     server = "rm -f /ready; trap exit TERM; httpd; sleep 2; touch /ready; sleep 600 & wait"
     app.require(f"{PODMAN} {flags} --health-cmd 'test -e /ready' busybox sh -c '{server}'")
     app.eventually("podman healthcheck run only")
+    wait_for(app, "only")
     app.require("podman restart only")
     app.eventually("journalctl -u mesh | grep 'stopped holding calls to only'", "its successor is ready")
-    app.require("podman exec only test -e /ready && podman rm --force only")
+    assert app.run("podman exec only test -e /ready")[0] == 0, app.run("podman inspect only | jq -c '.[].State'")
+    app.require("podman rm --force only")
     wait_until_gone(app, "only")
 
 

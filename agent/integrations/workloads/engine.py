@@ -526,7 +526,8 @@ class Engine:
         except httpx.HTTPError as error:
             raise Unreachable(f"cannot run a command with {self.name}: {error}") from error
         result = decode(await self._call("GET", f"{path}/json"), _Exec)
-        return None if result.running else result.exit_code
+        has_ended = not result.running and (response.is_success or result.exit_code)
+        return result.exit_code if has_ended else None
 
     async def has_pending(self, service: str, stopped_labels: dict[str, str]) -> bool:
         """Return whether a stopped container's replacement, or a dependency that restarts it, is about to start."""
