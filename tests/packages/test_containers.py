@@ -402,7 +402,8 @@ def test_podman_restarts_the_only_instance_without_waiting_for_its_check_interva
     wait_for(app, "only")
     app.require("podman restart only")
     app.eventually("journalctl -u mesh | grep 'stopped holding calls to only'", "its successor is ready")
-    assert app.run("podman exec only test -e /ready")[0] == 0, app.run("podman inspect only | jq -c '.[].State'")
+    details = "podman inspect only | jq -c '.[].State'; journalctl -n 30 -u mesh-workloads -u podman"
+    assert app.run("podman exec only test -e /ready")[0] == 0, app.require(details)
     app.require("podman rm --force only")
     wait_until_gone(app, "only")
 

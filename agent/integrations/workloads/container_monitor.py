@@ -88,6 +88,11 @@ class ContainerMonitor:
                 try:
                     with trio.move_on_after(container.config.health_timeout_s):
                         container.early_status = await engine.execute(record.id, container.config.health_command)
+                    if container.early_status in CANNOT_RUN:
+                        text = "calls do not wait for the HEALTHCHECK of the container %s, which cannot run (status %d)"
+                        _LOG.warning(text, record.name, container.early_status)
+                    elif container.early_status == 0:
+                        _LOG.info("container %s has passed its HEALTHCHECK", record.name)
                     self.publish(container)
                 except (MeshError, OSError) as error:
                     if not backoff.failures:
