@@ -432,6 +432,7 @@ class Tables:
         if acceptor.applied != (config, identity):
             acceptor.update(config, identity)
         target = acceptor.target
+        target.may_probe = not item.sidecar.workload_slot
         if target.hold is None and item.hold is not None:
             target.hold = Hold(self._reactor, item.sidecar.service)
         if target.hold is not None:

@@ -9,7 +9,8 @@ its first response meanwhile. The server then had room for one more than all reu
 workers hold them. The order of connecting proves nothing, because a full queue makes the kernel delay some connections.
 
 If requests are too rare for that, a probe takes the place of the next one: a connection that sends nothing but its end,
-like a TCP health check. A server that then closes it has had room to read it.
+like a TCP health check. A server that then closes it has had room to read it. Containers and units get no probes, so
+each of their rare requests has a connection of its own.
 """
 
 from typing import Final, Generic, TypeVar

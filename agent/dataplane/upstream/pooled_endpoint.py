@@ -159,6 +159,8 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
 
     def probe(self) -> None:
         target = self.target
+        if not target.may_probe:
+            return
         try:
             sock = dial_socket(self.ip_address(), None, target.namespace)
         except OSError:

@@ -2,11 +2,12 @@
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from mesh.proxy.accept_guard import HOLD_S
 from mesh.proxy.sidecar_config import EndpointConfig
-from tests.agent.dataplane.own_sidecars import is_a
+from tests.agent.dataplane.own_sidecars import AUTHORITY, is_a
 from tests.agent.dataplane.scripted_server import Server, ask, response
 
 AUTO = {"detects": True, "target": {"detects": True}}
@@ -161,6 +162,18 @@ async def test_rare_requests_cost_at_most_one_probe(
         assert await status(world, method) == 200
         await trio.sleep(pause_s)
     assert len(server.connections) == connections
+
+
+async def test_a_container_or_unit_gets_no_probe(autojump_clock, world_of, nursery):
+    world = world_of(**AUTO)
+    config = AUTHORITY.two_hops(outbound_port=9191, inbound_port=21000, app_port=8080, address=world.address, **AUTO)
+    web, api = config.sidecars
+    world.tables.apply(replace(config, version=2, sidecars=(web, replace(api, workload_slot=21000))))
+    server = Server(world.app, nursery, slots=1, service_s=0.001)
+    for _ in range(4):
+        assert await status(world) == 200
+        await trio.sleep(1)
+    assert len(server.connections) == 4
 
 
 async def test_a_connection_that_is_accepted_late_does_not_occupy_a_single_thread(autojump_clock, world_of, nursery):
