@@ -155,9 +155,12 @@ def _update_docker(changes: Changes, *, has_runtime: bool, is_changed: bool) -> 
 
 
 def _add_to_podman(changes: Changes) -> None:
+    is_new = not _PODMAN_FILE.exists()
     changes.make_folder(_PODMAN_FILE.parent, 0o755)
     changes.write(_PODMAN_FILE, f'[engine.runtimes]\n{RUNTIME} = ["{_find("mesh-runtime")}"]\n', 0o644)
     changes.make("Enable podman.socket, for labels and health", partial(systemctl, "enable", "--now", "podman.socket"))
+    if is_new:  # Podman's API reads the runtimes only when it starts
+        changes.make("Restart Podman's API, if it runs", partial(systemctl, "try-restart", "podman.service"))
 
 
 @workloads.command(cls=GoCommand)
