@@ -67,6 +67,10 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", f
     has_broken_check: bool = False
     ignores_signal: bool = False
 
+    @property
+    def is_listening(self) -> bool:
+        return not set(self.ports).issubset(self.closed_ports)
+
 
 class FailedCalls(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True):
     """A workload's calls that failed before they reached its sidecar."""

@@ -108,9 +108,6 @@ class AttemptTarget(Protocol):
     def failed(self, attempt: Attempt, kind: FailureKind, sent_at: float) -> None:
         """Record that the attempt's endpoint failed to respond."""
 
-    def can_move(self, attempt: Attempt) -> bool:
-        """Return whether another endpoint is likely to serve the attempt."""
-
     def is_peer(self, spiffe_id: str) -> bool:
         """Return whether `spiffe_id` is an identity of the target's endpoints."""
 
@@ -273,7 +270,8 @@ class UpstreamAttempt(Attempt):
         if not (has_body and is_awaited) or parent.rules.per_try_timeout_s:
             return False
         parent.tried = ()
-        if target.can_move(self):
+        can_move = getattr(target, "can_move", None)
+        if can_move is not None and can_move(self):
             parent.skip_endpoint(self)
             if target.watched:
                 target.undelivered(self, head, self.sent_at)

@@ -23,6 +23,9 @@ SWEEP_INTERVAL_S: Final = 0.25  # for the calls whose callers have left
 class HeldCall(Protocol):
     """A request or a connection. A queue calls either `resume` or `drop`, once."""
 
+    def caller_name(self) -> str:
+        """Return the service that has made the call."""
+
     def has_left(self) -> bool:
         """Return whether the call has ended, or its caller has stopped waiting."""
 
@@ -42,6 +45,7 @@ class HoldQueue:
     def __init__(self) -> None:
         self.calls: deque[HeldCall] = deque()
         self.closes_at = 0.0
+        self.exempt_callers: tuple[str, ...] = ()
         self.held = 0
         self.dropped = 0
         self.overflowed = 0
@@ -55,7 +59,7 @@ class HoldQueue:
 
     def add(self, call: HeldCall, now: float) -> bool:
         """Hold a call, or return False if it has to go on now."""
-        if now >= self.closes_at:
+        if now >= self.closes_at or call.caller_name() in self.exempt_callers:
             return False
         if len(self.calls) >= CALLS_MAX:
             self.overflowed += 1
@@ -77,6 +81,8 @@ class HoldQueue:
             if call.has_left():
                 self.dropped += 1
                 call.drop()
+            elif call.caller_name() in self.exempt_callers:
+                call.resume()
             elif now < self.closes_at:
                 self.calls.append(call)
             elif len(self._resumed) < UNANSWERED_MAX + int(GROWTH_PER_S * (now - self.closes_at)):

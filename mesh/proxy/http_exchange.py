@@ -89,6 +89,7 @@ class Target(AttemptTarget, Protocol):
     """The destination of a request. It provides channels and admits retries.
 
     The optional method `caller_left(attempt)` records that the caller has stopped waiting for an attempt in flight.
+    The optional `can_move(attempt)` returns whether another endpoint is likely to serve the attempt.
     """
 
     @property

@@ -220,7 +220,7 @@ class TargetConfig(msgspec.Struct, frozen=True):
     sends_proxy_header: Annotated[bool, HARMLESS_0_6] = False
     neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()  # as in `InboundListener`
     # Nobody has set `connect_timeout_s`, so a call that cannot move waits for up to BUSY_WAIT_S.
-    waits_if_busy: Annotated[bool, HARMLESS_0_7] = False
+    waits_if_busy: Annotated[bool, HARMLESS_0_7] = msgspec.field(default=False, name="wait")
 
 
 MtlsMode = Literal["strict", "permissive"]
@@ -481,6 +481,7 @@ class HoldConfig(msgspec.Struct, frozen=True, kw_only=True):
     began_at: Annotated[float, HARMLESS_0_7]
     requests_s: Annotated[float, ProxySettings.hold_requests_ms]
     connections_s: Annotated[float, ProxySettings.hold_connections_ms]
+    exempt_callers: Annotated[tuple[str, ...], HARMLESS_0_7] = ()  # services whose shutdown may wait for their calls
 
 
 class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
@@ -540,7 +541,8 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     listed_hosts: Annotated[tuple[tuple[str, int], ...], HARMLESS_0_6] = ()  # of ServiceEntries, while only observing
     in_process_calls: Annotated[bool, ProxySettings.in_process_calls] = True
     scale_workers: Annotated[bool, ProxySettings.scale_workers] = False  # read by the agent
-    host_address: Annotated[str, HARMLESS_0_7] = ""  # the source of callers that dial it as `is_on_host`
+    # The source of callers that dial it as `is_on_host`.
+    host_address: Annotated[str, HARMLESS_0_7] = msgspec.field(default="", name="ip")
     hold: Annotated[HoldConfig | None, HARMLESS_0_7] = None  # while its container or unit restarts
 
     @property

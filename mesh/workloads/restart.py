@@ -22,6 +22,10 @@ SUCCESSOR_S: Final = 3.0  # after the exit, or after the latest sign of a succes
 LISTENING_S: Final = 1.0  # until a process that ignores its stop signal gets calls again
 EXIT_S: Final = 12.0  # Docker kills a container after 10 s
 LINGERING_S: Final = 60.0
+CONCURRENT_S: Final = 1.0  # more for a successor, for each other restart on the host
+CONCURRENT_MAX: Final = 7
+RULES_S: Final = 0.3  # until a ready successor can call the services that restart with it
+SLOW_EXIT_S: Final = 1.5
 
 
 class Phase(Enum):
@@ -68,6 +72,8 @@ class Restart:
         self._entered_at = now
         self._expected_at = -math.inf
         self._has_lingered = False
+        self._concurrent = 0
+        self._ready_at = math.inf
 
     @property
     def holds_calls(self) -> bool:
@@ -77,6 +83,14 @@ class Restart:
     def _may_linger(self) -> bool:
         still_serves = self._process.ignores_signal and self.ports <= self._process.listening
         return self.phase is Phase.STOPPING and still_serves and not self._has_lingered
+
+    def is_slow_to_exit(self, now: float) -> bool:
+        """Return whether its shutdown may be waiting for its own calls to another restarting service."""
+        return self.phase is Phase.STOPPING and now >= self._entered_at + SLOW_EXIT_S
+
+    def receive_concurrent(self, count: int) -> None:
+        """Take over the number of other restarts on the host, which share its CPUs and may be its dependencies."""
+        self._concurrent = min(max(self._concurrent, count), CONCURRENT_MAX)
 
     def receive_signal(self, now: float) -> None:
         """Handle a further stop signal or a kill."""
@@ -102,7 +116,9 @@ class Restart:
         if self.phase is Phase.LINGERING and not self.ports <= process.listening:
             self._enter(Phase.STOPPING, now)
         elif self.phase is Phase.STARTING and self._is_ready(process):
-            self._end(Outcome.READY)
+            self._ready_at = min(self._ready_at, now)
+            if not self._concurrent or now >= self._ready_at + RULES_S:
+                self._end(Outcome.READY)
 
     def _is_ready(self, process: Process) -> bool:
         listens = bool(process.listening) and self.ports & process.declared <= process.listening
@@ -115,7 +131,8 @@ class Restart:
         if self._may_linger:
             due_at = self._entered_at + LISTENING_S
         else:
-            wait_s = {Phase.STOPPING: EXIT_S, Phase.VACANT: SUCCESSOR_S}.get(self.phase, math.inf)
+            successor_s = SUCCESSOR_S + CONCURRENT_S * self._concurrent
+            wait_s = {Phase.STOPPING: EXIT_S, Phase.VACANT: successor_s}.get(self.phase, math.inf)
             due_at = max(self._entered_at + wait_s, self._expected_at + SUCCESSOR_S)
         return min(due_at, self.held_since + HOLD_S_MAX)
 
@@ -131,7 +148,7 @@ class Restart:
     def _enter(self, phase: Phase, now: float) -> None:
         if self.phase is Phase.LINGERING:
             self.held_since = now
-        self.phase, self._entered_at = phase, now
+        self.phase, self._entered_at, self._ready_at = phase, now, math.inf
 
     def _end(self, outcome: Outcome) -> None:
         self.phase, self.outcome = Phase.OVER, outcome

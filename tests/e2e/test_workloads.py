@@ -203,6 +203,15 @@ def test_the_only_instance_gets_calls_while_it_is_unhealthy_or_drained_but_not_i
         assert not is_called()
 
 
+def test_maintenance_outlives_the_restart_of_a_unit(world):
+    with ExitStack() as stack:
+        stack.callback(world.client.remove, "job")
+        world.client.enroll("job", "web", Run="1")
+        world.client.call("PUT", "/v1/agent/service/maintenance/job?enable=true")
+        world.client.enroll("job", "web", Run="2")
+        assert "_service_maintenance:job" in world.client.call("GET", "/v1/agent/checks")
+
+
 def test_a_restarted_container_is_served_in_its_new_namespace(world):
     with world.api(0):
         with world.serving(0):
@@ -230,6 +239,8 @@ def test_calls_wait_for_a_successor_in_another_container_but_a_starting_caller_i
         stack.callback(client.remove, "waiter")
         client.enroll("waiter", "web")
         assert (is_refused("waiter"), is_refused("shop-web-1")) == (True, False)
+        client.enroll("waiter", "web", Ports=[PORT])
+        assert not is_refused("waiter")  # once it listens
         with world.spare[1].entered():
             stack.callback(Application(world.spare[1].address, PORT, name="new").stop)
         report = partial(client.enroll, "api1", "api", "api1.1", Ports=[PORT], Address=world.spare[1].address)

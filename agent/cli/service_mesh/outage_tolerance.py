@@ -6,7 +6,8 @@ from typing import Any, Final, cast
 import click
 
 from agent.cli.common.client import Api, connect
-from agent.cli.common.flags import api_flags
+from agent.cli.common.flags import api_flags, format_flag
+from agent.cli.common.output import print_json
 from agent.cli.security.revocations import warn_of_outage_limits
 from mesh.ca.settings import read_settings
 from mesh.model.ca import OUTAGE_TOLERANCE
@@ -16,8 +17,9 @@ CONFIGURATION: Final = "/v1/connect/ca/configuration"
 
 @click.command("outage-tolerance")
 @click.argument("duration", required=False)
+@format_flag
 @api_flags
-def outage_tolerance(*, duration: str | None, **_: object) -> None:
+def outage_tolerance(*, duration: str | None, output_format: str, **_: object) -> None:
     """Show or set how long calls between hosts keep working without a server, such as 14d or 36h. 0 turns it off.
 
     The certificates of hosts' services last that much longer, and so does a stolen key that nobody revokes.
@@ -30,6 +32,9 @@ def outage_tolerance(*, duration: str | None, **_: object) -> None:
         api.put(CONFIGURATION, body=config | {"Config": config["Config"] | {OUTAGE_TOLERANCE: wanted}})
         config = _read(api)
     settings = read_settings(config["Config"])
+    if output_format == "json":
+        print_json({"OutageToleranceSeconds": settings.outage_s, "CertificateLifetimeSeconds": settings.longest_s})
+        return
     if settings.outage_s:
         click.echo(f"Calls between hosts keep working for {_in_words(settings.outage_s)} without a server.")
     else:

@@ -536,6 +536,9 @@ class HeldConnection(HeldCall):
     def __init__(self, accepted: TcpAccepted) -> None:
         self._accepted = accepted
 
+    def caller_name(self) -> str:
+        return self._accepted.caller.name
+
     def has_left(self) -> bool:
         accepted = self._accepted
         if accepted.closed or accepted.closing:

@@ -2,6 +2,8 @@
 
 import logging
 
+from msgspec.structs import replace
+
 from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.telemetry.metrics import Sample
@@ -19,6 +21,10 @@ class HeldRequest(HeldCall):
     def __init__(self, attempt: Attempt, exchange: Exchange) -> None:
         self._attempt = attempt
         self._exchange = exchange
+
+    def caller_name(self) -> str:
+        connection = self._exchange.caller
+        return connection.caller.name if isinstance(connection, Accepted) else ""
 
     def has_left(self) -> bool:
         if self._attempt.done or "DC" in self._exchange.flags.split(","):
@@ -60,10 +66,14 @@ class HeldCalls:
             self._schedule()
 
     def add(self, call: HeldCall) -> bool:
-        """Hold a call while the queue `is_open`. Return False if it is full."""
+        """Hold a call while the queue `is_open`. Return False if it is full, or the caller is exempt."""
         if not self.queue.add(call, self._reactor.now):
-            text = "%s is restarting and %d %ss wait for it, so further ones are not held"
-            self._reactor.repeats.warning("hold overflow", text, self._service, CALLS_MAX, self._kind)
+            if call.caller_name() in self.queue.exempt_callers:
+                text = "%s is shutting down, so its calls to the restarting %s are not held"
+                self._reactor.repeats.warning("hold exemption", text, call.caller_name(), self._service)
+            else:
+                text = "%s is restarting and %d %ss wait for it, so further ones are not held"
+                self._reactor.repeats.warning("hold overflow", text, self._service, CALLS_MAX, self._kind)
             return False
         if self._timer is None:
             self._first_at = self._reactor.now
@@ -100,14 +110,17 @@ class Hold:
     def __init__(self, reactor: Reactor, service: str) -> None:
         self.requests = HeldCalls(reactor, service, "request")
         self.connections = HeldCalls(reactor, service, "connection")
-        self._config: HoldConfig | None = None
+        self._limits: HoldConfig | None = None
 
     @property
     def is_active(self) -> bool:
         return any(held.is_open or len(held.queue.calls) > 0 for held in (self.requests, self.connections))
 
     def update(self, config: HoldConfig | None) -> None:
-        if config != self._config:
-            self._config = config
+        for held in (self.requests, self.connections):
+            held.queue.exempt_callers = () if config is None else config.exempt_callers
+        limits = None if config is None else replace(config, exempt_callers=())
+        if limits != self._limits:
+            self._limits = limits
             self.requests.open(0.0 if config is None else config.requests_s)
             self.connections.open(0.0 if config is None else config.connections_s)

@@ -371,7 +371,9 @@ class LocalState:
             for check_key, entry in earlier.items():
                 if check_key in rows:
                     continue
-                if replace_checks or probes_absent_listener(entry.definition, part.service, definition.service):
+                outlives_run = entry.definition.type == "maintenance" and KIND_KEY in definition.service.meta
+                is_replaced = replace_checks and not outlives_run
+                if is_replaced or probes_absent_listener(entry.definition, part.service, definition.service):
                     gone.add(check_key)
                 else:
                     remaining = self._services[key].left_to(entry, source, token)

@@ -35,7 +35,7 @@ from mesh.acl.tenants import AGENT
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import Code, LimitExceeded, NotFound, Refused, Unreachable
 from mesh.model.catalog import Proxy
-from mesh.model.check import CheckDefinition, CheckStatus
+from mesh.model.check import SERVICE_MAINTENANCE_PREFIX, CheckDefinition, CheckStatus
 from mesh.model.egress import EgressMode
 from mesh.model.host_workloads import (
     KIND_KEY,
@@ -204,9 +204,9 @@ class Workloads:
         config = self._sidecars.accepted.get(proxy_id)
         near = list(served_neighbours(config)) if config else []
         reached = self._reached.setdefault(workload_id, set())
-        if config and hosts:
-            reached |= serving_addresses(config)
         spec = self._spec(workload_id)
+        if config and hosts:  # a workload that listens no longer waits for its dependencies
+            reached.update(hosts.values() if spec and spec.is_listening else serving_addresses(config))
         return WorkloadStatus(
             id=service.service_id,
             service=service.service,
@@ -228,7 +228,7 @@ class Workloads:
             interfaces=ProxySettings(proxy.config).container_interfaces,
             serving=is_serving,
             restarting=self._restarts.is_starting(workload_id),
-            held_ports=self._restarts.held_ports(spec.process, near) if spec else {},
+            held_ports=self._restarts.held_ports(spec, near) if spec else {},
             ready=is_serving and all(one.status != "critical" for one in self._state.checks_of(workload_id)),
             problems=(
                 *self._warnings.get(fold(workload_id), ()),
@@ -492,6 +492,8 @@ class Workloads:
         announced = self._sidecars.announced_ports(proxy.destination_service_name) if proxy else ()
         self.records.detach(workload_id + SIDECAR_SUFFIX, announced)
         if proxy is not None:
+            if self._state.check(SERVICE_MAINTENANCE_PREFIX + workload_id):
+                _LOG.warning("the maintenance mode of %s has ended, because it is no longer registered", workload_id)
             await self._state.remove_service(workload_id)
         self._exited.pop(workload_id, None)
         self._reached.pop(workload_id, None)

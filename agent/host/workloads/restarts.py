@@ -93,6 +93,7 @@ class Restarts:
         if (slot := self.slots.get(workload_id)) is None:
             return
         restart, now = slot.restart, trio.current_time()
+        restart.receive_concurrent(len(self.slots) - 1)
         if spec is not None and spec.process:
             restart.receive_process(self._process(workload_id, spec), now)
         else:
@@ -123,10 +124,12 @@ class Restarts:
         """Show a restart to the workers and the callers. Call it right after any update of the workload's health."""
         if (slot := self.slots.get(workload_id)) is None:
             return
+        slow = {one.service for one in self.slots.values() if one.restart.is_slow_to_exit(trio.current_time())}
         hold = HoldConfig(
             began_at=slot.restart.held_since,
             requests_s=slot.settings.hold_requests_ms / 1000,
             connections_s=slot.settings.hold_connections_ms / 1000,
+            exempt_callers=tuple(sorted(slow)),
         )
         self._sidecars.set_hold(slot.port, hold if slot.restart.holds_calls else None)
         state = self._state
@@ -139,13 +142,15 @@ class Restarts:
     def is_starting(self, workload_id: str) -> bool:
         return workload_id in self.slots and self.slots[workload_id].restart.phase is Phase.STARTING
 
-    def held_ports(self, caller: str, neighbours: Iterable[tuple[str, str, bool]]) -> dict[str, tuple[int, ...]]:
-        """Return the ports at which a process's calls wait, for the results of `served_neighbours`."""
+    def held_ports(
+        self, caller: WorkloadSpec, neighbours: Iterable[tuple[str, str, bool]]
+    ) -> dict[str, tuple[int, ...]]:
+        """Return the ports at which a workload's calls wait, for the results of `served_neighbours`."""
         return {
             address: tuple(sorted(slot.restart.ports))
             for address, proxy_id, _ in neighbours
             for slot in self.slots.values()
-            if proxy_id in slot.proxy_ids and caller in slot.callers
+            if proxy_id in slot.proxy_ids and (caller.process in slot.callers or caller.is_listening)
         }
 
     def _process(self, workload_id: str, spec: WorkloadSpec) -> Process:

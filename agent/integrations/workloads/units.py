@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 import trio
+from msgspec.structs import replace
 
 from agent.integrations.workloads.agent_link import AgentLink, is_outage
 from agent.integrations.workloads.confinement import apparmor_problem
@@ -216,7 +217,9 @@ class Units:
             names = (*self._definitions, companion_of("*"), "mesh-run-*.scope")
             states = await trio.to_thread.run_sync(show_with_sockets, names)
             for unit in [one for one in self._units.values() if one.defined_by]:
-                if self._definition_of(unit.name) != (unit.defined_by, unit.definition):
+                if defined := self._definition_of(unit.name):  # new metadata needs no new registration
+                    unit.definition = replace(unit.definition, meta=defined[1].meta)
+                if defined != (unit.defined_by, unit.definition):
                     self._forget(unit)
             for state in (one for one in states.values() if one.control_group or one.id in self._definitions):
                 try:

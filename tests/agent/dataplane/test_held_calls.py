@@ -68,6 +68,14 @@ def test_a_successor_with_another_proxy_id_gets_the_held_call(restarting):
     restarting.serve(client)
 
 
+def test_a_caller_that_shuts_down_does_not_wait_for_its_held_call(restarting):
+    restarting.change(hold=replace(HOLD, exempt_callers=("other",)))
+    client = restarting.call()
+    restarting.wait_for_held(1)
+    restarting.change(hold=replace(HOLD, exempt_callers=("web",)))
+    restarting.serve(client)
+
+
 def test_a_call_is_dropped_when_its_caller_leaves(restarting):
     client = restarting.call()
     restarting.wait_for_held(1)

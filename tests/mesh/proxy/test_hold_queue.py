@@ -10,6 +10,9 @@ class Call:
         self.is_gone = self.has_response = False
         self.ends = []
 
+    def caller_name(self):
+        return "web"
+
     def has_left(self):
         return self.is_gone
 

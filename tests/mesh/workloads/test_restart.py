@@ -15,6 +15,10 @@ CLOSED, UNCHECKED = replace(NEW, listening=frozenset()), replace(NEW, passes_che
 EXIT, SIGNAL, PENDING = Restart.receive_exit, Restart.receive_signal, Restart.receive_pending_successor
 
 
+def among_many(restart, _):
+    restart.receive_concurrent(30)
+
+
 def play(events, stopping=OLD):
     """Return the restart, and its phase in each second."""
     restart, phases = Restart(stopping, 0), []
@@ -38,6 +42,8 @@ def held_s(phases):
     ("events", "outcome", "seconds"),
     [
         pytest.param({1: EXIT}, Outcome.NO_SUCCESSOR, 4, id="plain stop"),
+        pytest.param({0: among_many, 1: EXIT}, Outcome.NO_SUCCESSOR, 11, id="whole project stops"),
+        pytest.param({0: among_many, 1: EXIT, 8: NEW, 9: NEW}, Outcome.READY, 9, id="whole project restarts"),
         pytest.param({1: EXIT, 2: CLOSED, 5: UNCHECKED, 7: NEW}, Outcome.READY, 7, id="listens before it is ready"),
         pytest.param({1: replace(NEW, is_active=False), 9: NEW}, Outcome.READY, 9, id="unit notifies late"),
         pytest.param({1: replace(NEW, listening=frozenset([80])), 6: NEW}, Outcome.READY, 6, id="second port"),

@@ -366,7 +366,7 @@ def check_members(members: Sequence[Member]) -> Iterator[Finding]:
         fix = f"restart the agent, or remove it permanently: mesh force-leave {lost[0]}"
         servers = [member.name for member in members if member.tags.get("role") == SERVER_ROLE]
         if servers and set(servers).issubset(lost):
-            fix = f"start the server {servers[0]}; if it is lost for good, restore a backup with `mesh init -restore`"
+            fix = f"start the server {servers[0]}; if it is lost for good, restore a backup on a new one"
         yield Finding("cluster", "members", "warning", f"{len(lost)} failed: {list_names(lost)}", fix)
     else:
         yield Finding("cluster", "members", "well", f"{sum(one.status == _ALIVE for one in members)} alive")

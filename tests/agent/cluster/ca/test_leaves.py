@@ -16,6 +16,7 @@ from agent.cluster.ca.leaf_files import LeafFiles, StoredLeaf
 from agent.cluster.ca.leaves import LeafManager
 from agent.cluster.state import follow
 from agent.common.config.values import ROOT_CHANGE_SPREAD_S
+from agent.system.polling import poll_until
 from mesh.ca import authority
 from mesh.ca.leaf import pem_to_der
 from mesh.ca.svid import verify_svid
@@ -514,7 +515,7 @@ def test_a_mutated_leaf_file_is_loaded_or_ignored(tmp_path, seed):
     files.clear_expired(10.0)
 
 
-async def test_expired_and_half_written_files_are_cleared_at_start(backend, tmp_path):
+async def test_expired_and_half_written_files_are_cleared_after_the_start(backend, tmp_path, monkeypatch):
     async with trio.open_nursery() as first:
         manager = manager_of(backend, data_dir=tmp_path)
         await first.start(manager.run)
@@ -523,8 +524,11 @@ async def test_expired_and_half_written_files_are_cleared_at_start(backend, tmp_
     (tmp_path / "leaves" / "x.tmp").write_bytes(b"half")
     runtime = WallClock(NOW_S)
     runtime.jump_s = 2 * LIFE_S
+    monkeypatch.setattr("agent.cluster.ca.leaves.EXPIRED_FILES_S", 0)
     async with trio.open_nursery() as second:
         await second.start(manager_of(backend, data_dir=tmp_path, runtime=runtime).run)
+        with trio.fail_after(30):
+            await poll_until(lambda: not any(tmp_path.glob("leaves/*.leaf")))
         second.cancel_scope.cancel()
     assert [path.name for path in (tmp_path / "leaves").iterdir()] == ["roots"]
 
