@@ -220,7 +220,7 @@ class TargetConfig(msgspec.Struct, frozen=True):
     sends_proxy_header: Annotated[bool, HARMLESS_0_6] = False
     neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()  # as in `InboundListener`
     # Nobody has set `connect_timeout_s`, so a call that cannot move waits for up to BUSY_WAIT_S.
-    waits_if_busy: Annotated[bool, HARMLESS_0_7] = msgspec.field(default=False, name="wait")
+    waits_if_busy: Annotated[bool, HARMLESS_0_7] = False
 
 
 MtlsMode = Literal["strict", "permissive"]
@@ -542,7 +542,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True):
     in_process_calls: Annotated[bool, ProxySettings.in_process_calls] = True
     scale_workers: Annotated[bool, ProxySettings.scale_workers] = False  # read by the agent
     # The source of callers that dial it as `is_on_host`.
-    host_address: Annotated[str, HARMLESS_0_7] = msgspec.field(default="", name="ip")
+    host_address: Annotated[str, HARMLESS_0_7] = msgspec.field(default="", name="host")
     hold: Annotated[HoldConfig | None, HARMLESS_0_7] = None  # while its container or unit restarts
 
     @property
@@ -623,7 +623,7 @@ class ChainEdit(msgspec.Struct, frozen=True):
     targets: tuple[Run | TargetConfig, ...]
 
 
-class ConfigChange(msgspec.Struct, frozen=True):
+class ConfigChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """An incremental update from version `base` to `version`.
 
     `sidecars` are added or replaced, and `removed` lists the proxy IDs to delete. `edits` complete the filter chains
