@@ -275,16 +275,18 @@ class Tables:
         self._join_virtual(served)
         self._keep_used(former, served, before)
         namespaces = {one.proxy_id: one.network_namespace for one in sidecars}
+        serving = {one.proxy_id for one in sidecars if one.inbound is not None}
         for item in former if before else ():
             acceptor = before.pop(item.service_key, None)
             if acceptor is None:
                 continue
             namespace = item.sidecar.network_namespace
-            has_restarted = namespaces.get(item.sidecar.proxy_id, namespace) != namespace  # a next request would fail
+            has_exited = namespaces.get(item.sidecar.proxy_id, namespace) != namespace  # a next request would fail
             self._keep_counts(acceptor)
             if acceptor.target.hold is not None:
                 acceptor.target.hold.update(None)
-            acceptor.drain(idle_s=0.0 if has_restarted else DEPARTED_IDLE_S)
+                has_exited = has_exited or (bool(namespace) and item.sidecar.proxy_id not in serving)
+            acceptor.drain(idle_s=0.0 if has_exited else DEPARTED_IDLE_S)
             if isinstance(acceptor, TcpAcceptor):
                 acceptor.request_reconnects()
             if acceptor.open_count:

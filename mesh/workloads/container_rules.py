@@ -7,7 +7,8 @@ A connection to a neighbour's real address goes to the sidecar if that port is k
 the neighbour, whose kernel refuses it as without Mesh. If the port has only just opened, the caller's rules learn that
 from the SYN-ACK, and make its acknowledgement number invalid. Linux then repeats the SYN within milliseconds (older
 kernels after a second), and that one is redirected, because conntrack has not seen the first. So a listening port never
-refuses a neighbour.
+refuses a neighbour. The exception is an attempt that began before the neighbour started. Conntrack has recorded it
+without the redirect, so it could never complete, and is refused.
 
 The neighbour's own rules keep such a handshake from delivering data. They reject its later packets, and clear the SYN's
 options, which could enable TCP Fast Open.
@@ -62,6 +63,8 @@ _LEARNED_SETS: Final = "".join(
     for ip, kind in _FAMILIES.items()
 )
 _LEARN: Final = "update @learned_$ip {{ $ip saddr . tcp sport }} tcp ackseq set 0 accept"
+_AFTER_NAT: Final = "type filter hook output priority -1"
+_RESET: Final = "reject with tcp reset"
 _REFUSED: Final = "tcp flags == rst | ack tcp sequence 0"  # a kernel's response to a SYN at a closed port
 
 
@@ -97,13 +100,16 @@ def container_rules(
         *by_family(f"saddr {{}} {SYN} @th,160,16 set 0 accept", near),
         *by_family(f"saddr {{}} {SYN_ACK} {_LEARN}", near),
         *by_family(f"saddr {{}} {_REFUSED} {log}", near if log else ()),
-        *by_family("saddr {} tcp flags & rst == 0 reject with tcp reset", near),
+        *by_family(f"saddr {{}} tcp flags & rst == 0 {_RESET}", near),
         *by_family("saddr {} meta l4proto udp accept", [one for one in near if one in reach.admitted]),
         *set_rule("udp dport {} accept", sorted({*labels.open_ports, *labels.open_udp_ports})),
         *((UDP_REPLIES, "meta l4proto udp reject") if closes_udp else ()),
     )
     chains = (_LEARNED_SETS if near else "") + (chain("early", BEFORE_CONNTRACK, *early) if early else "")
     chains += chain("application", "type nat hook output priority -104", *_application_rules(reach))
+    if near:
+        tracked = by_family(f"daddr {{}} {SYN} ct state new,established meta mark != {SOCKET_MARK} {_RESET}", near)
+        chains += chain("stale", _AFTER_NAT, *by_family("daddr . tcp dport {} accept", direct), *tracked)
     chains += source_ip_chains(_FROM_SIDECAR)
     exempt = f"meta mark {SOCKET_MARK} accept", *by_family("daddr {} accept", near)  # a neighbour has its own guard
     chains += egress_chains(

@@ -1,5 +1,6 @@
 """The rules of two neighbours in the kernel, before root's process has seen any of their ports."""
 
+import errno
 import select
 import socket
 from contextlib import suppress
@@ -39,6 +40,20 @@ def test_a_port_that_has_just_opened_is_redirected_without_new_rules(pair):
             with caller.connect(address, 80):
                 sidecar.accept()[0].close()
         assert not select.select([application], [], [], 0)[0]
+
+
+def test_an_attempt_from_before_the_start_of_a_neighbour_does_not_hang(pair):
+    caller, callee = pair
+    with callee.entered():
+        run_nft("add table ip absent; add chain ip absent input { type filter hook input priority -9; policy drop; }")
+    with callee.listen("0.0.0.0", 80), caller.entered(), socket.socket() as sock:
+        run_nft("-f", "-", script=container_rules(Labels(service="web")))
+        sock.settimeout(0)
+        sock.connect_ex((callee.address, 80))
+        reach = Reachability(neighbours={callee.address: (80,)})
+        run_nft("-f", "-", script=container_rules(Labels(service="web"), reach=reach))
+        assert select.select([], [sock], [], 30)[1]
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNREFUSED
 
 
 def test_a_caller_without_rules_delivers_nothing_even_with_fast_open(pair):
