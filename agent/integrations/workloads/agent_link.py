@@ -31,7 +31,7 @@ DRAIN_S: Final = 10.0  # the agent gives up after 8 s
 _UPDATE_S: Final = 1.0
 _PREDICTION_S: Final = 5.0
 _RETRY_S: Final = 0.25
-_SUCCESSOR_POLL_S: Final = SUCCESSOR_S / 3
+_SUCCESSOR_POLL_S: Final = SUCCESSOR_S / 4
 _SYNC_RETRY_S: Final = 0.25, 10.0
 _PAIR_S: Final = 0.0003  # between two lists, for each pair of neighbours, because their cost grows with those
 _LIST_WAIT: Final = "20s"  # less than the client's timeout
@@ -120,7 +120,10 @@ class AgentLink:
             with trio.move_on_after(SUCCESSOR_S) as waiting, suppress(MeshError, OSError):  # the agent logs the end
                 while True:
                     await trio.sleep(_SUCCESSOR_POLL_S)
-                    if await is_pending():
+                    is_expected = True  # Docker responds to no `inspect` while that container starts
+                    with trio.move_on_after(_SUCCESSOR_POLL_S):
+                        is_expected = await is_pending()
+                    if is_expected:
                         waiting.deadline = trio.current_time() + SUCCESSOR_S
                         if not _decode(await self._call("PUT", path), bool):
                             return

@@ -1,6 +1,7 @@
 """A drain waits for an agent that restarts, but a longer outage does not delay a stop."""
 
 import math
+from itertools import pairwise
 
 import httpx
 import pytest
@@ -33,3 +34,17 @@ async def test_a_stop_after_the_agent_has_gone(autojump_clock, nursery, stop_at,
     await link.drain("api")
     assert ("/v1/agent/workload/api/drain" in paths) is is_drained
     assert trio.current_time() - stop_at == pytest.approx(delay_s, abs=0.5)
+
+
+async def test_a_successor_counts_as_pending_while_its_engine_does_not_respond(autojump_clock, nursery):
+    reports = [0.0]
+
+    def respond(_request):
+        reports.append(trio.current_time())
+        return httpx.Response(200, json=reports[-1] < 20)
+
+    http = httpx.AsyncClient(base_url="http://agent", transport=httpx.MockTransport(respond))
+    AgentLink(AgentClient(http), nursery).watch_successor("api", trio.sleep_forever)
+    await trio.sleep(60)
+    assert 20 <= reports[-1] < 23
+    assert max(later - earlier for earlier, later in pairwise(reports)) < 2
