@@ -188,7 +188,7 @@ def test_a_project_with_dependencies_returns_after_a_redeployment_or_a_reboot_in
 
 @pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="needs the packages: run `.ci/run packages`")
 def test_a_project_gains_and_loses_services_without_a_server_and_keeps_them_after_a_restore():
-    with workload_hosts("server", "app", root=COMPOSE_ROOT) as (server, app):
+    with workload_hosts("server", "app", root=COMPOSE_ROOT, grant="") as (server, app):
         write(app, "compose.yaml", PROJECT)
         app.require(f"systemctl enable --now docker && {IMAGE} && mesh compose add && docker compose up -d")
         server.require("mesh snapshot save early.snap && systemctl stop mesh")

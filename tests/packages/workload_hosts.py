@@ -85,7 +85,9 @@ def _install_release(machine: Machine, commit: str) -> None:
 
 
 @contextmanager
-def workload_hosts(*names: str, release: str = "", root: Path = WORKLOADS_ROOT) -> Iterator[Sequence[Machine]]:
+def workload_hosts(
+    *names: str, release: str = "", root: Path = WORKLOADS_ROOT, grant: str = "-services '*'"
+) -> Iterator[Sequence[Machine]]:
     """Boot a host for each name. The first runs `mesh init`, and the others join it and may run every service.
 
     With the commit of a release, the hosts run that release until INSTALL upgrades them.
@@ -100,7 +102,7 @@ def workload_hosts(*names: str, release: str = "", root: Path = WORKLOADS_ROOT) 
                 _install_release(machine, release) if release else machine.require(INSTALL)
             server.require("mesh init")
             for machine in others:
-                output = server.require("mesh join-token create -services '*'")
+                output = server.require(f"mesh join-token create {grant}")
                 machine.require("mesh join " + re.findall(r"mesh1\.\S+", output)[0])
             yield (server, *others)
 
