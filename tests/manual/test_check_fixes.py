@@ -22,7 +22,8 @@ INSPECTIONS = {
     "watch",
 }  # fmt: skip
 # The first is named in a finding's text, and is no fix. test_root_on_hosts.py runs the second, on a cluster of 0.4.0.
-repairs = {"apply", "acl host-tokens enable"}
+# The examples of docs/how-to/replace-server.md run the third.
+repairs = {"apply", "acl host-tokens enable", "join"}
 
 
 def runs(*names: str):

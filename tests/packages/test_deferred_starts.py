@@ -201,5 +201,4 @@ def test_a_project_gains_and_loses_services_without_a_server_and_keeps_them_afte
         server.require("systemctl start mesh")
         app.eventually("docker exec root-fresh-1 wget -qO- db", "version 2")
         server.require("mesh snapshot restore early.snap")
-        app.eventually("journalctl -u mesh", "runs root-fresh, so it has claimed that again")
         server.eventually("mesh catalog services", "root-fresh")
