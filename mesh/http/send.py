@@ -229,6 +229,11 @@ class BodySender:
         """True if the whole message has been sent."""
         return not self._chunked and (self._swallow or not self._remaining)
 
+    @property
+    def ends_with_close(self) -> bool:
+        """True if only the end of the connection marks the end of the body."""
+        return not (self._chunked or self._swallow) and self._remaining < 0
+
     def is_within_body(self, count: int) -> bool:
         """Return True if the next `count` body bytes can be written as they are, without calling `send`.
 

@@ -23,7 +23,7 @@ from mesh.http2.frames import (
 )
 from mesh.http2.heads import trailer_fields
 from mesh.http2.hpack import Encoder
-from mesh.http2.streams import Stream
+from mesh.http2.streams import NOT_RESET, Stream
 
 QUEUED_BYTES_HIGH: Final = 256 * 1024  # per stream; above this, the producer stops reading
 QUEUED_BYTES_LOW: Final = 64 * 1024  # below this, the producer resumes
@@ -154,6 +154,8 @@ class Sender:
             self._waiting[stream.number] = stream  # move to the back
         elif stream.trailers is not None:
             self._end(stream, stream.trailers)
+        elif stream.queued_reset != NOT_RESET:
+            self.reset(stream, stream.queued_reset)
         if stream.blocked and stream.queued_bytes < QUEUED_BYTES_LOW:
             stream.blocked = False
             self.drained.append(stream)
@@ -266,6 +268,13 @@ class Sender:
                 del self._resets[oldest]
                 self._resets_evicted = max(self._resets_evicted, oldest)
             self.forget(stream)
+
+    def reset_after_queue(self, stream: Stream, code: int) -> None:
+        """Reset the stream once its queued body data has been sent."""
+        if stream.queue:
+            stream.queued_reset = code
+        else:
+            self.reset(stream, code)
 
     def leave(self, stream: Stream) -> None:
         """Mark the rest of the body that the peer is sending as unwanted.

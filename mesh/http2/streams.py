@@ -17,8 +17,9 @@ class Stream:
 
     __slots__ = (
         "answered", "answers_head", "blocked", "bodiless", "cut", "delivery", "expected", "granted", "headed", "held",
-        "informed", "number", "opened_at", "owner", "paused", "paused_at", "queue", "queued_bytes", "receiving",
-        "sending", "stalled_sweeps", "trailers", "tuner", "unwanted", "verbatim", "window_shift", "withheld",
+        "informed", "number", "opened_at", "owner", "paused", "paused_at", "queue", "queued_bytes", "queued_reset",
+        "receiving", "sending", "stalled_sweeps", "trailers", "tuner", "unwanted", "verbatim", "window_shift",
+        "withheld",
     )  # fmt: skip
 
     def __init__(self, number: int) -> None:
@@ -48,6 +49,7 @@ class Stream:
         self.queue: list[bytes] = []  # body pieces that wait for a window or their turn
         self.cut = 0  # bytes of the first queued piece that have been sent
         self.queued_bytes = 0
+        self.queued_reset = NOT_RESET  # the error code that resets the stream after the queue
         self.trailers: Headers | None = None  # ends the stream after the queue; None until `end` is called
         self.blocked = False  # the queue is full, so the producer must pause
         self.stalled_sweeps = 0  # calls of `Sender.sweep` since queued data was last sent

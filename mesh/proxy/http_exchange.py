@@ -929,15 +929,21 @@ class Exchange(UpstreamRequest):
             self._details = "upstream_reset_after_response_started{protocol_error}"
             self.upstream_failure = reason
             self.report_failure(kind)
-            self._reset_caller()
+            self._leave(reusable=False)
+            self._finish()
+            self._truncate_response()
 
     def follow_close(self) -> None:
         """End the exchange of an application that took the half-close for a disconnect. It has not failed."""
+        self.caller_gone()
         if self.response_started:
-            self._disconnect()
+            self._truncate_response()
         else:
-            self.caller_gone()
             self.near.close()
+
+    def _truncate_response(self) -> None:
+        """End a response that the application left incomplete. A reset would discard the caller's unread part."""
+        getattr(self.near, "truncate", self.near.abort)()
 
     # ---- the body that is retained for retries
 

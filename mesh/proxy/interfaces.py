@@ -30,7 +30,10 @@ class Clock(Protocol):
 
 
 class Caller(Pipe, Protocol):
-    """The downstream side, which sends the request and receives the response."""
+    """The downstream side, which sends the request and receives the response.
+
+    The optional method `truncate()` delivers what was written of a response, and then ends it as incomplete.
+    """
 
     __slots__ = ()
 

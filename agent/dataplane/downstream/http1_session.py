@@ -274,6 +274,13 @@ class Http1Session(Session, Caller):
     def abort(self) -> None:
         self._accepted.abort()
 
+    def truncate(self) -> None:
+        """Close after the written part of a response. Reset instead if a close would make it look complete."""
+        if self._codec.body_sender.ends_with_close:
+            self.abort()
+        else:
+            self.exchange_done(close=True)
+
     def set_deadline(self, deadline: float) -> None:
         self._accepted.set_deadline(deadline)
 

@@ -138,6 +138,10 @@ class MultiplexedCaller(ServerStream):
         self._reset(CANCEL)
         self.caller_gone("")
 
+    def truncate(self) -> None:
+        self.http1.release()
+        self._reset_after_queue(CANCEL)
+
     def close(self, *, linger: bool = False) -> None:
         """End the stream without a response."""
         self.abort()

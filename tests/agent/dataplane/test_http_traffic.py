@@ -315,14 +315,15 @@ def test_http_1_0_client_gets_a_body_until_close(pair):
     assert client.at_end()
 
 
-def test_a_response_cut_short_reaches_the_client_as_a_reset(pair):
+def test_a_truncated_response_ends_with_a_close(pair):
     hops = pair.hops()
     client = hops.client()
     app = ask(hops, client)
     app.send(b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\nonly this")
     client.read_head()
     app.close()
-    assert client.was_reset()
+    assert client.read(9) == b"only this"
+    assert client.at_end()
 
 
 def test_a_client_that_leaves_cancels_its_request(pair):
