@@ -16,6 +16,7 @@ from agent.host.gateways import GatewayManager
 from agent.host.services.local_state import LocalState
 from agent.host.services.synchronizer import Synchronizer
 from agent.host.sidecars import SidecarManager
+from agent.host.sidecars.delivery import PORT_UNAVAILABLE
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.workers.groups import HostWorkers
 from agent.host.workloads.registry import Workloads
@@ -138,6 +139,8 @@ class HostPropagation:
         if host.credentials.is_outdated(proxy_id):
             return "it cannot load a new certificate or CA bundle, and keeps the previous one"
         fault = host.sidecars.fault(proxy_id) if proxy.kind == SIDECAR_KIND else host.gateways.fault(proxy)
+        if fault == PORT_UNAVAILABLE and host.workloads.has_exited(proxy_id):
+            return ""  # its outbound port was in the container's network namespace
         owners = host.external.owners
         if not fault and owners.is_external(proxy_id) and owners.was_served(proxy_id):
             return _ENVOY_FAULTS.get(host.external.sync_state(proxy_id), "")

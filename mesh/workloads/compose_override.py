@@ -14,6 +14,8 @@ MARK: Final = "  # added by mesh compose"
 _SETTING: Final = f"runtime: {RUNTIME}"
 # Compose 2 rejects settings for an included service in the document that includes it, so Mesh begins another.
 _NEW_DOCUMENT: Final = f"---{MARK}\n"
+_NO_SERVICES: Final = "services: {}\n"
+_OPENED_SERVICES: Final = f"services:  # was {{}}{MARK}\n"
 _IN_BRACES: Final = re.compile(rf"\n( +){_SETTING},{MARK}\n\1")
 
 
@@ -25,6 +27,9 @@ def without_runtime(text: str) -> str:
         if not line.rstrip().endswith(MARK) or depth_below > depth:
             kept.append(line)
             depth_below = depth if line.partition("#")[0].strip() else depth_below
+        elif line == _OPENED_SERVICES:
+            kept.append(_NO_SERVICES)
+            depth_below = depth
     return _with_line_ends("".join(reversed(kept)), text)
 
 
@@ -34,6 +39,8 @@ def with_runtime(text: str, services: Sequence[str]) -> str:
     if services and _NEW_DOCUMENT not in text and re.search(r"""(?m)^["']?include["']? *:""", text):
         text += _NEW_DOCUMENT
     earlier, separator, text = text.rpartition(_NEW_DOCUMENT)
+    if services:
+        text = re.sub(f"(?m)^{re.escape(_NO_SERVICES)}", _OPENED_SERVICES, text)
     for name in reversed(services):
         try:
             root = yaml.compose(text, yaml.SafeLoader)

@@ -28,13 +28,14 @@ def ending_calls(
 ) -> Iterator[str]:
     """Yield the known calls, and then a line for the others. `names` has those in each service's hosts file."""
     for labels in sorted(containers, key=lambda labels: labels.service):
-        if callers := {*labels.callers, *(f"https://{site}" for site in labels.sites)}:
+        neighbours = {other.service for other in containers if other.project == labels.project}
+        if callers := {*labels.callers, *(f"https://{site}" for site in labels.sites)} - neighbours:
             yield f"to {labels.service} from {_listed(callers)}"
     callees = {labels.service: {*labels.upstreams.values()} for labels in containers}
     callees |= {definition.service: {*definition.upstreams} for definition in units}
     for service, declared in sorted(callees.items()):
         if known := declared.union(name for name in names.get(service, ()) if "." not in name) - {service}:
-            yield f"from {service} to the mesh's names {_listed(known)}"
+            yield f"from {service} to the mesh's names {_listed(known)}, if it calls them"
     yield "to these workloads from all other services, users and published sites of the mesh"
 
 

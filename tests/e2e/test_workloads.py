@@ -263,6 +263,18 @@ def test_a_held_call_moves_to_an_instance_that_started_before_the_stop(world):
             assert response.result() == (200, b"api1")
 
 
+def test_a_sidecar_that_awaits_a_successor_keeps_no_change_from_being_in_effect(world):
+    client = world.client
+    with world.api(0, "gone", Process="old"), world.serving(0):
+        client.call("PUT", "/v1/agent/workload/api0/drain")
+    await_successor = partial(client.call, "PUT", "/v1/agent/workload/api0/successor")
+    wait_until(lambda: await_successor() and "api0.gone: the broker has no" in client.agent.log.read_text())
+    flags = "-strict-wait", f"-http-addr={client.agent.url}", f"-token={MANAGEMENT}"
+    result = CliRunner().invoke(cli, ["intention", "create", *flags, "other", "api"])
+    assert result.exit_code == 0, result.output
+    wait_until(lambda: not client.call("GET", "/v1/health/connect/api"))
+
+
 def test_a_held_call_fails_after_a_plain_stop(world):
     with world.api(0, Process="old"), world.serving(0):
         world.client.call("PUT", "/v1/agent/workload/api0/drain")

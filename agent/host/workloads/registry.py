@@ -323,6 +323,10 @@ class Workloads:
                 output = self._health_output(workload_id, spec)
                 self._state.update_check(health_check_id(workload_id), status="critical", output=output)
 
+    def has_exited(self, proxy_id: str) -> bool:
+        """Return whether a sidecar only holds calls for the successor of its workload."""
+        return proxy_id.removesuffix(SIDECAR_SUFFIX) in self._exited
+
     def is_enrolled(self, workload_id: str, spec: WorkloadSpec) -> bool:
         """Return whether a registration only updates a workload whose process is known."""
         return workload_id in self._enrollments and self._enrollments[workload_id][0].process == spec.process

@@ -23,6 +23,7 @@ _DAYS: Final = 1  # of stored pairs, before today
 _GATHER_S_MAX: Final = 1.5  # an unreachable agent must not hold up an urgent deny
 _CHECK_S_MAX: Final = 5.0
 _AGENTS_MAX: Final = 100  # in a larger cluster, a write does not query every agent
+_DEPENDS: Final = "; that depends on details that Mesh does not record, such as their headers or HTTP version"
 _INCOMPLETE: Final = "not all recent calls were tested against the change; `mesh traffic` shows denied calls"
 
 
@@ -58,9 +59,9 @@ class CutCalls:
         edges = await dry_run(
             backend, listeners, current, proposal, pairs=pairs, default_allow=allows, names_policies=False
         )
-        for change, verb in (("cut", "denies"), ("may-cut", "may deny")):
+        for change, verb, condition in (("cut", "denies", ""), ("may-cut", "may deny", _DEPENDS)):
             if calls := {
                 f"{edge.source or '(plaintext)'} => {edge.destination}" for edge in edges if edge.change == change
             }:
-                found.append(f"the change {verb} recent calls: {list_names(calls)}")
+                found.append(f"the change {verb} recent calls: {list_names(calls)}{condition}")
         return found

@@ -54,7 +54,8 @@ def check_missing_intentions(
     for caller, callee in sorted(pairs):
         if (flag := create_flag(rules_of(caller), callee)) is not None:
             text = f"calls from {caller} were denied, because it may not call {callee}"
-            fix = f"if they should be allowed: mesh intention create {flag}{shlex.join((caller, callee))}"
+            command = f"mesh intention create {flag}{shlex.join((caller, callee))}"
+            fix = f"if they should be allowed, run on a server or a host of {callee}: {command}"
             yield Finding("services", callee, "warning", text, fix)
 
 
