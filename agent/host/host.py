@@ -462,8 +462,6 @@ class Host:
                 "enable_script_checks: anyone who can reach the HTTP API can run commands on this host; use "
                 "enable_local_script_checks to allow script checks only in configuration files"
             )
-        if self._broker is not None:
-            await self._broker.wait_for_rules()
         await self._load_records()
         try:
             await self.state.restore()

@@ -1,19 +1,16 @@
 """The agent's connection to the broker, which it restores whenever the broker restarts."""
 
 import logging
-import os
 import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import trio
 
 from agent.system.netns import protocol
 from agent.system.netns.link import Link
 from agent.system.netns.protocol import Added, Dial, Listen, Message, Release, Removed, Slot, Sockets
-from agent.system.polling import poll_until
 from mesh.causes import Cause, Caused
 from mesh.errors import ProtocolError, Unreachable
 
@@ -22,7 +19,6 @@ _LOG = logging.getLogger("mesh.netns")
 REPLY_TIMEOUT_S = 5.0
 RETRY_S = 0.25
 START_S = 120.0
-BROKER_START_S = 45.0  # more than systemd allows for a start of mesh-workloads.service and its stop
 RESTART_S = 8.0  # so that a restart of the broker fails no health check; those time out after 10 s by default
 
 Watcher = Callable[[Added | Removed], None]
@@ -48,13 +44,6 @@ class BrokerClient:
         self._link: Link | None = None
         self._problem = f"the agent has not connected to the broker at {path} yet"
         self._calls: deque[_Call] = deque()
-
-    async def wait_for_rules(self) -> None:
-        """Wait while systemd is starting the broker's process, whose rules protect the ports that the agent opens."""
-        marker = Path(self.path).with_suffix(".starting")
-        with trio.move_on_after(BROKER_START_S):
-            return await poll_until(lambda: not os.path.exists(marker))
-        _LOG.warning("the broker at %s is still starting after %g s; continuing without it", self.path, BROKER_START_S)
 
     async def run(self, watcher: Watcher, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Stay connected until cancelled. `watcher` gets each change, and every namespace after each connect."""
