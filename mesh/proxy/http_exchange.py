@@ -929,21 +929,25 @@ class Exchange(UpstreamRequest):
             self._details = "upstream_reset_after_response_started{protocol_error}"
             self.upstream_failure = reason
             self.report_failure(kind)
-            self._leave(reusable=False)
-            self._finish()
-            self._truncate_response()
+            self._truncate_response(was_reset=kind != "protocol")
 
     def follow_close(self) -> None:
         """End the exchange of an application that took the half-close for a disconnect. It has not failed."""
-        self.caller_gone()
         if self.response_started:
-            self._truncate_response()
+            self._disconnect()
         else:
+            self.caller_gone()
             self.near.close()
 
-    def _truncate_response(self) -> None:
+    def _truncate_response(self, *, was_reset: bool) -> None:
         """End a response that the application left incomplete. A reset would discard the caller's unread part."""
-        getattr(self.near, "truncate", self.near.abort)()
+        truncate = getattr(self.near, "truncate", None)
+        if truncate is None or not self.request_ended:  # a client that is still uploading may not read
+            self._reset_caller()
+            return
+        self._leave(reusable=False)
+        self._finish()
+        truncate(was_reset=was_reset)
 
     # ---- the body that is retained for retries
 

@@ -32,7 +32,7 @@ class Clock(Protocol):
 class Caller(Pipe, Protocol):
     """The downstream side, which sends the request and receives the response.
 
-    The optional method `truncate()` delivers what was written of a response, and then ends it as incomplete.
+    The optional method `truncate(was_reset=...)` ends an incomplete response as the application has ended it.
     """
 
     __slots__ = ()

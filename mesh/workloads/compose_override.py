@@ -14,8 +14,8 @@ MARK: Final = "  # added by mesh compose"
 _SETTING: Final = f"runtime: {RUNTIME}"
 # Compose 2 rejects settings for an included service in the document that includes it, so Mesh begins another.
 _NEW_DOCUMENT: Final = f"---{MARK}\n"
-_NO_SERVICES: Final = "services: {}\n"
-_OPENED_SERVICES: Final = f"services:  # was {{}}{MARK}\n"
+_NO_SERVICES: Final = re.compile(r"(?m)^services:( +\{ *\} *(?:#.*)?)$")
+_OPENED: Final = "services:  # was"  # the rest of the operator's line follows
 _IN_BRACES: Final = re.compile(rf"\n( +){_SETTING},{MARK}\n\1")
 
 
@@ -27,8 +27,8 @@ def without_runtime(text: str) -> str:
         if not line.rstrip().endswith(MARK) or depth_below > depth:
             kept.append(line)
             depth_below = depth if line.partition("#")[0].strip() else depth_below
-        elif line == _OPENED_SERVICES:
-            kept.append(_NO_SERVICES)
+        elif line.startswith(_OPENED):
+            kept.append(line.replace(_OPENED, "services:", 1).replace(MARK, ""))
             depth_below = depth
     return _with_line_ends("".join(reversed(kept)), text)
 
@@ -40,7 +40,7 @@ def with_runtime(text: str, services: Sequence[str]) -> str:
         text += _NEW_DOCUMENT
     earlier, separator, text = text.rpartition(_NEW_DOCUMENT)
     if services:
-        text = re.sub(f"(?m)^{re.escape(_NO_SERVICES)}", _OPENED_SERVICES, text)
+        text = _NO_SERVICES.sub(rf"{_OPENED}\1{MARK}", text)
     for name in reversed(services):
         try:
             root = yaml.compose(text, yaml.SafeLoader)

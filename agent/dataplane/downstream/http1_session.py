@@ -274,9 +274,9 @@ class Http1Session(Session, Caller):
     def abort(self) -> None:
         self._accepted.abort()
 
-    def truncate(self) -> None:
-        """Close after the written part of a response. Reset instead if a close would make it look complete."""
-        if self._codec.body_sender.ends_with_close:
+    def truncate(self, *, was_reset: bool) -> None:
+        """Close or reset, as the application did. Always reset if a close would make the response look complete."""
+        if was_reset or self._codec.body_sender.ends_with_close:
             self.abort()
         else:
             self.exchange_done(close=True)

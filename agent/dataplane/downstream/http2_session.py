@@ -174,19 +174,14 @@ class ServerStream(StreamEnd, Caller, ResponseWriter):
             self._reset(INTERNAL_ERROR)
         self._exchange_over(exchange)
 
-    def truncate(self) -> None:
+    def truncate(self, *, was_reset: bool) -> None:
         """End an incomplete response like `abort`, but after its queued data."""
-        if self._relay is not None or (self.exchange is not None and is_grpc(self.exchange.request)):
+        exchange = self.exchange
+        if exchange is None or self._relay is not None or is_grpc(exchange.request):
             self.abort()  # a gRPC status follows the queued data anyway
         else:
-            self._reset_after_queue(INTERNAL_ERROR)
-
-    def _reset_after_queue(self, code: int) -> None:
-        exchange, self.exchange = self.exchange, None
-        if exchange is not None:
-            self._unread_s = exchange.idle_s
-        self._session.frames.reset_after_queue(self.stream, code)
-        self._leave()
+            self._session.frames.reset_after_queue(self.stream, INTERNAL_ERROR)
+            self.exchange_done(close=True)
 
     def close(self, *, linger: bool = False) -> None:
         """End the stream after both sides of a WebSocket have closed."""

@@ -138,9 +138,12 @@ class MultiplexedCaller(ServerStream):
         self._reset(CANCEL)
         self.caller_gone("")
 
-    def truncate(self) -> None:
-        self.http1.release()
-        self._reset_after_queue(CANCEL)
+    def truncate(self, *, was_reset: bool) -> None:
+        """Reset the stream, or end it early as the equivalent of a close."""
+        if was_reset:
+            self.abort()
+        else:
+            self.exchange_done(close=True)
 
     def close(self, *, linger: bool = False) -> None:
         """End the stream without a response."""

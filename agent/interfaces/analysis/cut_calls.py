@@ -23,7 +23,7 @@ _DAYS: Final = 1  # of stored pairs, before today
 _GATHER_S_MAX: Final = 1.5  # an unreachable agent must not hold up an urgent deny
 _CHECK_S_MAX: Final = 5.0
 _AGENTS_MAX: Final = 100  # in a larger cluster, a write does not query every agent
-_DEPENDS: Final = "; that depends on details that Mesh does not record, such as their headers or HTTP version"
+_DEPENDS: Final = "; that depends on unrecorded details, such as their headers, HTTP version or instance"
 _INCOMPLETE: Final = "not all recent calls were tested against the change; `mesh traffic` shows denied calls"
 
 

@@ -34,10 +34,15 @@ async def test_an_http1_client_gets_all_bytes_and_a_close(autojump_clock, nurser
             assert not received.endswith((b"<reset>", b"\r\n0\r\n\r\n"))
 
 
-async def test_a_response_that_a_close_would_complete_is_reset(autojump_clock):
+@pytest.mark.parametrize(
+    "sent",
+    [REQUEST.replace(b"1.1", b"1.0"), b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 9\r\n\r\npart"],
+    ids=["HTTP/1.0", "upload"],
+)
+async def test_a_client_that_might_not_notice_a_close_is_reset(autojump_clock, sent):
     async with scene() as played:
         client = await played.client()
-        await client.send_all(REQUEST.replace(b"1.1", b"1.0"))
+        await client.send_all(sent)
         await respond_and_exit(played, CHUNKED, 10)
         assert (await until_end(client))[0].endswith(b"<reset>")
 

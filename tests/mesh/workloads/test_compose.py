@@ -94,6 +94,7 @@ def test_an_upstream_is_for_its_own_project_and_yields_to_a_neighbour():
         "---\n# mine\n",
         "services:\n",
         "services: {}",
+        "services: { } # none yet\n",
         "# mine\r\nservices: {}\r\nvolumes:\r\n  data:\r\n",
         "volumes: {data: {}}\n",
         "services:\n    web: # mine\n        # note\n        user: '1'\n    other: {user: '2'}\nvolumes: {}\n",
