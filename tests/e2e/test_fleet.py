@@ -426,7 +426,7 @@ async def test_an_upgraded_agent_replaces_its_workers_under_load(host, nursery, 
 
 async def test_a_worker_that_gets_a_termination_signal_is_replaced_immediately(host, nursery):
     supervisor = await host.supervise(nursery, 1)
-    await supervisor.configure(host.config())
+    await supervisor.configure(host.config(target={"connect_timeout_s": READY_S}))  # a call waits for the successor
     (old,) = await host.all_ready(supervisor, 1)
     stream = host.stream()  # keeps it from ending: nobody has asked anything yet
     assert get(host.address, OUTBOUND, peer=stream)[0] == 200

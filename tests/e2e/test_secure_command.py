@@ -140,5 +140,5 @@ def test_a_restore_names_an_unknown_datacenter_and_reports_an_adopted_acl_mode(s
     run_mesh(old, "snapshot", "save", file, token=token)
     assert "ACLs are enforced" in run_mesh(new, "snapshot", "restore", file).stderr
     run_mesh(new, "acl", "mode", "warn", token=token)
-    assert run_mesh(new, "snapshot", "restore", file, token=token).stderr == ""
+    assert run_mesh(new, "snapshot", "restore", file, token=token).stderr == "The restore brings back no access.\n"
     assert read(new, "/v1/acl/mode")["Mode"] == "warn"
