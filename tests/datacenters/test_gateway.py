@@ -209,7 +209,7 @@ def test_a_name_selects_no_cluster_of_the_bootstrap_and_only_local_clients_reach
 
     gateway = {"Kind": "proxy-defaults", "Name": "global", "Config": {"local_networks": ["192.0.2.0/24"]}}
     sites.east.apply(gateway)
-    sites.east.wait(9102, gateway="web", until=lambda response: not response.backend)
+    wait_until(lambda: not connects(name), timeout_s=WAIT_S)  # a sidecar would reuse its open connection for a minute
     sites.east.apply(gateway, method="DELETE")
 
 
