@@ -399,4 +399,5 @@ def test_an_open_connection_follows_a_policy_that_is_added_or_removed(mesh):
         with protected(mesh, mesh.places[0], providers(GRPC), until=401):
             assert status_on(before) in (401, 403)  # Envoy's draining chain has no filter that could ask
             assert status_on(during) == 401
-        assert status_on(during) == 200
+        during.auto_open = False  # a new connection would prove nothing
+        wait_until(lambda: status_on(during) == 200, timeout_s=WAIT_S)  # xDS removes a filter after its listener
