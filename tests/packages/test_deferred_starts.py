@@ -148,17 +148,19 @@ def test_a_known_unit_starts_with_its_earlier_names_on_a_full_disk(app):
     app.require("cp hosts /etc/hosts")
 
 
-def test_a_service_is_removed_without_a_server_and_the_leftovers_are_named(cluster, app):
+def test_a_service_is_removed_without_a_server_and_its_rules_once_one_returns(cluster, app):
     add_unit(app, "leaving", flags="-port 8001 -callers web")
     app.require("mesh service add listed -port 8002")
-    cluster[0].require("systemctl stop mesh")
+    cluster[0].require("mesh intention check web leaving && systemctl stop mesh")
     try:
-        for name, leftover in (("leaving", "any intentions of leaving"), ("listed", "the ACL token of listed")):
+        for name in ("leaving", "listed"):
             print(output := app.require(f"time mesh service remove {name}"))
-            assert (leftover in output, "this host keeps" in output) == (True, False)
+            assert (f"the cluster keeps the rules of {name}" in output, "this host keeps" in output) == (True, False)
         assert "8001" not in app.require("nft list ruleset")
     finally:
         cluster[0].require("systemctl start mesh")
+    app.eventually('test -z "$(ls /etc/mesh.d/removals)"')
+    assert cluster[0].run("mesh intention check web leaving")[1].startswith("Denied")
 
 
 @pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="needs the packages: run `.ci/run packages`")
