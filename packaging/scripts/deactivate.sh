@@ -26,4 +26,8 @@ if [ -d /run/systemd/system ]; then
     systemctl --quiet disable --now mesh || true
     systemctl kill mesh 2>/dev/null || true # the workers, which outlive their agent
 fi
-rm -rf /run/mesh-workers /run/mesh-workloads /var/lib/mesh-workloads /usr/lib/mesh/current /usr/lib/mesh/version-*
+for folder in /run/mesh-workers /run/mesh-workloads /var/lib/mesh-workloads; do
+    [ ! -d $folder ] || find $folder -mindepth 1 -delete
+    mountpoint -q $folder || rm -rf $folder
+done
+rm -rf /usr/lib/mesh/current /usr/lib/mesh/version-*

@@ -246,6 +246,7 @@ def test_removing_the_package_announces_the_ports_and_leaves_files_that_start():
         deploy(host := started["host2"])
         output = host.require("dpkg --remove mesh")
         assert output.index("first.service: port 9001") < output.index("Open the units' ports")
+        assert host.require("ls -A /var/lib/mesh-workloads") == ""  # a mount point
         host.require(f"systemctl restart first && {printed_after(output, 'To run')[0]}")
         host.eventually(CALL, "stored")
         assert is_open(host, 9001)
