@@ -27,7 +27,6 @@ if [ -d /run/systemd/system ]; then
     systemctl kill mesh 2>/dev/null || true # the workers, which outlive their agent
 fi
 for folder in /run/mesh-workers /run/mesh-workloads /var/lib/mesh-workloads; do
-    [ ! -d $folder ] || find $folder -mindepth 1 -delete
-    mountpoint -q $folder || rm -rf $folder
+    rm -rf $folder || mountpoint -q $folder # a mount point is only emptied
 done
 rm -rf /usr/lib/mesh/current /usr/lib/mesh/version-*
