@@ -16,6 +16,7 @@ from tests.packages.twin.stack import MESH, PLAIN
 from tests.support.agents.processes import wait_until
 
 SETTLE_S = 45.0
+NOTICE_S = 1.0  # until Mesh knows of a listener whose port is not exposed; see docs/reference/workloads.md
 TARGETS = [(host, port) for host in (*NAMES, ALIAS, LINK, UPSTREAM) for port in (FIRST, SECOND)]
 _REQUEST = " ".join(f"{host}:{port}" for host, port in TARGETS)
 
@@ -78,6 +79,7 @@ class Twins:
 
     def _compare(self, calls: Callable[[str], Calls], settle_s: float, *, must_work: bool) -> None:
         """Require the right receivers from the first call on, and all permitted calls within `settle_s`."""
+        started_s = called_s = time.monotonic()
         meshed, plain, deadline = calls(MESH), calls(PLAIN), time.monotonic() + settle_s
         if None in (plain.get(call) for call, receiver in meshed.items() if receiver):
             plain = calls(PLAIN)  # a container may not have listened yet
@@ -86,17 +88,21 @@ class Twins:
             assert meshed.keys() == plain.keys()
             outcomes = {call: _outcome(call, plain, receiver) for call, receiver in meshed.items()}
             self.counts.update(outcomes.values())
-            is_due = must_work and time.monotonic() >= deadline
+            is_due = {
+                "wrong receiver": True,
+                "unnoticed port": called_s >= started_s + min(NOTICE_S, settle_s),
+                "failed": must_work and time.monotonic() >= deadline,
+            }
             faults = [
                 f"{outcome}: {call} reached {meshed[call]}, not {plain[call]}"
                 for call, outcome in outcomes.items()
-                if outcome == "wrong receiver" or (outcome == "failed" and is_due)
+                if is_due.get(outcome)
             ]
             assert not faults, "\n".join(faults)
-            if not (must_work and "failed" in outcomes.values()):
+            if not must_work or is_due.keys().isdisjoint(outcomes.values()):
                 return
             time.sleep(0.3)
-            meshed = calls(MESH)
+            called_s, meshed = time.monotonic(), calls(MESH)
 
 
 def _outcome(call: tuple[Service, int, str, int], plain: Calls, reached: tuple[Service, int] | None) -> str:
@@ -107,5 +113,6 @@ def _outcome(call: tuple[Service, int, str, int], plain: Calls, reached: tuple[S
     is_by_name = caller.is_named or callee.is_named or host == UPSTREAM
     if reached is None:
         return "undeclared port" if is_by_name and port == SECOND and callee.second_port != "declared" else "failed"
-    is_only_port = is_by_name and not callee.second_port and reached == plain[caller, replica, host, FIRST]
-    return "only port" if is_only_port else "wrong receiver"
+    if is_by_name and callee.second_port in ("", "listening") and reached == plain[caller, replica, host, FIRST]:
+        return "unnoticed port" if callee.second_port else "only port"
+    return "wrong receiver"
