@@ -18,6 +18,7 @@ from agent.integrations.workloads.project_store import ProjectStore
 from agent.interfaces.api.acl.owners import NameOwnersApi
 from agent.interfaces.api.local.workloads import AgentWorkloadsApi
 from agent.interfaces.api.service_mesh.label_callers import LabelCallersApi
+from agent.system.server_contact import ServerContact
 from mesh.acl.owners import owned, owner_row
 from mesh.errors import PermissionDenied
 from mesh.model.host_workloads import WorkloadSpec
@@ -102,3 +103,16 @@ async def test_a_guest_cannot_derive_the_name_of_another_project(world, autojump
         monkeypatch.setattr(Backend, "ask", lambda *_: trio.sleep_forever())
     results = [await is_admitted(world, "good", NAME, project, "shop") for project in ("shop", "", "shop-admin")]
     assert results == [True, True, False]
+
+
+async def test_a_host_that_is_cut_off_decides_by_its_record_without_waiting(world, nursery, autojump_clock):
+    contact = ServerContact(has_leader=lambda: False)
+    nursery.start_soon(contact.run)
+    await trio.sleep(10)
+    unreachable = SimpleNamespace(on_behalf=lambda _: SimpleNamespace(ask=lambda _: trio.sleep_forever()))
+    owners, request = NameOwnersApi(unreachable, None, "good", contact=contact), put(world, "good", "")
+    began = trio.current_time()
+    await owners.ensure_project(request, NAME, "shop", "shop")
+    with pytest.raises(PermissionDenied):
+        await owners.ensure_project(request, NAME, "shop-admin", "shop")
+    assert trio.current_time() == began

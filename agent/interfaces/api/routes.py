@@ -162,7 +162,7 @@ class Api:
         returns why the latest reload failed, or "".
         """
         config, runtime, cluster, host = self._config, self._runtime, self._cluster, self._host
-        name_owners = NameOwnersApi(cluster.backend, cluster.acl.rights, config.node_name)
+        name_owners = NameOwnersApi(cluster.backend, cluster.acl.rights, config.node_name, contact=host.contact)
         backend, datacenter = cluster.backend, config.datacenter
         agent = AgentApi(
             config,

@@ -1,6 +1,7 @@
 """/v1/acl/owners: the hosts that own each service name and host name (see `mesh.acl.owners`)."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import Annotated, Final, TypedDict
 
 import trio
@@ -12,6 +13,7 @@ from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import AdoptNamesCall, ClaimNamesCall, GrantNamesCall, ReleaseNamesCall
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import FLAG
+from agent.system.server_contact import ServerContact
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.owners import (
     FORMER,
@@ -67,6 +69,7 @@ class NameOwnersApi(Endpoints):
         rights: Callable[[str], Awaitable[AclAuthorizer]],
         node: str,
         server_token: Callable[[], str] = str,
+        contact: ServerContact | None = None,
     ) -> None:
         """Create the endpoints. `rights` returns a token's permissions as the agent of `node` knows them.
 
@@ -76,6 +79,7 @@ class NameOwnersApi(Endpoints):
         self._rights = rights
         self._node = node
         self._server_token = server_token
+        self._contact = contact or ServerContact()
 
     @route(
         "GET /v1/acl/owners",
@@ -141,7 +145,10 @@ class NameOwnersApi(Endpoints):
         """
         if not request.rights.actual.host:
             return
-        with trio.CancelScope() if recorded is None else trio.move_on_after(_PROJECT_S):
+        with ExitStack() as limits:
+            if recorded is not None:
+                limits.enter_context(trio.move_on_after(_PROJECT_S))
+                limits.enter_context(self._contact.until_cut_off())
             try:
                 call = ClaimNamesCall(names=(name,), projects={name: project} if project else {}, dry_run=dry_run)
                 await self._backend.on_behalf(request.token).ask(call)
