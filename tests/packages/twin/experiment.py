@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.packages.twin.comparison import LATER_S_MAX, Call, later_s, recovered_at_s
 from tests.packages.twin.deployment import Deployment
-from tests.packages.twin.events import ACTIONS, Action, Part
+from tests.packages.twin.events import ACTIONS, SERVER_POWER, Action, Part
 from tests.packages.twin.stack import ALLOWED, CLIENT, MESH, PLAIN, SIDES, Route, apps_on, hosts_of
 from tests.packages.twin.table import Row
 from tests.packages.twin.traffic import traffic
@@ -64,7 +64,6 @@ class Experiment:
         apps: Sequence[str] = (),
         absence_s: float = 0,
         excused: Sequence[Route] = (),
-        later_s_max: float = LATER_S_MAX,
     ) -> None:
         """Play an action, by default `ACTIONS[name]`, on some or all applications of a host.
 
@@ -97,7 +96,7 @@ class Experiment:
             results = [command.result() for command in commands[MESH]]
             since_s = max(acted_s, returned_s, *(ended_s for ended_s, _ in results))
             required = [calls[MESH, route] for route in routes if route not in excused]
-            _wait_for_calls(required + plain, since_s, action.watch_s, PATIENCE_S + later_s_max)
+            _wait_for_calls(required + plain, since_s, action.watch_s, PATIENCE_S + action.later_s_max)
         step = " ".join((name, *apps)) + f" on {host}" * (host != CLIENT)
         self._log(step, calls)
         assert has_control, f"the stack without Mesh does not work after {step}"
@@ -108,7 +107,7 @@ class Experiment:
         faults = [
             f"{subject} {'fails' if delay_s == math.inf else 'is late'}"
             for subject, delay_s in delays.items()
-            if delay_s > later_s_max and subject not in map("->".join, excused)
+            if delay_s > action.later_s_max and subject not in map("->".join, excused)
         ]
         faults += [error for _, error in results if error and not needed]
         faults += [
@@ -123,7 +122,9 @@ class Experiment:
     def restore_all(self, later_s_max: float = LATER_S_MAX) -> None:
         if parts := self._missing[::-1]:
             self._missing = []
-            self.play("return", Action(on_host=lambda *_: self._restore(parts), watch_s=1), later_s_max=later_s_max)
+            if SERVER_POWER in parts:
+                later_s_max = max(later_s_max, ACTIONS["reboot"].later_s_max)
+            self.play("return", Action(on_host=lambda *_: self._restore(parts), watch_s=1, later_s_max=later_s_max))
 
     def finish(self) -> None:
         """Restore all parts, wait until Mesh has repaired itself, and fail if it was worse at any step."""

@@ -1,4 +1,4 @@
-"""Whatever works without Mesh works with it, at most 5 s later and with no command. See .ci/README.md.
+"""Whatever works without Mesh works with it, seconds later and with no command. .ci/README.md has the limits.
 
 A test's parameter ID names its rows in the table, and the folder of its logs.
 """
