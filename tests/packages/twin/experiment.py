@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.packages.twin.comparison import LATER_S_MAX, Call, later_s, recovered_at_s
 from tests.packages.twin.deployment import Deployment
-from tests.packages.twin.events import ACTIONS, SERVER_POWER, Action, Part
+from tests.packages.twin.events import ACTIONS, Action, Part
 from tests.packages.twin.stack import ALLOWED, CLIENT, MESH, PLAIN, SIDES, Route, apps_on, hosts_of
 from tests.packages.twin.table import Row
 from tests.packages.twin.traffic import traffic
@@ -122,8 +122,6 @@ class Experiment:
     def restore_all(self, later_s_max: float = LATER_S_MAX) -> None:
         if parts := self._missing[::-1]:
             self._missing = []
-            if SERVER_POWER in parts:
-                later_s_max = max(later_s_max, ACTIONS["reboot"].later_s_max)
             self.play("return", Action(on_host=lambda *_: self._restore(parts), watch_s=1, later_s_max=later_s_max))
 
     def finish(self) -> None:
