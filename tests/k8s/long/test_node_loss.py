@@ -3,6 +3,7 @@
 That node has one pod of each `api`, the leader among three servers, and at first one of two controllers.
 """
 
+import json
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -14,7 +15,6 @@ from tests.k8s.support import (
     PATIENCE_S,
     SERVERS,
     SYSTEM,
-    apply,
     boot,
     eventually,
     get,
@@ -61,6 +61,15 @@ def under_load(shops, **options):
         yield
 
 
+def create_pod(shop, name):
+    """Create a pod, and retry while the API server calls the lost controller over a stale endpoint or connection."""
+    output = eventually(
+        lambda: shop.kubectl("apply", "--filename=-", given=json.dumps(idle_pod(name)), fails=True),
+        lambda output: "failed to call webhook: Post" not in output,
+    )
+    assert f"pod/{name} created" in output
+
+
 def wait_until_recovered(shops):
     """Wait until the node's pods are back in the mesh, and the catalog lists no others."""
     for shop in shops:
@@ -77,7 +86,7 @@ def test_a_power_failure_fails_only_calls_in_flight_and_the_return_fails_none(sh
         SERVERS.power_off()
         eventually(lambda: get("node", SERVERS.name), lambda node: not is_ready(node))
         for shop in shops:
-            apply(idle_pod("late"), namespace=shop.name)
+            create_pod(shop, "late")
             eventually(lambda shop=shop: shop.call(pod="late"), is_served)
             shop.kubectl("delete", "pod", "late")
     with under_load(shops):
