@@ -90,13 +90,17 @@ class World:
 
     @contextmanager
     def api(self, number, run="1", **fields):
-        """Enroll an instance of `api`."""
+        """Enroll an instance of `api`, and wait until `web` no longer sees the removed instances instead."""
         namespace, container = f"api{number}.{run}", self.spare[number]
         self.broker.add(namespace, container.namespace)
         try:
-            yield self.client.enroll(
+            status = self.client.enroll(
                 f"api{number}", "api", namespace, Ports=[PORT], Address=container.address, **fields
             )
+            if self.server.agent.alive:
+                propagation = self.client.call("GET", "/v1/mesh/propagation")
+                assert propagation["Complete"], propagation
+            yield status
         finally:
             self.client.remove(f"api{number}")
             self.broker.remove(namespace)
