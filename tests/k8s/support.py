@@ -69,7 +69,7 @@ def diagnosis(namespace):
     return "\n".join(kubectl(*command, fails=True) for command in commands)
 
 
-def eventually(ask, wanted=bool):
+def eventually(ask, wanted=bool, timeout_s=PATIENCE_S):
     """Call `ask` until `wanted` accepts its result, and return that result."""
     result = None
 
@@ -77,7 +77,7 @@ def eventually(ask, wanted=bool):
         nonlocal result
         return wanted(result := ask())
 
-    wait_until(is_wanted, timeout_s=PATIENCE_S, interval_s=0.5, why=lambda: f"after {PATIENCE_S} s still: {result}")
+    wait_until(is_wanted, timeout_s=timeout_s, interval_s=0.5, why=lambda: f"after {timeout_s} s still: {result}")
     return result
 
 

@@ -28,6 +28,7 @@ from tests.k8s.support import (
 
 # `caller.py` has two requests in flight. A proxy would repeat a GET, and so hide its failure.
 IN_FLIGHT = {"except_for": 2, "method": "POST"}
+IDLE_CONNECTION_S = 90  # how long the API server keeps an idle connection to a webhook
 
 
 @pytest.fixture(scope="module")
@@ -66,6 +67,7 @@ def create_pod(shop, name):
     output = eventually(
         lambda: shop.kubectl("apply", "--filename=-", given=json.dumps(idle_pod(name)), fails=True),
         lambda output: "failed to call webhook: Post" not in output,
+        timeout_s=IDLE_CONNECTION_S,
     )
     assert f"pod/{name} created" in output
 
