@@ -44,6 +44,7 @@ class Exchange(msgspec.Struct, frozen=True, kw_only=True):
     response_bytes: int = 100
     without: tuple[str, ...] = ()  # the clients that cannot send it, or would repeat it
     not_to: tuple[str, ...] = ()  # the servers that fail it directly
+    not_pipelined_to: tuple[str, ...] = ()  # the servers that reject it and disconnect, which fails other requests
 
     def row(self, run: str) -> str:
         """Return the line for a client. `run` separates the server's records of concurrent clients."""
@@ -70,7 +71,7 @@ EXCHANGES = (
     Exchange(name="escapes", target="/%7Euser/%41%c3%a9/a+b?q=%2f&&x=a+b%20c&=?"),
     Exchange(name="empty-query", target="/a?", without=_JAVA),
     Exchange(name="stray-percent", target="/100%?50%", without=(*_JAVA, "go-h2c", "undici")),
-    Exchange(name="unescaped", target='/a|b/{c}\\d?e="f"^', without=_JAVA),
+    Exchange(name="unescaped", target='/a|b/{c}\\d?e="f"^', without=_JAVA, not_pipelined_to=("java",)),
     Exchange(name="asterisk", method="OPTIONS", target="*", without=(*_JAVA, "undici"), not_to=("java",)),
     Exchange(name="head", method="HEAD", without=("undici",)),
     Exchange(name="webdav-method", method="PROPFIND", request_bytes=10, status=207),
@@ -143,4 +144,6 @@ def playable(client: str, server: str) -> list[Exchange]:
     """Return the exchanges that both programs support."""
     sends, replies = CLIENTS[client][1], SERVERS[server][1]
     supported = [one for one in EXCHANGES if one.send in sends and one.reply in replies]
+    if client == "undici":
+        supported = [exchange for exchange in supported if server not in exchange.not_pipelined_to]
     return [one for one in supported if client not in one.without and server not in one.not_to]

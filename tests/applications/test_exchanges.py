@@ -35,12 +35,12 @@ def differences(seen, allowed=DIFFERENCES):
     return [line for route in ROUTES[1:] for line in unlisted(route, seen["direct"], seen[route], allowed)]
 
 
-def assert_same(seen, exchanges):
+def assert_same(seen, exchanges, is_pipelined=False):
     direct = seen["direct"]
     assert not [(name, line) for name, lines in direct.items() for line in lines if line.split()[1] == "error"]
-    # Some servers reject an odd method or target themselves.
+    # Some servers reject an odd method or target themselves. In a pipeline, that would fail other requests at random.
     rejected = [one.name for one in exchanges if f"client status {one.status}" not in direct[one.name]]
-    assert len(rejected) <= len(exchanges) // 8, rejected
+    assert len(rejected) <= (0 if is_pipelined else len(exchanges) // 8), rejected
     found = differences(seen)
     assert not found, "\n".join(found)
 
@@ -53,7 +53,7 @@ def serve(cluster, server):
 def test_both_ends_see_what_they_see_directly(cluster, client, server):
     serve(cluster, server)
     exchanges = playable(client, server)
-    assert_same(play(cluster, client, server, exchanges), exchanges)
+    assert_same(play(cluster, client, server, exchanges), exchanges, is_pipelined=client == "undici")
 
 
 @pytest.mark.parametrize("client", ["go", "go-h2c", "undici"])
