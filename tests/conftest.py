@@ -19,7 +19,7 @@ sys.path.append(str(TESTS.parent))
 os.environ["MESH_CONTEXT"] = str(TESTS / "no-context.json")  # a developer's own may name a real cluster
 os.environ["PATH"] = f"{TESTS.parent / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
 
-from tests.support.host import seed_plugin  # noqa: E402
+from tests.support.host import expected_failures, seed_plugin  # noqa: E402
 from tests.support.host.clocks import simulated_clock  # noqa: E402
 
 # Collected tests are millions of long-lived objects, which the default threshold would have scanned again and again.
@@ -50,6 +50,7 @@ SUITES = frozenset(
         "diagnosis",
         "k8s",
         "packages",
+        "acceptance",
         "kernel",
     )
 )
@@ -63,6 +64,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.quick:
         config.option.markexpr = config.option.markexpr or QUICK
     config.pluginmanager.register(seed_plugin)
+    config.pluginmanager.register(expected_failures)
 
 
 @pytest.fixture

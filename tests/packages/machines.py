@@ -24,6 +24,7 @@ ROOT = Path(__file__).parents[2]
 DEBIAN_ROOT = ROOT / ".tools/debian-root"
 WORKLOADS_ROOT = DEBIAN_ROOT.with_name("workloads-root")  # from `.ci/install workloads_root`
 COMPOSE_ROOT = DEBIAN_ROOT.with_name("compose-root")  # likewise
+SMOKE_ROOT = DEBIAN_ROOT.with_name("smoke-root")  # likewise
 NEWEST_DOCKER = DEBIAN_ROOT.with_name("newest-docker")  # likewise; DOCKER=newest lays it over COMPOSE_ROOT
 DEADLINE_S = 600.0
 DATA_DISK = "/mnt/data"
@@ -42,6 +43,11 @@ until setpriv --pdeathsig=TERM "$@"; do
     [ ! -p "$power" ] || read -r _ <"$power"
 done
 """
+
+
+def mounted(path: Path) -> Path:
+    """Return the path at which the hosts find a file of this checkout."""
+    return SOURCES[ROOT] / path.relative_to(ROOT)
 
 
 class Machine:

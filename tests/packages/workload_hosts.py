@@ -88,25 +88,30 @@ def _install_release(machine: Machine, commit: str) -> None:
 
 @contextmanager
 def workload_hosts(
-    *names: str, release: str = "", root: Path = WORKLOADS_ROOT, grant: str = "-services '*'"
+    *names: str,
+    release: str = "",
+    root: Path = WORKLOADS_ROOT,
+    grant: str = "-services '*'",
+    without_mesh: Sequence[str] = (),
 ) -> Iterator[Sequence[Machine]]:
     """Boot a host for each name. The first runs `mesh init`, and the others join it and may run every service.
 
     With the commit of a release, the hosts run that release until INSTALL upgrades them.
+    The hosts `without_mesh` are on the same link, and come last.
     """
     with tempfile.TemporaryDirectory(prefix="mesh-packages-") as folder:
         Path(folder).chmod(0o755)
         if not (dist := os.environ.get("MESH_PACKAGES")):
             _build_from_sources(Path(folder))
-        with machines(names, Path(dist or folder), root) as started:
-            server, *others = started.values()
-            for machine in started.values():
+        with machines((*names, *without_mesh), Path(dist or folder), root) as started:
+            server, *others = (started[name] for name in names)
+            for machine in (server, *others):
                 _install_release(machine, release) if release else machine.require(INSTALL)
             server.require("mesh init")
             for machine in others:
                 output = server.require(f"mesh join-token create {grant}")
                 machine.require("mesh join " + re.findall(r"mesh1\.\S+", output)[0])
-            yield (server, *others)
+            yield tuple(started.values())
 
 
 if __name__ == "__main__":

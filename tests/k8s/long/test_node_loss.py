@@ -4,6 +4,7 @@ That node has one pod of each `api`, the leader among three servers, and at firs
 """
 
 import json
+import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -25,10 +26,11 @@ from tests.k8s.support import (
     provide_volumes,
     rolled_out,
 )
+from tests.support.host.expected_failures import LIMITS
 
 # `caller.py` has two requests in flight. A proxy would repeat a GET, and so hide its failure.
 IN_FLIGHT = {"except_for": 2, "method": "POST"}
-IDLE_CONNECTION_S = 90  # how long the API server keeps an idle connection to a webhook
+LOST_CONTROLLER = LIMITS["lost-controller"]
 
 
 @pytest.fixture(scope="module")
@@ -64,11 +66,14 @@ def under_load(shops, **options):
 
 def create_pod(shop, name):
     """Create a pod, and retry while the API server calls the lost controller over a stale endpoint or connection."""
-    output = eventually(
-        lambda: shop.kubectl("apply", "--filename=-", given=json.dumps(idle_pod(name)), fails=True),
-        lambda output: "failed to call webhook: Post" not in output,
-        timeout_s=IDLE_CONNECTION_S,
-    )
+    attempts_s = []
+
+    def attempt():
+        attempts_s.append(time.monotonic())
+        return shop.kubectl("apply", "--filename=-", given=json.dumps(idle_pod(name)), fails=True)
+
+    output = eventually(attempt, lambda text: "failed to call webhook: Post" not in text, LOST_CONTROLLER.tolerated_s)
+    LOST_CONTROLLER.record(attempts_s[-1] - attempts_s[0])
     assert f"pod/{name} created" in output
 
 

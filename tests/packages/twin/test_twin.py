@@ -117,7 +117,6 @@ def test_services_of_a_release_survive_its_replacement_without_the_server(twin):
     twin.remove(SERVER_POWER)
     twin.play("upgrade")
     twin.play("upgrade", host=OTHER_CLIENT)
-    # That release stored too little for a start, so a service that stops now waits for the server.
     twin.play("crash", apps=["cache"], excused=[("web", "cache")])
     twin.play("reboot", excused=ALLOWED)
     twin.restore_all(later_s_max=REPAIR_S)

@@ -14,9 +14,10 @@ from tests.packages.machines import Machine
 from tests.packages.twin.edits.project import ALIAS, FIRST, LINK, NAMES, SECOND, UPSTREAM, Project, Service
 from tests.packages.twin.stack import MESH, PLAIN
 from tests.support.agents.processes import wait_until
+from tests.support.host.expected_failures import LIMITS
 
 SETTLE_S = 45.0
-NOTICE_S = 1.0  # until Mesh knows of a listener whose port is not exposed; see docs/reference/workloads.md
+UNEXPOSED_PORT = LIMITS["unexposed-port"]
 TARGETS = [(host, port) for host in (*NAMES, ALIAS, LINK, UPSTREAM) for port in (FIRST, SECOND)]
 _REQUEST = " ".join(f"{host}:{port}" for host, port in TARGETS)
 
@@ -90,7 +91,7 @@ class Twins:
             self.counts.update(outcomes.values())
             is_due = {
                 "wrong receiver": True,
-                "unnoticed port": called_s >= started_s + min(NOTICE_S, settle_s),
+                "unnoticed port": called_s >= started_s + min(UNEXPOSED_PORT.tolerated_s, settle_s),
                 "failed": must_work and time.monotonic() >= deadline,
             }
             faults = [
@@ -102,6 +103,8 @@ class Twins:
             if not must_work or is_due.keys().isdisjoint(outcomes.values()):
                 return
             time.sleep(0.3)
+            if "unnoticed port" in outcomes.values():
+                UNEXPOSED_PORT.record(time.monotonic() - started_s)  # an upper bound
             called_s, meshed = time.monotonic(), calls(MESH)
 
 

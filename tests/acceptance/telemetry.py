@@ -1,0 +1,48 @@
+"""Queries of Jaeger and Prometheus."""
+
+import json
+import subprocess
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.acceptance.application import PROGRAMS, url
+from tests.acceptance.shop import MeshShop, Shop
+
+PROMETHEUS = PROGRAMS.with_name("prometheus") / "bin/prometheus"
+_PROMETHEUS_ADDRESS = "127.0.0.1:9090"  # in the network namespace of a test host
+
+
+def traces(shop: Shop, service: str, since_s: float) -> list[dict]:
+    """Return Jaeger's traces in which a service has started a span since a time."""
+    (response,) = shop.call(url("jaeger", f"/api/traces?service={service}&start={since_s * 1e6:.0f}"))
+    return json.loads(response.body)["data"] or []
+
+
+def hops(trace: dict) -> Counter[tuple[str, str]]:
+    """Count the links between spans of different services. A span without its parent counts as called by ""."""
+    services = {span["spanID"]: trace["processes"][span["processID"]]["serviceName"] for span in trace["spans"]}
+    parents = {span["spanID"]: parent["spanID"] for span in trace["spans"] for parent in span["references"]}
+    links = ((services.get(parents.get(span), ""), service) for span, service in services.items())
+    return Counter((caller, callee) for caller, callee in links if caller != callee)
+
+
+@contextmanager
+def prometheus(shop: MeshShop, folder: Path) -> Iterator[Callable[..., dict[tuple[str, ...], float]]]:
+    """Run Prometheus. Yield a function that returns the sums of an expression by some labels."""
+
+    def query(expression: str, *labels: str) -> dict[tuple[str, ...], float]:
+        parameter = f"query=sum by ({','.join(labels)}) ({expression})"
+        (response,) = shop.call_outside("--data-urlencode", parameter, f"{_PROMETHEUS_ADDRESS}/api/v1/query")
+        rows = json.loads(response.body)["data"]["result"] if response.status == 200 else ()
+        return {tuple(map(row["metric"].get, labels)): float(row["value"][1]) for row in rows}
+
+    (folder / "prometheus.yml").write_text(json.dumps(shop.prometheus_config() | {"global": {"scrape_interval": "5s"}}))
+    with shop.network():
+        process = subprocess.Popen([PROMETHEUS, f"--web.listen-address={_PROMETHEUS_ADDRESS}"], cwd=folder)
+    with process:
+        try:
+            yield query
+        finally:
+            process.kill()
