@@ -17,8 +17,9 @@ LEVEL_0_4: Final = 8  # protocol detection, external authorization, Ingresses, a
 LEVEL_0_5: Final = 9  # cluster defaults; the first level that agents advertise
 LEVEL_0_6: Final = 10  # confirms that a write is in effect
 LEVEL_0_7: Final = 11  # runs from its own disk, and renews extended leaves in time
+LEVEL_0_8: Final = 12  # keeps one-way messages through a restart
 
-AGENT_LEVEL: Final = LEVEL_0_7
+AGENT_LEVEL: Final = LEVEL_0_8
 """The level of this version. Raise it once in each release that adds a field to the worker's configuration."""
 
 RELEASES: Final = {
@@ -29,6 +30,7 @@ RELEASES: Final = {
     LEVEL_0_5: "0.5.0",
     LEVEL_0_6: "0.6.0",
     LEVEL_0_7: "0.7.0",
+    LEVEL_0_8: "0.8.0",
 }
 
 

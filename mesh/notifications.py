@@ -1,6 +1,7 @@
 """Selection and deduplication of the notifications of a scheduled `mesh check`.
 
-A problem is sent when two runs in a row have found it, and again when two runs in a row have not.
+A problem is sent when two runs in a row have found it, and again when two runs in a row have not. A new revision, such
+as another level, is sent when it has lasted two runs. So the last message about a subject matches its lasting state.
 
 Some problems, such as a lost server, are found by every host. Each of those has a *topic*. A host claims the topic in
 gossip when it first finds the problem, unless another host has. Only the holder sends, one run later, by which time
@@ -36,6 +37,10 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> tuple[str, str, str]:
         return self.scope, self.group, self.name
 
+    @property
+    def subject(self) -> tuple[str, str]:
+        return self.group, self.name
+
 
 class Tracked(msgspec.Struct, frozen=True, kw_only=True):
     """A problem and its history."""
@@ -43,7 +48,8 @@ class Tracked(msgspec.Struct, frozen=True, kw_only=True):
     problem: Problem
     streak: int = 1  # the consecutive runs with it, or if negative, without it
     is_own: bool = False  # this host has tried to send it, and so must send its end
-    delivered: tuple[str, ...] = ()  # the latest revisions; alternating between them sends nothing
+    delivered: tuple[str, ...] = ()  # the revision that the receiver has, if any; 0.7.0 stored an older one before it
+    is_steady: bool = True  # the previous run has found the same revision
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
@@ -63,13 +69,18 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def raised(self) -> list[Problem]:
-        """The problems to send."""
-        return [entry.problem for entry in self.tracked if _is_due(entry)]
+        """The problems to send. The end of one repeats the open ones about the same subject."""
+        ended = {entry.problem.subject for entry in self.tracked if entry.streak <= -RUNS}
+        own = (entry for entry in self.tracked if entry.is_own and entry.streak >= RUNS)
+        return [entry.problem for entry in own if _is_due(entry) or entry.problem.subject in ended]
 
     @property
     def cleared(self) -> list[Problem]:
-        """The problems whose end is to be sent, even if their start could not be."""
-        return [entry.problem for entry in self.tracked if entry.streak <= -RUNS]
+        """The problems whose end is to be sent, even if their start could not be, unless their subject still fails."""
+        lasting = (entry.problem for entry in self.tracked if entry.streak >= RUNS)
+        failing = {problem.subject for problem in lasting if problem.level == "failure"}
+        ended = (entry.problem for entry in self.tracked if entry.streak <= -RUNS)
+        return [problem for problem in ended if problem.subject not in failing]
 
     @property
     def is_good(self) -> bool:
@@ -77,8 +88,9 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         return not (self.error or any(entry.is_own and entry.problem.level == "failure" for entry in self.tracked))
 
     def after_delivery(self) -> "History":
+        raised = set(self.raised)
         tracked = tuple(
-            replace(entry, delivered=(*entry.delivered[-1:], entry.problem.revision)) if _is_due(entry) else entry
+            replace(entry, delivered=(entry.problem.revision,)) if entry.problem in raised else entry
             for entry in self.tracked
             if entry.streak > -RUNS
         )
@@ -86,7 +98,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _is_due(entry: Tracked) -> bool:
-    return entry.is_own and entry.streak >= RUNS and entry.problem.revision not in entry.delivered
+    return not entry.delivered or (entry.is_steady and entry.problem.revision != entry.delivered[-1])
 
 
 def after_run(
@@ -114,9 +126,8 @@ def _follow(tracked: Iterable[Tracked], found: Sequence[Problem], scopes: Collec
     current: dict[tuple[str, str, str], Tracked] = {}
     for problem in found:
         entry = former.get(problem.key) or Tracked(problem=problem, streak=0)
-        is_continued = entry.streak > 0 and entry.problem.revision == problem.revision
-        streak = min(RUNS, entry.streak + 1) if is_continued else 1
-        current.setdefault(problem.key, replace(entry, problem=problem, streak=streak))
+        streak, is_steady = min(RUNS, max(0, entry.streak) + 1), entry.problem.revision == problem.revision
+        current.setdefault(problem.key, replace(entry, problem=problem, streak=streak, is_steady=is_steady))
     for key, entry in former.items():
         if entry.is_own and key not in current:
             streak = max(-RUNS, min(0, entry.streak) - 1) if entry.problem.scope in scopes else entry.streak

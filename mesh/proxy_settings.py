@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, Literal, Self, TypeVar, get_args, overlo
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6, LEVEL_0_7
+from mesh.agent_levels import LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6, LEVEL_0_7, LEVEL_0_8
 
 ValueT = TypeVar("ValueT")
 DefaultT = TypeVar("DefaultT")
@@ -383,6 +383,10 @@ class ProxySettings:
     call_unhealthy_containers = Setting(
         _FLAG, False, "A container whose `HEALTHCHECK` fails gets calls while no other instance is healthy",
         since=LEVEL_0_7, restricts=False, proxies="sidecars", in_new_clusters=True,
+    )
+    keep_container_maintenance = Setting(
+        _FLAG, False, "A container stays in maintenance mode when it is restarted or replaced under the same name",
+        since=LEVEL_0_8, restricts=False, proxies="sidecars", in_new_clusters=True,
     )
     hold_requests_ms = Setting(
         _HOLD_MS, 30000, "How long requests [wait for a restarting](../how-to/zero-downtime-deployments.md) container "

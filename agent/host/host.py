@@ -227,6 +227,7 @@ class Host:
             self.records,
             self.contact,
             FailedCallLog(self.external_traffic.without_proxy),
+            lambda: self.node,
         )
 
     def _set_up_monitoring(
@@ -552,7 +553,7 @@ class Host:
             nursery.start_soon(self._keep_running, "server contact", self.contact.run)
             nursery.start_soon(self._keep_running, "service records", self.stored.run)
             nursery.start_soon(self._keep_running, "local instances", self._local.run)
-            nursery.start_soon(self._keep_running, "workload ports", self.workloads.keep_announced_ports)
+            nursery.start_soon(self._keep_running, "workload records", self.workloads.follow_records)
             nursery.start_soon(self._keep_running, "workload restarts", self.workloads.follow_restarts)
             if self._host_token is not None:
                 follow_names = partial(self._owned_names.run, self._host_token, self._runtime.random_source("names"))

@@ -9,7 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from mesh.model.catalog import SIDECAR_KIND, Service
-from mesh.model.host_workloads import OPEN_PORTS_KEY
+from mesh.model.host_workloads import OPEN_PORTS_KEY, is_crashed
 from mesh.model.intention import WILDCARD
 from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.reserved import is_server_service
@@ -39,7 +39,7 @@ def find_bypasses(registered: Iterable[Service], linked: Container[str] = ()) ->
     for service in registered:
         if service.kind == SIDECAR_KIND and service.proxy:
             by_name.setdefault(fold(service.proxy.destination_service_name), []).append(service)
-        elif not (service.kind or is_server_service(service.service)):
+        elif not (service.kind or is_server_service(service.service) or is_crashed(service)):
             by_name.setdefault(fold(service.service), []).append(service)
     return {name: bypass for name, services in by_name.items() if (bypass := _bypass(name, services, linked))}
 

@@ -184,3 +184,14 @@ class NodeHealth(msgspec.Struct, frozen=True):
             )
 
         return tuple(ServiceHealth(self.node, service, checks_of(service)) for service in self.services)
+
+
+def maintenance_check(service_id: str, reason: str) -> CheckDefinition:
+    """Return the check that puts a service in maintenance, or with an empty ID the node."""
+    return CheckDefinition(
+        name=SERVICE_MAINTENANCE_NAME if service_id else NODE_MAINTENANCE_NAME,
+        check_id=SERVICE_MAINTENANCE_PREFIX + service_id if service_id else NODE_MAINTENANCE_ID,
+        service_id=service_id,
+        notes=reason,
+        status="critical",
+    )

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from mesh.model.catalog import VIRTUAL_NETWORK
+from mesh.model.catalog import VIRTUAL_NETWORK, Service
 from mesh.model.egress import EgressMode
 from mesh.model.ports import PORTS_MAX
 
@@ -15,6 +15,8 @@ PROJECT_KEY: Final = "mesh-project"  # of Compose
 CLOSED_PORTS_KEY: Final = "mesh-closed-ports"  # the optional ports that do not listen, such as `80,443`
 OPEN_PORTS_KEY: Final = "mesh-open-ports"  # the ports that callers reach without the sidecar, such as `80,53/udp`
 OTHER_PORTS_KEY: Final = "mesh-other-ports"  # see `mesh.model.other_ports`
+CRASHED_KEY: Final = "mesh-crashed"  # see `agent.host.workloads.crashes`
+CRASH_CHECK_NAME: Final = "The container is running"
 HOLD_KEY: Final = "hold-calls"  # `false` turns off the holding of calls during its restarts
 SOURCE_IP_HINT: Final = "source-ip"  # a topic in `hints`
 # See `mesh.workloads.unit_address`. A host drops packets from its own addresses, so this must never be a source on a
@@ -33,6 +35,11 @@ _Run = Annotated[str, Meta(description="A string that differs for each start", m
 _Ports = Annotated[tuple[_Port, ...], Meta(description="Its ports, the default one first", max_length=PORTS_MAX)]
 _Hints = Annotated[dict[str, tuple[str, str]], Meta(description="A remark and its fix for each topic", max_length=16)]
 _Namespace = Annotated[str, Meta(description="The broker's name for its network namespace, if it has one")]
+
+
+def is_crashed(instance: Service) -> bool:
+    """Return whether a registration only stands for a crashed container, so that nothing can call it."""
+    return CRASHED_KEY in instance.meta and not instance.port
 
 
 def health_check_id(workload_id: str) -> str:
@@ -85,6 +92,11 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", f
     hints: _Hints = {}
 
     @property
+    def labels(self) -> dict[str, str]:
+        """The metadata of its instance, without the state of its ports."""
+        return self.meta | {KIND_KEY: self.kind, NAME_KEY: self.name}
+
+    @property
     def is_listening(self) -> bool:
         return not set(self.ports).issubset(self.closed_ports)
 
@@ -98,13 +110,16 @@ class FailedCalls(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", fo
     denied: bool = False
 
 
-class WorkloadFailure(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True):
-    """A workload that could not be enrolled, or a Compose project with a problem on each line of `reason`."""
+class WorkloadFailure(
+    msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True, omit_defaults=True
+):
+    """A workload that has crashed or could not be enrolled, or a project with a problem on each line of `reason`."""
 
     kind: _ReportKind
     name: _Name = ""
     service: _Service = ""
     reason: Annotated[str, Meta(max_length=8192)]
+    crashed: bool = False
 
 
 class GuestAccess(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -136,6 +151,7 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     ready: Annotated[bool, Meta(description="True if it is also healthy")] = False
     problems: Annotated[tuple[str, ...], Meta(description="The problems of its enrollment or its sidecar")] = ()
     enrolled: Annotated[bool, Meta(description="False if only a failure was reported")] = True
+    crashed: Annotated[bool, Meta(description="True if that failure is a crash")] = False
     virtual_network: Annotated[str, Meta(description="The range of the addresses in `Hosts`")] = VIRTUAL_NETWORK
     unavailable: Annotated[
         tuple[tuple[str, int], ...],

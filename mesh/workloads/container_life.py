@@ -9,6 +9,7 @@
     OUTSIDE      +--> ABANDONED
 
 A run is one first process of the container. Its exit leads to STOPPED, and a new run can begin in any phase.
+Only the engine knows the exit status, so a STOPPED container that has crashed gets its failure a moment later.
 
 An outage of Mesh defers a start: the engine sees a running container, whose first process still waits. Rejecting that
 start would use up the attempts of `on-failure`, and end `docker compose up` halfway. It would also hide a later
@@ -85,6 +86,10 @@ class ContainerLife:
     def has_failed(self) -> bool:
         return self.phase in _FAILED
 
+    @property
+    def has_crashed(self) -> bool:
+        return self.phase is Phase.STOPPED and bool(self.failure)
+
     def is_due(self, phase: Phase, now: float) -> bool:
         """Return whether it has waited long enough in REJECTED or DRAINED."""
         return self.phase is phase and now >= self._due_at
@@ -150,8 +155,13 @@ class ContainerLife:
 
     def observe_outside(self, reason: str) -> None:
         """Record why it runs outside the mesh, or with "" that it no longer does."""
-        if self.phase in (Phase.STOPPED, Phase.OUTSIDE):
+        if self.phase is Phase.OUTSIDE or (reason and self.phase is Phase.STOPPED):
             self.phase, self.failure = Phase.OUTSIDE if reason else Phase.STOPPED, reason
+
+    def observe_crash(self, reason: str) -> None:
+        """Record how it has crashed, or with "" that it has stopped deliberately."""
+        if self.phase is Phase.STOPPED:
+            self.failure = reason
 
     def remove(self) -> None:
         """Record that the engine no longer has it. An enrollment or a process ends with its own event."""

@@ -205,6 +205,7 @@ def test_the_only_instance_gets_calls_while_it_is_unhealthy_or_drained_but_not_i
         assert not world.client.call("PUT", "/v1/agent/workload/api0/successor")
         world.client.call("PUT", "/v1/agent/service/maintenance/api0?enable=true")
         assert not is_called()
+        world.client.call("PUT", "/v1/agent/service/maintenance/api0?enable=false")
 
 
 def test_maintenance_outlives_the_restart_of_a_unit(world):
@@ -265,6 +266,34 @@ def test_a_held_call_moves_to_an_instance_that_started_before_the_stop(world):
         world.client.enroll("api1", "api", "api1.1", Ports=[PORT], Address=world.spare[1].address, Process="new")
         with world.serving(1):
             assert response.result() == (200, b"api1")
+
+
+@pytest.mark.parametrize("subset", ["", "v1"])
+def test_another_version_gets_the_held_calls_unless_their_route_names_the_old_one(world, subset):
+    resolver = {"Subsets": {"v1": {"Filter": "Service.Meta.version == v1"}}, "DefaultSubset": subset}
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        world.server.call("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "api", **resolver})
+        stack.callback(world.server.call, "DELETE", "/v1/config/service-resolver/api")
+        with world.api(0, Name="api", Process="old", Meta={"version": "v1"}), world.serving(0):
+            world.client.call("PUT", "/v1/agent/workload/api0/drain")
+            response = pool.submit(world.call, "api")
+        with world.spare[1].entered():
+            stack.callback(Application(world.spare[1].address, PORT, name="v2").stop)
+        with world.api(1, Name="api", Process="new", Meta={"version": "v2"}):
+            assert response.result()[0] == (503 if subset else 200)
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_maintenance_outlives_the_replacement_of_a_container_if_the_cluster_keeps_it(world, request, is_kept):
+    defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"keep_container_maintenance": is_kept}}
+    world.server.call("PUT", "/v1/config", defaults)
+    request.addfinalizer(partial(world.server.call, "DELETE", "/v1/config/proxy-defaults/global"))
+    with world.api(0, Name="api"):
+        world.client.call("PUT", "/v1/agent/service/maintenance/api0?enable=true&reason=repair")
+    with world.api(0, Name="another"), world.api(1, Name="api"):
+        checks = world.client.call("GET", "/v1/agent/checks")
+        world.client.call("PUT", "/v1/agent/service/maintenance/api1?enable=false")
+    assert [check["ServiceID"] for check in checks.values() if check["Notes"] == "repair"] == ["api1"] * is_kept
 
 
 def test_a_sidecar_that_awaits_a_successor_keeps_no_change_from_being_in_effect(world):

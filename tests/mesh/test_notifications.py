@@ -63,11 +63,20 @@ def test_a_problem_that_cannot_be_examined_is_not_cleared_and_stops_the_ping():
     assert fleet.histories["h0"] == History()
 
 
-def test_a_changed_problem_is_sent_again_but_not_each_time_that_it_alternates():
+@pytest.mark.parametrize(("levels", "count"), [("ffwwff", 3), ("ffwfwfwf", 1), ("wfwfwf", 1), ("wfww", 2)])
+def test_a_level_is_sent_each_time_that_it_lasts_and_a_changing_level_hides_no_problem(levels, count):
     fleet = Fleet(1)
-    for revision in ("warning", "failure") * 3:
-        fleet.run(3, replace(DISK, revision=revision))
-    assert fleet.sent == ["raised"] * 2
+    for level in levels:
+        fleet.minute(replace(DISK, revision=level))
+    assert fleet.sent == ["raised"] * count
+
+
+def test_a_subject_is_not_cleared_while_it_has_a_failure_in_another_scope():
+    fleet, down = Fleet(1), replace(DISK, scope="cluster")
+    fleet.run(2, down, replace(DISK, level="warning"))
+    fleet.run(5, down)
+    fleet.run(2, scopes=("cluster",))
+    assert fleet.sent == ["raised", "raised", "cleared"]
 
 
 @pytest.mark.parametrize(("later", "sent"), [((DISK,), ["raised"]), ((), ["cleared"])])

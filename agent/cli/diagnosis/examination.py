@@ -32,13 +32,13 @@ from agent.interfaces.analysis.checks.detection import Defaults, suggest_detecti
 from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.outdated import Outdated, check_outdated
-from agent.interfaces.analysis.traffic_metrics import Traffic
+from agent.interfaces.analysis.traffic_metrics import EdgeRow, Traffic
 from mesh.kubernetes.outsiders.finding import FINDINGS_KEY
 from mesh.model.host_workloads import KIND_KEY, WorkloadList
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.users import is_user_name
-from mesh.names import is_service_label
+from mesh.names import fold, is_service_label
 
 _FIRST_RESPONSE_S: Final = 20.0  # the agent may first wait 7 s for a server that knows the token
 _SERVER_PORT_SYMPTOMS: Final = ("leader", "servers", "subscriptions", "members")
@@ -300,7 +300,8 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
         shape = dict[str, list[workloads.Rule]]
         return (queries.optional("/v1/connect/intentions/match", shape, by="source", name=caller) or {}).get(caller, [])
 
-    for caller, callee in _denied_by_workloads(queries):
+    recent = _recent_calls(queries)
+    for caller, callee in _still_denied(queries, recent):
         if workloads.create_flag(rules_of(caller), callee) is not None:
             denied.add((caller, callee))
 
@@ -308,7 +309,7 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
         if queries.is_here:
             yield from check_sidecar_ports(queries, metrics.failing_instances)
         yield from cluster.check_not_listening(metrics, overview)
-        yield from traffic.check_traffic(
+        of_traffic = traffic.check_traffic(
             metrics,
             overview,
             analysis,
@@ -319,6 +320,12 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
             queries.routes,
             denied,
         )
+        known = {fold(service.name) for service in overview.services}
+        for finding in of_traffic:
+            known.add(fold(finding.name))
+            yield finding
+        # The longer window keeps the finding open between the calls of a quiet site.
+        yield from workloads.check_missing_instances((*metrics.edges, *recent), known, queries.terminating_gateways)
         defaults = [
             queries.optional(f"/v1/config/{kind}-defaults", tuple[Defaults, ...]) for kind in ("proxy", "service")
         ]
@@ -333,14 +340,19 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
         yield from traffic.check_egress(egress, datetime.now(UTC))
 
 
-def _denied_by_workloads(queries: Queries) -> Iterator[tuple[str, str]]:
-    """Yield the pairs whose recent calls to or from this host's workloads were denied, and still would be."""
+def _recent_calls(queries: Queries) -> list[EdgeRow]:
+    """Return the recent calls to or from this host's workloads."""
     enrolled = queries.optional("/v1/agent/workloads", WorkloadList)
     local = {one.service for one in enrolled.workloads} if enrolled else set()
     window = str(traffic.BLOCKED_AGE_MAX.seconds)
     metrics = queries.optional("/v1/mesh/traffic", Traffic, window=window) if local else None
-    for edge in metrics.edges if metrics else ():
-        if edge.denied and local & (ends := {edge.source, edge.destination}) and all(map(is_service_label, ends)):
+    return [edge for edge in metrics.edges if local & {edge.source, edge.destination}] if metrics else []
+
+
+def _still_denied(queries: Queries, edges: Iterable[EdgeRow]) -> Iterator[tuple[str, str]]:
+    """Yield the pairs whose calls were denied, and still would be."""
+    for edge in edges:
+        if edge.denied and is_service_label(edge.source) and is_service_label(edge.destination):
             pair = {"source": edge.source, "destination": edge.destination}
             if queries.optional("/v1/connect/intentions/check", dict, **pair) == {"Allowed": False}:
                 yield edge.source, edge.destination

@@ -123,7 +123,7 @@ def workload_rows(found: Responses) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = []
     for one in _workloads(found):
         state = "ready" if one["Ready"] else "not ready" if one["Enrolled"] else "not enrolled"
-        state = "added" if one["Kind"] == "project" else state
+        state = "added" if one["Kind"] == "project" else "crashed" if one.get("Crashed") else state
         state += " (see mesh check)" if one["Problems"] else ""
         names = [name for name in one["Hosts"] or () if "." not in name]
         calls = format_list(names, _NAMES_MAX)

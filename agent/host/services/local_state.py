@@ -245,6 +245,10 @@ class LocalState:
         """Return whether a port is in the range for sidecars, and no registration uses it."""
         return self._sidecar_ports.is_free(port)
 
+    def unused_sidecar_port(self) -> int:
+        """Return the port that a new sidecar would get. Raises InvalidRequest if all are in use."""
+        return self._sidecar_ports.lowest_free()
+
     def is_proven(self, check_id: str) -> bool:
         """Return True unless the check is still waiting for its first result since the agent restarted."""
         return fold(check_id) not in self._unproven
@@ -764,7 +768,7 @@ class SidecarPorts:
             del self._draining[port]
             self.release((port,))
         for port, (former, _) in self._draining.items():
-            if former == key and not self._is_used(port):
+            if former == key and port not in reserved and not self._is_used(port):
                 return port
         # The second search finds ports that were freed without `release`: those of config entries.
         for start in (self._free_from, self._low):

@@ -53,11 +53,13 @@ from mesh.model.query import (
     ReadQuery,
     ResolvePreparedQuery,
 )
+from mesh.model.scopes import service_scopes
 from mesh.model.steps import DatacentersQuery
 from mesh.names import fold
 from mesh.proxyconfig.directory import MeshServices
 from mesh.proxyconfig.plain_names import name_address
 from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.proxyconfig.subsets import subset_filters
 from mesh.resources.names import DEFAULT_NAMESPACE, is_qualified, service_namespace
 from mesh.wire import encode
 
@@ -306,12 +308,18 @@ class ClusterInputs:
         """The services that have stopped recently, and may start again during an outage."""
         return self._stored.unlisted
 
-    def announced_ports(self, service: str) -> set[int]:
-        """Return the ports of a service's sidecars on this host, as the proxies of other hosts last saw them."""
+    def announced_ports(self, service: str) -> dict[int, dict[str, str]]:
+        """Return the ports and labels of a service's sidecars on this host, as other hosts last saw them."""
         key = _health_key(service)
         result = self._watches[key].received if key in self._watches else None
         rows = () if result is None else self._stored.with_departed(key, cast(Rows, result.value))
-        return {row.service.port for row in rows if self._local is not None and self._local.is_own(row)}
+        return {row.service.port: row.service.meta for row in rows if self._local and self._local.is_own(row)}
+
+    def subset_filters(self, service: str) -> set[str] | None:
+        """Return the filters with which routes select a service's instances, or None if they are not known."""
+        is_loaded = all(self.answer(ListScopedEntries(scope)) for scope in service_scopes(service))
+        chain = self.chains.of(service) if is_loaded else None
+        return None if chain is None else subset_filters(service, self.chains.config, chain)
 
     def mesh_services(self) -> MeshServices:
         """Return the result of MESH_SERVICES, as the same object until it changes."""

@@ -11,6 +11,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -56,7 +57,7 @@ from mesh.acl.tenants import Tenants
 from mesh.agent_levels import LEVEL_0_5
 from mesh.causes import Cause, Caused, restate
 from mesh.effective.config import EffectiveConfig
-from mesh.model.catalog import SIDECAR_KIND, Service
+from mesh.model.catalog import SIDECAR_KIND, Node, Service
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.model.neighbours import SharedNetworks
@@ -76,10 +77,12 @@ from mesh.proxy.sidecar_config import HoldConfig, SidecarConfig
 from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.alternatives import has_alternative
 from mesh.proxyconfig.inputs import HostInputs
+from mesh.proxyconfig.subsets import subsets_of
 from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.validation import SIDECARS_MAX
 from mesh.traffic_metrics.report import Silent
 from mesh.wire import Codec
+from mesh.workloads.instances import CallerView
 
 _LOG = logging.getLogger("mesh.sidecars")
 
@@ -376,9 +379,10 @@ class SidecarManager:
         yield from self._isolation.problems(proxy_id)
         yield from filter(None, (self._certificates.namespace_problem(proxy_id),))
 
-    def announced_ports(self, service: str) -> set[int]:
-        """Return the ports at which other hosts call a service's sidecars on this host."""
-        return self._cluster.announced_ports(service)
+    def caller_view(self, service: str, node: Node) -> CallerView:
+        """Return what callers know of a recorded service on this `node`. `Standby` follows the queries for that."""
+        subsets = partial(subsets_of, service, node, self._cluster.subset_filters(service))
+        return CallerView(announced=self._cluster.announced_ports(service), subsets_of=subsets)
 
     def has_alternative(self, proxy_id: str) -> bool:
         """Return whether a workload's callers can use another instance. `Standby` follows the queries for that."""

@@ -12,8 +12,6 @@ from mesh.model.egress import HOST_FORM, is_allowlist_item
 from mesh.model.host_workloads import (
     CLOSED_PORTS_KEY,
     HOLD_KEY,
-    KIND_KEY,
-    NAME_KEY,
     OTHER_PORTS_KEY,
     WorkloadSpec,
     health_check_id,
@@ -24,7 +22,7 @@ from mesh.proxy.external_match import is_ip_address
 from mesh.proxy_settings import ProxySettings
 
 _ID: Final = re.compile(r"[A-Za-z0-9_.@-]{1,128}")
-_NEVER: Final = "87600h"  # the engine reports only changes
+NEVER: Final = "87600h"  # the engine reports only changes
 _PROBE_INTERVAL: Final = "5s"
 
 
@@ -72,7 +70,7 @@ def workload_definition(
     body: dict[str, object] = {
         "ID": workload_id,
         "Name": spec.service,
-        "Meta": spec.meta | {KIND_KEY: spec.kind, NAME_KEY: spec.name} | port_meta,
+        "Meta": spec.labels | port_meta,
         "Checks": _checks(workload_id, spec),
         "Connect": {"SidecarService": {"Port": sidecar_port, "Check": alias, "Proxy": proxy}},
     }
@@ -104,12 +102,12 @@ def _validate(spec: WorkloadSpec) -> None:
 
 
 def _checks(workload_id: str, spec: WorkloadSpec) -> list[dict[str, str]]:
-    reported = {"CheckID": health_check_id(workload_id), "Name": f"The {spec.kind} is healthy", "TTL": _NEVER}
+    reported = {"CheckID": health_check_id(workload_id), "Name": f"The {spec.kind} is healthy", "TTL": NEVER}
     checks = [reported]
     if spec.ports and not spec.optional_ports:
         url = f"http://{join_address((spec.check_address or spec.address, spec.ports[0]))}{spec.check_path}"
         # Root's process reports the listeners. Servers log an empty connection, and some block its address.
-        probe = {"HTTP": url, "Interval": _PROBE_INTERVAL} if spec.check_path else {"TTL": _NEVER}
+        probe = {"HTTP": url, "Interval": _PROBE_INTERVAL} if spec.check_path else {"TTL": NEVER}
         name = f"{spec.service} responds on port {spec.ports[0]}"
         checks.append({"CheckID": probe_check_id(workload_id), "Name": name, **probe})
     return [check | {"Notes": spec.run} for check in checks]  # a changed check starts again, at its faster first pace

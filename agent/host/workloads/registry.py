@@ -1,4 +1,7 @@
-"""The life cycle of this host's workloads: enrollment, health, draining and removal."""
+"""The life cycle of this host's workloads: enrollment, health, draining and removal.
+
+This is the driver of `mesh.workloads.instances`, which decides ports and successors.
+"""
 
 import logging
 import socket
@@ -6,7 +9,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, starmap
 from typing import Final, Protocol, cast
 
 import trio
@@ -20,6 +23,7 @@ from agent.host.services.local_state import LocalState
 from agent.host.services.records import ServiceRecords
 from agent.host.sidecars import SidecarManager
 from agent.host.workers.views import WorkerViews
+from agent.host.workloads.crashes import CrashRegistrations
 from agent.host.workloads.definition import (
     require_id,
     workload_definition,
@@ -36,9 +40,8 @@ from mesh.acl.ports import TRANSPARENT_PORT, declared_ports
 from mesh.acl.tenants import AGENT
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import Code, LimitExceeded, NotFound, Refused, Unreachable
-from mesh.model.catalog import Proxy
-from mesh.model.check import SERVICE_MAINTENANCE_PREFIX, CheckDefinition, CheckStatus
-from mesh.model.egress import EgressMode
+from mesh.model.catalog import Node, Proxy
+from mesh.model.check import SERVICE_MAINTENANCE_PREFIX, CheckDefinition, CheckStatus, maintenance_check
 from mesh.model.host_workloads import (
     KIND_KEY,
     NAME_KEY,
@@ -61,6 +64,7 @@ from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.neighbours import admits_only_neighbours, served_neighbours
 from mesh.proxyconfig.unavailable import serving_addresses, unavailable_ports
+from mesh.workloads.instances import Crash, Instance
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -76,6 +80,10 @@ _RANGE_FULL: Final = "new names may not resolve, because no address is left; set
 _OTHER_FAMILY: Final = (
     "callers from other hosts appear at its own address, because Mesh reaches it by another IP version than theirs",
     "give that address no special trust, and restrict callers with intentions",
+)
+_NOT_ENROLLED: Final = "its successor could not be enrolled"
+_UNKNOWN_PORT: Final = (
+    "other hosts cannot call %s until a server returns, or until it can replace an instance of %s in the same subsets"
 )
 _UNHEALTHY: Final = "It is not running, or its own health check does not pass"
 _OUTPUTS: Final = {
@@ -108,6 +116,7 @@ class Workloads:
         records: ServiceRecords,
         contact: ServerContact,
         failed_calls: FailedCallLog,
+        node: Callable[[], Node],
     ) -> None:
         self.failed_calls = failed_calls
         self._state = state
@@ -117,16 +126,16 @@ class Workloads:
         self._callers = callers
         self.records = records
         self._contact = contact
-        self._enrollments: dict[str, tuple[WorkloadSpec, str, AclAuthorizer]] = {}  # by ID
+        self._node = node
+        self._instances = records.instances
+        self._credentials: dict[str, tuple[str, AclAuthorizer]] = {}  # of each enrollment, by ID
         self._failures: dict[str, WorkloadStatus] = {}  # by folded ID, oldest first
-        self._warnings: dict[str, tuple[str, ...]] = {}  # by folded ID
-        self._applied: dict[str, EgressMode | None] = {}  # the modes in root's rules, by ID
-        self._restarts = Restarts(state, sidecars)
-        self._exited: dict[str, WorkloadSpec] = {}  # the removed workloads that stay registered for a successor
-        self._reached: dict[str, set[str]] = {}  # the addresses that each could call in its current run
+        self._restarts = Restarts(state, sidecars, self._instances)
+        self._crashes = CrashRegistrations(state, records)
         self._lock = trio.Lock()
         self._changed = trio.Event()
         state.subscribe(self._wake)
+        records.changes.add(self._wake)
         sidecars.deliveries.add(self._wake)
         sidecars.subscribe_defaults(self._defaults_changed)
 
@@ -137,13 +146,19 @@ class Workloads:
                 service.service_id + SIDECAR_SUFFIX
             ):
                 self._attach(service.service_id)
+        for instance, crash in self._instances.crashed():
+            name, service_name = instance.record.name, instance.service
+            failure = WorkloadFailure(
+                kind="container", name=name, service=service_name, reason=crash.reason, crashed=True
+            )
+            self._list_failure(crash.report_id, failure)
 
     def follow_leaf(self, name: str, leaf: Leaf) -> None:
         """Delete the record of a service whose certificate is withdrawn, and restore it after a new grant."""
         if leaf.is_withdrawn:
             self.records.withdraw({name})
         elif name not in self.records.by_name:
-            for workload_id, (spec, *_) in self._enrollments.items():
+            for workload_id, spec in self._instances.specs().items():
                 if spec.service == name:
                     self._attach(workload_id)
 
@@ -161,7 +176,7 @@ class Workloads:
 
     async def guest_access(self, backend: Backend, guest: WorkloadSpec, name_problem: str) -> GuestAccess:
         """Decide about a container without a sidecar. Raises MeshError if its rules need a server."""
-        containers = {key: spec for key, (spec, *_) in self._enrollments.items() if spec.kind == "container"}
+        containers = {key: spec for key, spec in self._instances.specs().items() if spec.kind == "container"}
         if name_problem:
             denied = dict.fromkeys(containers, False)
             return GuestAccess(has_egress_rules=False, callees=denied, name_problem=name_problem)
@@ -179,11 +194,11 @@ class Workloads:
     async def settle(self) -> None:
         """Wait briefly until root's process has applied the egress modes of the sidecars."""
         with trio.move_on_after(RULES_S):
-            await poll_until(lambda: not any(map(self._has_outdated_rules, self._applied)))
+            await poll_until(lambda: not any(starmap(self._has_outdated_rules, self._instances.specs().items())))
 
-    def _has_outdated_rules(self, workload_id: str) -> bool:
+    def _has_outdated_rules(self, workload_id: str, spec: WorkloadSpec) -> bool:
         config = self._sidecars.accepted.get(workload_id + SIDECAR_SUFFIX)
-        return config is not None and self._applied[workload_id] not in (None, config.egress_mode)
+        return config is not None and spec.egress_mode not in (None, config.egress_mode)
 
     def _proxy_of(self, workload_id: str) -> Proxy | None:
         """Return the proxy of a workload. Root acts on the list, so a registration without agent:write is none."""
@@ -197,7 +212,7 @@ class Workloads:
         """Return all workloads, sorted by ID."""
         found = dict(self._failures)
         for service in self._state.services():
-            is_listed = service.proxy is None and service.service_id not in self._exited
+            is_listed = service.proxy is None and not self.has_exited(service.service_id)
             if is_listed and (status := self._status(service.service_id)) is not None:
                 found[fold(status.id)] = status
         return tuple(found[key] for key in sorted(found))
@@ -207,7 +222,8 @@ class Workloads:
         return dict(sorted(self._sidecars.addresses.assigned.items()))
 
     def _spec(self, workload_id: str) -> WorkloadSpec | None:
-        return self._enrollments[workload_id][0] if workload_id in self._enrollments else None
+        instance = self._instances.registered.get(workload_id)
+        return instance.spec if instance else None
 
     def _is_serving(self, workload_id: str) -> bool:
         proxy_id = workload_id + SIDECAR_SUFFIX
@@ -223,8 +239,8 @@ class Workloads:
         reported = self._state.definition(health_check_id(workload_id))
         config = self._sidecars.accepted.get(proxy_id)
         near = list(served_neighbours(config)) if config else []
-        reached = self._reached.setdefault(workload_id, set())
-        spec = self._spec(workload_id)
+        instance = self._instances.registered.get(workload_id)
+        spec, reached = (instance.spec, instance.reached) if instance else (None, set())
         if config and hosts:  # a workload that listens no longer waits for its dependencies
             reached.update(hosts.values() if spec and spec.is_listening else serving_addresses(config))
         return WorkloadStatus(
@@ -254,7 +270,7 @@ class Workloads:
             held_ports=self._restarts.held_ports(spec, near) if spec else {},
             ready=is_serving and all(one.status != "critical" for one in self._state.checks_of(workload_id)),
             problems=(
-                *self._warnings.get(fold(workload_id), ()),
+                *(spec.warnings if spec else ()),
                 *map(str, self._sidecars.problems_of(proxy_id)),
                 *([_RANGE_FULL] if self._sidecars.addresses.is_full else []),
             ),
@@ -277,7 +293,6 @@ class Workloads:
         former = self._status(workload_id)
         async with self._lock:
             await self._register(workload_id, spec, token, rights)
-            self._applied[workload_id] = spec.egress_mode
         with trio.move_on_after(SERVED_S):
             while self._proxy_of(workload_id) is not None and not self._is_serving(workload_id):
                 await self.wait_for_change()
@@ -291,7 +306,7 @@ class Workloads:
             raise Unreachable(f"the sidecar of {spec.service} did not start within {SERVED_S:g} s: {reasons}")
         self._attach(workload_id)
         await self._report_health(workload_id, spec)
-        is_update = former is not None and former.run == spec.run and workload_id not in self._restarts.slots
+        is_update = former is not None and former.run == spec.run and not self._restarts.hold_of(workload_id)
         if spec.kind == "container" and spec.ports and is_update:
             await self._announce(workload_id, spec)
         if self._failures.pop(fold(workload_id), None):
@@ -318,18 +333,19 @@ class Workloads:
         return self._sidecars.with_defaults(sidecar).proxy_settings if sidecar else ProxySettings({})
 
     def _defaults_changed(self) -> None:
-        for workload_id, (spec, _, _) in self._enrollments.items():
-            if spec.health == "unhealthy" and workload_id not in self._restarts.slots:
+        for workload_id, spec in self._instances.specs().items():
+            if spec.health == "unhealthy" and not self._restarts.hold_of(workload_id):
                 output = self._health_output(workload_id, spec)
                 self._state.update_check(health_check_id(workload_id), status="critical", output=output)
 
     def has_exited(self, proxy_id: str) -> bool:
         """Return whether a sidecar only holds calls for the successor of its workload."""
-        return proxy_id.removesuffix(SIDECAR_SUFFIX) in self._exited
+        instance = self._instances.registered.get(proxy_id.removesuffix(SIDECAR_SUFFIX))
+        return instance is not None and instance.has_exited
 
     def is_enrolled(self, workload_id: str, spec: WorkloadSpec) -> bool:
         """Return whether a registration only updates a workload whose process is known."""
-        return workload_id in self._enrollments and self._enrollments[workload_id][0].process == spec.process
+        return (known := self._spec(workload_id)) is not None and known.process == spec.process
 
     def recorded_project(self, workload_id: str, service: str) -> str | None:
         """Return the Compose project that has last run a service here, or None if the service is new."""
@@ -370,26 +386,64 @@ class Workloads:
         taken = state.service(workload_id)
         if taken is not None and KIND_KEY not in taken.meta:
             raise Refused(f"this host already has a service with the ID {workload_id}; remove that first")
-        if predecessor := self._predecessor(spec) if former is None else "":
-            self._restarts.hand_over(predecessor, workload_id)
-        ports = self._outbound_port(workload_id, spec, former), self._sidecar_port(workload_id, spec.service)
-        self._restarts.observe(workload_id, spec)
-        slot = self._restarts.slots.get(workload_id)
-        closed = tuple(port for port in spec.closed_ports if not (slot and port in slot.restart.ports))
+        outbound_port = self._outbound_port(workload_id, spec, former)
+        instance, predecessor = self._place(workload_id, spec)
+        self._restarts.observe(instance, spec)
+        held = instance.hold.restart.ports if instance.hold else ()
+        closed = tuple(port for port in spec.closed_ports if port not in held)
         announced = replace(spec, closed_ports=closed, other_ports=self._other_ports(spec))
-        definition = workload_definition(workload_id, announced, *ports)
+        definition = workload_definition(workload_id, announced, outbound_port, instance.record.port)
         is_new_run = former is None or former.run != spec.run
-        await state.add_service(definition, replace_checks=is_new_run or not spec.ports, token=token, rights=rights)
-        self._warnings[fold(workload_id)] = spec.warnings
-        self._enrollments[workload_id] = spec, token, rights
-        self._exited.pop(workload_id, None)
+        try:
+            await state.add_service(definition, replace_checks=is_new_run or not spec.ports, token=token, rights=rights)
+        finally:
+            if sidecar := state.service(workload_id + SIDECAR_SUFFIX):
+                self.records.note_port(sidecar)
+            else:
+                self._release(workload_id, _NOT_ENROLLED)
+        instance.spec, self._credentials[workload_id] = spec, (token, rights)
         if is_new_run:
-            self._reached.pop(workload_id, None)
+            instance.reached.clear()
             for check_id in (health_check_id(workload_id), probe_check_id(workload_id)):
                 state.update_check(check_id, status="critical", output=f"The {spec.kind} is starting")
         self._restarts.publish(workload_id)
+        if former is None and instance.record.maintenance:
+            _LOG.warning("%s stays in maintenance until `mesh maint -disable -service=%s`", spec.name, workload_id)
+            await state.add_check(maintenance_check(workload_id, instance.record.maintenance))
         if predecessor:
             await self._deregister(predecessor)
+
+    def _choose(self, workload_id: str, spec: WorkloadSpec) -> Instance | None:
+        view, is_free = self._sidecars.caller_view(spec.service, self._node()), self._state.is_free_sidecar_port
+        return self._instances.choose(workload_id, spec, view, is_free, is_cut_off=self._contact.is_cut_off)
+
+    def _place(self, workload_id: str, spec: WorkloadSpec) -> tuple[Instance, str]:
+        """Return a run's instance, and the ID of the exited workload whose held calls it takes over, or ""."""
+        if (current := self._instances.registered.get(workload_id)) and current.service != spec.service:
+            self._release(workload_id, "it has become another service")
+        self._note_maintenance(spec.service)
+        chosen = self._choose(workload_id, spec)
+        predecessor = chosen.workload_id if chosen and chosen is not current else ""
+        new_port = self._state.unused_sidecar_port() if current and not chosen else 0  # 0 would keep the current one
+        if chosen is not current:
+            self._restarts.end(workload_id, "routes do not select its new labels")
+        if not chosen and spec.ports and self._contact.is_cut_off:
+            _LOG.warning(_UNKNOWN_PORT, spec.name, spec.service)
+        instance = self._instances.place(workload_id, spec, chosen)
+        instance.record = replace(instance.record, port=instance.record.port or new_port)
+        return instance, predecessor
+
+    def _release(self, workload_id: str, reason: str) -> None:
+        self._restarts.end(workload_id, reason)
+        self.records.detach(workload_id + SIDECAR_SUFFIX)
+
+    def _note_maintenance(self, service: str) -> None:
+        """Copy the maintenance mode of containers to their records. A unit stays registered until it is removed."""
+        for instance in self._instances.of_service(service):
+            if (proxy := self._proxy_of(instance.workload_id)) and proxy.network_namespace and instance.record.name:
+                check = self._state.definition(SERVICE_MAINTENANCE_PREFIX + instance.workload_id)
+                is_kept = check is not None and self._settings(instance.workload_id).keep_container_maintenance
+                instance.record = replace(instance.record, maintenance=check.notes if check and is_kept else "")
 
     def _other_ports(self, spec: WorkloadSpec) -> str:
         """Add the predecessor's other ports during a start. Calls to one that opens late would reach the first."""
@@ -397,66 +451,49 @@ class Workloads:
         former = record.sidecar.meta.get(OTHER_PORTS_KEY, "") if record else ""
         return format_other_ports(parse_other_ports((spec.other_ports, former)), spec.ports)
 
-    def _predecessor(self, spec: WorkloadSpec) -> str:
-        """Return the ID of the exited workload whose held calls a new one takes over, or ""."""
-        candidates = [
-            (exited.name != spec.name, workload_id)
-            for workload_id, exited in self._exited.items()
-            if (exited.service, exited.kind) == (spec.service, spec.kind) and workload_id in self._restarts.slots
-        ]
-        return min(candidates)[1] if candidates and spec.ports else ""
+    def _restarting(self) -> list[Instance]:
+        return [instance for instance in self._instances.registered.values() if instance.hold or instance.has_exited]
 
     async def follow_restarts(self) -> None:
         """End the restarts that are complete or overdue, until cancelled."""
         while True:
-            while not (self._restarts.slots or self._exited):
+            while not self._restarting():
                 await self._changed.wait()
             await trio.sleep(RESTART_POLL_S)
             async with self._lock:
-                for workload_id in {*self._restarts.slots, *self._exited}:
-                    await self._review_restart(workload_id)
+                for instance in self._restarting():
+                    await self._review_restart(instance)
 
-    async def _review_restart(self, workload_id: str) -> None:
-        spec = self._spec(workload_id)
-        self._restarts.observe(workload_id, spec)
-        if workload_id in self._restarts.slots:
+    async def _review_restart(self, instance: Instance) -> None:
+        workload_id, spec = instance.workload_id, instance.spec
+        self._restarts.observe(instance, spec)
+        if instance.hold:
             if spec and spec.check_path and self._restarts.is_starting(workload_id):
                 self._checks.hurry(probe_check_id(workload_id))
         elif spec is None:
             await self._deregister(workload_id)
         elif self._proxy_of(workload_id):
             await self._report_health(workload_id, spec)
-            await self._register(workload_id, *self._enrollments[workload_id])  # with its closed ports
+            await self._register(workload_id, spec, *self._credentials[workload_id])  # with its closed ports
 
     def expect_successor(self, workload_id: str) -> bool:
         """Extend the wait for a stopped workload's successor. Return False if no call waits for one."""
-        if slot := self._restarts.slots.get(workload_id):
-            slot.restart.receive_pending_successor(trio.current_time())
-        return slot is not None and not self._restarts.is_starting(workload_id)
+        if hold := self._restarts.hold_of(workload_id):
+            hold.restart.receive_pending_successor(trio.current_time())
+        return hold is not None and not self._restarts.is_starting(workload_id)
 
-    def _sidecar_port(self, workload_id: str, service: str) -> int:
-        """Return the port at which other hosts expect a sidecar, or 0 to keep its port or to allocate one.
-
-        During an outage they learn of no other. A sidecar that started beside its predecessor then moves to that port.
-        """
-        record, sidecar = self.records.by_name.get(service), self._state.service(workload_id + SIDECAR_SUFFIX)
-        if slot := self._restarts.slots.get(workload_id):
-            return 0 if sidecar else slot.port
-        free = list(filter(self._state.is_free_sidecar_port, record.ports if record else ()))
-        if sidecar is not None:
-            announced = self._sidecars.announced_ports(service) if self._contact.is_cut_off else set()
-            free = [] if sidecar.port in announced else [port for port in free if port in announced]
-        return next(iter(free), 0)
-
-    async def keep_announced_ports(self) -> None:
-        """Move sidecars as `_sidecar_port` decides, until cancelled."""
+    async def follow_records(self) -> None:
+        """Register crashes, and during an outage move sidecars to the ports that other hosts know, until cancelled."""
         while True:
             changed = self._changed
             async with self._lock:
-                for workload_id, enrollment in tuple(self._enrollments.items()) if self._contact.is_cut_off else ():
-                    if self._proxy_of(workload_id) and (port := self._sidecar_port(workload_id, enrollment[0].service)):
-                        _LOG.info("moving the sidecar of %s to port %d, which other hosts know", workload_id, port)
-                        await self._register(workload_id, *enrollment)
+                await self._crashes.update()
+                for workload_id, spec in self._instances.specs().items() if self._contact.is_cut_off else ():
+                    has_choice = len(self._instances.of_service(spec.service)) > 1 and self._proxy_of(workload_id)
+                    if has_choice and (chosen := self._choose(workload_id, spec)) and not chosen.workload_id:
+                        text = "moving the sidecar of %s to port %d, which other hosts know"
+                        _LOG.info(text, workload_id, chosen.record.port)
+                        await self._register(workload_id, spec, *self._credentials[workload_id])
                         self._attach(workload_id)
             await changed.wait()
 
@@ -472,10 +509,18 @@ class Workloads:
         raise LimitExceeded(f"all ports from {OUTBOUND_PORTS[0]} to {OUTBOUND_PORTS[-1]} are in use; remove some units")
 
     async def report_failure(self, workload_id: str, failure: WorkloadFailure) -> None:
-        """Deregister a workload, and record why it could not be enrolled, until it is enrolled or removed."""
+        """Deregister a workload, and record its failure until it is enrolled or removed."""
         require_id(workload_id)
-        self._restarts.end(workload_id, "its successor could not be enrolled")
-        await self.remove(workload_id)
+        self._restarts.end(workload_id, _NOT_ENROLLED)
+        await self._end_run(workload_id)
+        self._instances.withdraw_crash(workload_id)
+        if failure.crashed:
+            crash = Crash(report_id=workload_id, reason=failure.reason)
+            self._instances.receive_crash(failure.service, failure.name, crash)
+        self.records.save_instances()
+        self._list_failure(workload_id, failure)
+
+    def _list_failure(self, workload_id: str, failure: WorkloadFailure) -> None:
         self._failures[fold(workload_id)] = WorkloadStatus(
             id=workload_id,
             service=failure.service,
@@ -483,6 +528,7 @@ class Workloads:
             name=failure.name,
             problems=tuple(failure.reason.splitlines()) if failure.kind == "project" else (failure.reason,),
             enrolled=False,
+            crashed=failure.crashed,
         )
         if len(self._failures) > FAILURES_MAX:
             del self._failures[next(iter(self._failures))]
@@ -502,15 +548,14 @@ class Workloads:
         self._state.update_check(check.check_id, status="critical", output=STOPPING)
         proxy_id = workload_id + SIDECAR_SUFFIX
         can_move = partial(self._sidecars.has_alternative, proxy_id)
-        if workload_id not in self._restarts.slots and can_move():
+        if not self._restarts.hold_of(workload_id) and can_move():
             if not self._has_only_neighbours(workload_id):
                 await self._move_callers(proxy_id, can_move)
             if can_move():  # otherwise the other instances have stopped meanwhile
                 return
         if spec := self._spec(workload_id):
-            running = (other.process for other, _, _ in self._enrollments.values())
-            self._restarts.signal(workload_id, spec, self._settings(workload_id), running)
-        if workload_id in self._restarts.slots:
+            self._restarts.signal(workload_id, spec, self._settings(workload_id))
+        if self._restarts.hold_of(workload_id):
             await self._restarts.wait_for_workers(workload_id)
             with suppress(Unreachable):
                 await wait_for_last_calls(self._views, proxy_id)
@@ -525,16 +570,19 @@ class Workloads:
 
     async def remove(self, workload_id: str) -> None:
         """Deregister a workload if it exists, once no call waits for its successor, and forget its failure."""
-        if self._failures.pop(fold(workload_id), None):
-            self._wake()
+        self._failures.pop(fold(workload_id), None)
+        self._instances.withdraw_crash(workload_id)
+        self.records.save_instances()
+        await self._end_run(workload_id)
+
+    async def _end_run(self, workload_id: str) -> None:
         async with self._lock:
-            self._warnings.pop(fold(workload_id), None)
-            self._applied.pop(workload_id, None)
-            if enrollment := self._enrollments.pop(workload_id, None):
-                self._exited[workload_id] = enrollment[0]
-            self._restarts.observe(workload_id, None)
+            self._credentials.pop(workload_id, None)
+            if instance := self._instances.registered.get(workload_id):
+                self._instances.receive_exit(workload_id)
+                self._restarts.observe(instance, None)
             self._wake()
-            if workload_id in self._restarts.slots or not await self._deregister(workload_id):
+            if self._restarts.hold_of(workload_id) or not await self._deregister(workload_id):
                 return
         with trio.move_on_after(ANNOUNCE_S), self._contact.until_cut_off():
             await self._callers.announce()
@@ -542,14 +590,13 @@ class Workloads:
     async def _deregister(self, workload_id: str) -> bool:
         """Remove a workload's registration, and return whether it had one."""
         proxy = self._proxy_of(workload_id)
-        announced = self._sidecars.announced_ports(proxy.destination_service_name) if proxy else ()
-        self.records.detach(workload_id + SIDECAR_SUFFIX, announced)
         if proxy is not None:
-            if self._state.check(SERVICE_MAINTENANCE_PREFIX + workload_id):
+            self._note_maintenance(proxy.destination_service_name)
+            is_kept = proxy.network_namespace and self._settings(workload_id).keep_container_maintenance
+            if self._state.check(SERVICE_MAINTENANCE_PREFIX + workload_id) and not is_kept:
                 _LOG.warning("the maintenance mode of %s has ended, because it is no longer registered", workload_id)
             await self._state.remove_service(workload_id)
-        self._exited.pop(workload_id, None)
-        self._reached.pop(workload_id, None)
+        self.records.detach(workload_id + SIDECAR_SUFFIX)
         return proxy is not None
 
 

@@ -15,7 +15,7 @@ import trio
 
 from agent.integrations.workloads.container_names import ContainerNames
 from agent.integrations.workloads.egress import WorkloadEgress
-from agent.integrations.workloads.engine import Bundle, Config, Details, Engine, RuntimeState
+from agent.integrations.workloads.engine import SIGNALLED_FILE, Bundle, Config, Details, Engine, RuntimeState
 from agent.integrations.workloads.resolvers import (
     HOSTS_MAX,
     container_dns,
@@ -49,6 +49,7 @@ _HEALTH: Final[dict[str, Health]] = {
 }
 CANNOT_RUN: Final = 126, 127  # the exit statuses for a program that is not executable, or is missing
 _WARNINGS_MAX: Final = 16  # a range of published ports has one for each
+_ENDING_SIGNALS: Final = signal.SIGKILL, signal.SIGINT, signal.SIGQUIT
 _DOCKER_DNS: Final = "127.0.0.11"
 
 
@@ -250,6 +251,15 @@ class Container:
     def is_stopped_by(self, name: str) -> bool:
         """Return whether a signal, by number or name, asks the container to exit. Others, such as SIGHUP, do not."""
         return _signal_number(name) in (signal.SIGTERM, _signal_number(self.record.stop_signal))
+
+    def note_signal(self, name: str) -> None:
+        """Store whether an exit after this signal is still a crash. A new run passes no name."""
+        marker = Path(self.record.hosts_file).with_name(SIGNALLED_FILE)
+        with suppress(OSError):  # on a full disk, the engine's own record decides
+            if not name or self.is_stopped_by(name) or _signal_number(name) in _ENDING_SIGNALS:
+                marker.unlink()
+            else:
+                marker.touch()
 
     def begin_stop(self, signal_name: str) -> None:
         """Note a stop signal. The kernel discards it unless the first process catches or awaits it. Raises OSError."""

@@ -220,6 +220,7 @@ class Containers:
             ):
                 raise Refused(conflict)
             self._starting.add(container)
+            container.note_signal("")
             container.set_interfaces(tuple(sorted(container.network.interfaces())))
             container.scan()
             await container.set_rules(self._agent.virtual_network)
@@ -272,11 +273,13 @@ class Containers:
     async def _signal(self, request: Request) -> None:
         if len(request.arguments) < 2:
             raise ProtocolError("the request is incomplete")
-        container = self._running.get(request.arguments[0])
-        if container is not None and request.arguments[1] == str(signal.SIGKILL.value):
+        if (container := self._running.get(request.arguments[0])) is None:
+            return
+        container.note_signal(request.arguments[1])
+        if request.arguments[1] == str(signal.SIGKILL.value):
             if self._lives[container.record.id].phase is Phase.DRAINED:  # it may have been serving until now
                 await self._agent.drain(container.workload_id)
-        elif container is not None and container.is_stopped_by(request.arguments[1]):
+        elif container.is_stopped_by(request.arguments[1]):
             await self._drain(container, request.arguments[1])
 
     async def _drain_all(self, _request: Request) -> None:
@@ -296,9 +299,9 @@ class Containers:
 
     def _watch_successor(self, container: Container) -> None:
         if container.is_stopping and container.record.labels.ports:
-            self._agent.watch_successor(container.workload_id, partial(self._has_successor, container))
+            self._agent.watch_successor(container.workload_id, partial(self._has_pending_start, container))
 
-    async def _has_successor(self, stopped: Container) -> bool:
+    async def _has_pending_start(self, stopped: Container) -> bool:
         is_starting = any(container.service == stopped.service for container in self._starting)
         engine = self._engines[stopped.record.engine]
         return is_starting or await engine.has_pending(stopped.service, stopped.config.labels or {})

@@ -45,6 +45,7 @@ _DOCKER_FILE: Final = "config.v2.json"
 _DOCKER_HOST_FILE: Final = "hostconfig.json"
 _PODMAN_FILES: Final = "*containers.json"  # newer releases have a second one for `--rm`
 IMAGE_LABELS_FILE: Final = "mesh-image-labels.json"  # beside the hosts file, so that the engine removes it
+SIGNALLED_FILE: Final = "mesh-signalled"  # marks a run whose latest signal, such as SIGHUP, was no stop signal
 _NO_IMAGE_FILE: Final = "mesh-image-missing"  # marks a container that keeps the labels of an earlier release
 FILE_BYTES_MAX: Final = 4 << 20  # an image chooses the size of its labels and its environment
 RESPONSE_BYTES_MAX: Final = 32 << 20
@@ -55,6 +56,7 @@ _NO_IMAGE: Final = (
     "its image no longer exists, so Mesh cannot check which labels the image has set; "
     "create the container again, such as with `docker compose up --force-recreate`"
 )
+DOWN_STATES: Final = ("exited", "restarting")
 _WITHOUT_DNS: Final = ("bridge", "podman", "host", "none")
 _EVENTS: Final = {
     "type": ["container", "network"],
@@ -115,6 +117,7 @@ class _State(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     exit_code: int = 0
     running: bool = False
     paused: bool = False
+    oom_killed: bool = msgspec.field(name="OOMKilled", default=False)
     pid: int = 0
     error: str = ""
     health: _Health | None = None
@@ -259,11 +262,12 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         return has_failed and policy.name in ("always", "unless-stopped")
 
 
-def _is_replica(labels: dict[str, str], service: str) -> bool:
+def replica_of(labels: dict[str, str]) -> str:
+    """Return the service of which a container with these labels is a lasting instance, or ""."""
     with suppress(ConfigError):  # it is not for the mesh
         parsed = parse_labels({key: value for key, value in labels.items() if value})
-        return parsed.service == service and not parsed.is_one_off
-    return False
+        return "" if parsed.is_one_off else parsed.service
+    return ""
 
 
 def _port_numbers(ports: dict[str, object] | None, protocol: str) -> set[int]:
@@ -557,6 +561,18 @@ class Engine:
         policy = details.host_config.restart_policy or _RestartPolicy()
         return Seen.WITHOUT_POLICY if policy.name in ("", "no") else Seen.WITH_POLICY
 
+    async def crash_of(self, container_id: str, details: Details) -> str:
+        """Describe how a container of the mesh has crashed, or return "" if it runs, has finished or was stopped."""
+        state, name = details.state, details.name.lstrip("/")
+        has_failed = state.status in DOWN_STATES and state.exit_code and not state.error
+        if not has_failed or details.host_config.runtime != RUNTIME or details.host_config.auto_remove:
+            return ""
+        was_signalled = (Path(details.hosts_path).parent / SIGNALLED_FILE).exists()  # Docker records that as a stop
+        if not was_signalled and await self._is_stopped_by_user(container_id, details):
+            return ""
+        cause = "has run out of memory" if state.oom_killed else f"has exited with status {state.exit_code}"
+        return f"{name} {cause}; see `{self.name.lower()} logs {name}`"
+
     async def _is_stopped_by_user(self, container_id: str, details: Details) -> bool:
         """Docker records a stop only while the container runs or restarts, and its API does not show that."""
         with suppress(OSError):
@@ -585,7 +601,7 @@ class Engine:
         """Return whether a stopped container's replacement, or a dependency that restarts it, is about to start."""
         for summary in decode(await self._call("GET", "/containers/json", {"all": 1}), list[Summary]):
             labels = summary.labels or {}
-            if restarts_with(stopped_labels, labels) or (summary.state == "created" and _is_replica(labels, service)):
+            if restarts_with(stopped_labels, labels) or (summary.state == "created" and replica_of(labels) == service):
                 state = (await self.inspect(summary.id)).state
                 is_starting = state.running and state.health is not None and state.health.status == "starting"
                 if is_starting or (summary.state == "created" and not state.error):
@@ -680,9 +696,9 @@ class Podman(Engine):
         return bool(marks.state.get("StoppedByUser"))
 
     async def inspect(self, container_id: str) -> Details:
-        """Add the real runtime after a failed start. The API that Podman shares with Docker always reports `oci`."""
+        """Add the real runtime after a failure. The API that Podman shares with Docker always reports `oci`."""
         details = await super().inspect(container_id)
-        if details.state.running or not details.state.error:
+        if details.state.running or not (details.state.error or details.state.exit_code):
             return details
         runtime = decode(await self._call("GET", f"/v4.0.0/libpod/containers/{container_id}/json"), _PodmanRuntime)
         host_config = msgspec.structs.replace(details.host_config, runtime=runtime.name)

@@ -1,4 +1,4 @@
-"""Follows an engine's API: reports the containers that run outside the mesh, and repeats rejected starts."""
+"""Follows an engine's API: reports the containers that crash or run outside the mesh, and repeats rejected starts."""
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
@@ -14,7 +14,7 @@ from agent.integrations.workloads.deferred_starts import (
     deferred_start,
     is_alive,
 )
-from agent.integrations.workloads.engine import Engine, Summary
+from agent.integrations.workloads.engine import DOWN_STATES, Engine, Summary, replica_of
 from agent.integrations.workloads.projects import added_projects
 from mesh.errors import MeshError, Unreachable
 from mesh.workloads.compose_dependents import has_ready_dependencies, is_left_behind, met_conditions
@@ -162,13 +162,18 @@ class EngineWatcher:
             await self._start(summary.id, own.name.lstrip("/"))
 
     async def _examine(self, summary: Summary, reason_if_outside: str) -> None:
-        if not (reason_if_outside or summary.state == "exited"):
+        if not (reason_if_outside or summary.state in DOWN_STATES):
             return
         details = await self._engine.inspect(summary.id)
         should_run = details.should_run and await self._engine.view_of(summary.id, details) is Seen.WITH_POLICY
-        service = (summary.labels or {}).get(SERVICE, "")
+        replica = replica_of(summary.labels or {})
+        crash = await self._engine.crash_of(summary.id, details) if replica else ""
+        if self._lives[summary.id].phase is not Phase.STOPPED:
+            return  # it has started meanwhile
+        service = replica if crash else (summary.labels or {}).get(SERVICE, "")
         subject = Subject(engine=self._engine.name, name=details.name.lstrip("/"), service=service)
         with self._lives.changing(summary.id, subject) as life:
+            life.observe_crash(crash)
             if should_run:
                 life.recall_rejection(details.state.error)
             elif details.state.running and is_alive(details.state.pid) and not deferred_start(summary.id):

@@ -15,6 +15,7 @@ from agent.system.compile_advice import GAIN
 from mesh.causes import Cause
 from mesh.errors import format_list
 from mesh.model import check
+from mesh.model.host_workloads import CRASH_CHECK_NAME
 from mesh.names import fold
 
 FILES_FEW: Final = 8192  # each connection uses a file descriptor, and a sidecar has thousands
@@ -566,6 +567,8 @@ def _health_fix(service: Service, check_name: str | None, node: str) -> str:
         return f"{fix}; if the instance has another ID, `mesh maint` lists it"
     if check_name == check.SIDECAR_LISTENING_NAME:
         return "run `mesh check` on that node; an external sidecar needs a running Envoy"
+    if check_name == CRASH_CHECK_NAME:
+        return f"start that container on {node}, or remove it; with `restart: unless-stopped` it starts by itself"
     if check_name == check.SERF_HEALTH_NAME:
         return f"start the agent on {node}, or remove the node: mesh force-leave {node}"
     return f"fix the cause of the failing check; see all checks: mesh watch -type=checks -service={service.name}"

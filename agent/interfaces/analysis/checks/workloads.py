@@ -1,15 +1,17 @@
 """Findings of `mesh check` about this host's containers and units."""
 
 import shlex
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import datetime
 
 import msgspec
 
+from agent.interfaces.analysis.checks.cluster import list_names
 from agent.interfaces.analysis.checks.finding import Finding
-from agent.interfaces.analysis.checks.traffic import BLOCKED_AGE_MAX, ObservedEgress
+from agent.interfaces.analysis.checks.traffic import BLOCKED_AGE_MAX, FindGateways, ObservedEgress
+from agent.interfaces.analysis.traffic_metrics import EdgeRow
 from mesh.model.host_workloads import WorkloadList
-from mesh.names import fold
+from mesh.names import fold, is_service_label
 from mesh.proxy.external_match import is_ip_address
 
 _PROJECT_ADVICE = "follow the advice in this finding; for details: journalctl -u mesh-workloads"
@@ -19,6 +21,8 @@ _LOG_ADVICE = "correct that, and start it again unless it starts by itself; see 
 def check_workloads(found: WorkloadList, reported: Collection[str]) -> Iterator[Finding]:
     """Report the workloads that are not enrolled, and the problems of others that are not `reported` for a sidecar."""
     for one in found.workloads:
+        if one.crashed:  # the catalog has it as a critical instance
+            continue
         subject, name = f"the {one.kind} {one.name or one.id}", one.service or one.name or one.id
         for problem in (text for text in one.problems if text not in reported):
             if one.kind == "project":
@@ -31,6 +35,21 @@ def check_workloads(found: WorkloadList, reported: Collection[str]) -> Iterator[
     if enrolled := [one for one in found.workloads if one.enrolled]:
         text = f"{len(enrolled)} enrolled, of which {sum(one.ready for one in enrolled)} ready"
         yield Finding("services", "workloads", "well", text)
+
+
+def check_missing_instances(
+    edges: Iterable[EdgeRow], known: Collection[str], find_gateways: FindGateways
+) -> Iterator[Finding]:
+    """Report the services without an instance whose calls all fail, however few. `known` has the other folded names."""
+    callers: dict[str, set[str]] = {}
+    for edge in edges:
+        is_missing = is_service_label(edge.destination) and fold(edge.destination) not in known
+        if is_missing and edge.source and 0 < edge.requests <= edge.failed:
+            callers.setdefault(edge.destination, set()).add(edge.source)
+    for name in sorted(callers):
+        if not find_gateways(name):
+            text = f"it has no instance, so recent calls from {list_names(sorted(callers[name]))} have failed"
+            yield Finding("services", name, "failure", text, "start it, or remove it from the settings of its callers")
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -10,10 +10,8 @@ from mesh.acl.host_tokens import is_host
 from mesh.errors import InvalidRequest
 from mesh.model.check import (
     NODE_MAINTENANCE_ID,
-    NODE_MAINTENANCE_NAME,
-    SERVICE_MAINTENANCE_NAME,
     SERVICE_MAINTENANCE_PREFIX,
-    CheckDefinition,
+    maintenance_check,
 )
 
 _NO_REASON = "Maintenance mode is enabled for this {}, but no reason was provided. This is a default message."
@@ -77,14 +75,8 @@ class AgentMaintenanceApi(Endpoints):
         enable, is_on = _enable(request), self._state.check(check_id) is not None
         request.params.flag("drain")  # reject an invalid value before changing anything
         if enable and not is_on:
-            check = CheckDefinition(
-                name=SERVICE_MAINTENANCE_NAME if service_id else NODE_MAINTENANCE_NAME,
-                check_id=check_id,
-                service_id=service_id,
-                notes=request.params.get("reason") or _NO_REASON.format(what),
-                status="critical",
-            )
-            await self._state.add_check(check)
+            reason = request.params.get("reason") or _NO_REASON.format(what)
+            await self._state.add_check(maintenance_check(service_id, reason))
         elif is_on and not enable:
             await self._state.remove_check(check_id)
         await self._written()

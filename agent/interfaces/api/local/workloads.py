@@ -168,7 +168,7 @@ class AgentWorkloadsApi(Endpoints):
 
     @route(
         "PUT /v1/agent/workload/:id/failure",
-        "Remove a workload, and report why it could not be enrolled",
+        "Remove a workload, and report its crash or why it could not be enrolled",
         _WRITE,
         body=(),
         body_schema=partial(_schema, WorkloadFailure),

@@ -27,6 +27,7 @@ from mesh.model.acl import Mode
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.change import Journal
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, ConfigEntry
+from mesh.model.host_workloads import CRASH_CHECK_NAME
 from mesh.model.last_resort import is_starting
 from mesh.model.query import GetAclMode, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
 from mesh.model.summary import ServiceSummary
@@ -218,7 +219,7 @@ def _state(service: ServiceSummary, protocol: str, since_s: float) -> ServiceSta
         "Warning": service.instances.warning,
         "Critical": service.instances.critical,
         "Tags": service.tags,
-        "InMesh": service.is_meshed,
+        "InMesh": service.is_meshed or bool(service.failing and service.failing.name == CRASH_CHECK_NAME),
         "Since": rfc3339(since_s) if since_s else None,
         "Why": unhealthy_reason(service),
         "FailingCheck": service.failing.name if service.failing else "",

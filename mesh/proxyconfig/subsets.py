@@ -1,0 +1,46 @@
+"""The subsets through which routes can select an instance with given labels."""
+
+from collections.abc import Collection, Set
+from contextlib import suppress
+
+from mesh.errors import ConfigError
+from mesh.model.catalog import SIDECAR_KIND, Node, Service
+from mesh.model.check import ServiceHealth
+from mesh.model.remotes import SIDECAR_SUFFIX
+from mesh.model.workload_identity import DEFAULT_NAMESPACE
+from mesh.names import fold
+from mesh.proxyconfig.endpoints import matching_instances
+from mesh.traffic.chain import Chain
+from mesh.traffic.effective import TrafficConfig
+
+
+def subset_filters(service: str, config: TrafficConfig, chain: Chain) -> set[str]:
+    """Return the filters of the subsets that routes use, for callers in any namespace and for gateways.
+
+    Any service's router can name a subset of the resolver, so all of those count.
+    """
+    found = {group.filter for target in (chain.target, *chain.targets) for group in target.instances}
+    found.update(subset.filter for subset in config.service(service).resolver.subsets.values())
+    for resources in config.resources.get(fold(service), ()):
+        rules = [rule for layer in (resources, *resources.inherited) for rule in layer.destinations]
+        for name, by_version in resources.version_subsets.items():
+            defined = [rule.subsets[name].filter for rule in rules if name in rule.subsets]
+            found.update(defined, [by_version.value.filter])
+    return found - {""}
+
+
+def subsets_of(service: str, node: Node, filters: Collection[str] | None, labels: dict[str, str] | None) -> Set[object]:
+    """Return an instance's namespace, and the filters that select it. Unknown labels may match any filter.
+
+    While the filters are unknown, all of the operator's labels together count as one subset.
+    """
+    if filters is None:
+        return {labels and frozenset(item for item in labels.items() if not item[0].startswith("mesh-"))}
+    name = service + SIDECAR_SUFFIX
+    row = ServiceHealth(node, Service(service_id=name, service=name, kind=SIDECAR_KIND, meta=labels or {}), ())
+    found = {fold(row.service.meta.get("namespace") or DEFAULT_NAMESPACE)}
+    for expression in filters:
+        with suppress(ConfigError):  # callers report that, and have no endpoint there
+            if labels is None or matching_instances((row,), expression, node.datacenter):
+                found.add(expression)
+    return found
