@@ -40,7 +40,7 @@ format:  ## Format the code
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-docs:  ## Build the manual in .site (needs npm)
+docs:  ## Build the manual in .site (needs npm or micromamba)
 	@.ci/install docs
 	NO_MKDOCS_2_WARNING=1 PYTHONPATH=. $(BIN)/mkdocs build --strict $(ARGS)
 

@@ -46,10 +46,6 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests run earlier releases
           persist-credentials: false
-      - uses: actions/setup-node@a0853c24544627f65ddf259abe73b1d18a591444 # v5.0.0
-        if: matrix.job == 'scripts'
-        with:
-          node-version: 22
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
