@@ -1,4 +1,4 @@
-# Runs every job of .ci/run, for nightly.yml and release.yml.
+# Runs every job of .ci/run, for nightly.yml and release.yml. They build the packages' tree first.
 name: All jobs
 
 on:
@@ -12,6 +12,10 @@ on:
         description: The seed of the tests, as a number or "random"
         type: string
         default: ""
+      size:
+        description: The size of seeded searches, "small" or "full"
+        type: string
+        default: small
 
 permissions:
   contents: read
@@ -28,6 +32,8 @@ jobs:
           persist-credentials: false
       - id: list
         run: echo "jobs=$(.ci/run list | jq --raw-input --null-input --compact-output '[inputs]')" >>"$GITHUB_OUTPUT"
+        env:
+          TEST_SIZE: ${{ inputs.size }}
 
   check:
     needs: list
@@ -36,3 +42,5 @@ jobs:
       jobs: ${{ needs.list.outputs.jobs }}
       pytest-options: ${{ inputs.pytest-options }}
       seed: ${{ inputs.seed }}
+      size: ${{ inputs.size }}
+      uses-tree: true

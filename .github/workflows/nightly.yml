@@ -9,8 +9,15 @@ permissions:
   contents: read
 
 jobs:
+  tree:
+    uses: ./.github/workflows/jobs.yml
+    with:
+      jobs: '["tree"]'
+
   check:
+    needs: tree
     uses: ./.github/workflows/all.yml
     with:
       pytest-options: --reverse # finds tests that depend on their order
       seed: random
+      size: full

@@ -2,6 +2,7 @@ name: Push
 
 on:
   push:
+    branches: [main] # another branch is checked through its pull request
   pull_request:
 
 permissions:
@@ -17,5 +18,17 @@ jobs:
     with:
       # With a machine for each job, there is time for whole suites instead of their smoke tests.
       jobs: >-
-        ["test", "slow", "e2e", "interop", "compiled", "released", "docs", "scripts",
-         "browser", "gateways", "envoy", "datacenters", "migrate", "advice", "k8s"]
+        ["test", "slow", "e2e", "interop", "workloads-smoke", "released", "docs", "scripts",
+         "browser", "gateways", "envoy", "datacenters", "migrate", "advice"]
+
+  tree:
+    uses: ./.github/workflows/jobs.yml
+    with:
+      jobs: '["tree"]'
+
+  check-tree:
+    needs: tree
+    uses: ./.github/workflows/jobs.yml
+    with:
+      jobs: '["compiled", "k8s"]'
+      uses-tree: true

@@ -11,11 +11,22 @@ permissions:
   contents: read
 
 jobs:
+  tree:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    uses: ./.github/workflows/jobs.yml
+    with:
+      jobs: '["tree"]'
+      runner: ${{ matrix.runner }}
+
   check:
+    needs: tree
     if: github.ref_type == 'tag'
     uses: ./.github/workflows/all.yml
 
   build:
+    needs: tree
     strategy:
       matrix:
         include:
@@ -42,6 +53,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          name: tree-${{ runner.arch }}
+          path: dist
+      - name: Unpack the packages' tree
+        run: tar --extract --file dist/tree.tar && rm dist/tree.tar
       - name: Build and test the packages
         run: .ci/run packages
       - name: Test the data plane of these packages
@@ -52,9 +69,19 @@ jobs:
           mv dist/mesh-image.tar "dist/mesh_$(cat dist/tree/VERSION)_${{ matrix.architecture }}.image.tar"
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
-          name: ${{ matrix.architecture }}
+          name: release-${{ matrix.architecture }}
           path: dist/mesh_*
           if-no-files-found: error
+          overwrite: true # if the job is run again
+      - name: Collect the logs
+        if: failure() || cancelled()
+        run: .ci/logs
+      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+        if: failure() || cancelled()
+        with:
+          name: logs-release-${{ runner.arch }}-${{ github.run_attempt }}
+          path: dist/logs.tar.gz
+          retention-days: 14
 
   publish:
     if: github.ref_type == 'tag'
@@ -74,6 +101,7 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
+          pattern: release-*
           path: dist
           merge-multiple: true
       - name: Choose the names

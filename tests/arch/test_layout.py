@@ -39,9 +39,9 @@ def test_make_help_shows_every_target():
 
 
 def test_every_job_is_documented_and_the_workflow_names_only_those():
-    jobs = set(_output(".ci/run", "list").split())
+    jobs = set(_output("env", "TEST_SIZE=full", ".ci/run", "list").split())
     workflow = yaml.safe_load((ROOT / ".github/workflows/push.yml").read_text())
-    assert set(json.loads(workflow["jobs"]["check"]["with"]["jobs"])) <= jobs
+    assert {job for call in workflow["jobs"].values() for job in json.loads(call["with"]["jobs"])} - jobs == {"tree"}
     assert jobs <= set(re.findall(r"`([\w-]+)`", (ROOT / ".ci/README.md").read_text()))
 
 

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import subprocess
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,8 @@ def test_every_action_is_pinned_to_a_commit():
 
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
-def test_a_release_is_published_only_after_every_job_has_passed(tmp_path):
+@pytest.mark.parametrize(("size", "omitted"), [("small", {"chaos-mutants"}), ("full", set())])
+def test_a_release_is_published_only_after_every_job_has_passed(tmp_path, size, omitted):
     def called(job):
         return yaml.safe_load((ROOT / job["uses"]).read_text())["jobs"]
 
@@ -41,10 +43,27 @@ def test_a_release_is_published_only_after_every_job_has_passed(tmp_path):
     jobs = called(RELEASE["check"])
     assert jobs["check"]["with"]["jobs"] == "${{ needs.list.outputs.jobs }}"
     assert "continue-on-error" not in str(called(jobs["check"]))
-    variables = os.environ | {"GITHUB_OUTPUT": f"{tmp_path}/outputs"}
+    variables = os.environ | {"GITHUB_OUTPUT": f"{tmp_path}/outputs", "TEST_SIZE": size}
     subprocess.run(["bash", "-ec", jobs["list"]["steps"][-1]["run"]], cwd=ROOT, env=variables, check=True)
     listed = json.loads((tmp_path / "outputs").read_text().removeprefix("jobs="))
-    assert set(listed) == set(re.findall(r"^job_(\S+)\(\)", (ROOT / ".ci/run").read_text(), re.MULTILINE))
+    assert set(listed) == set(re.findall(r"^job_(\S+)\(\)", (ROOT / ".ci/run").read_text(), re.MULTILINE)) - omitted
+
+
+def test_a_push_builds_the_tree_once():
+    calls = yaml.safe_load((WORKFLOWS / "push.yml").read_text())["jobs"]
+    assert calls["check-tree"]["needs"] == "tree"
+    assert calls["check-tree"]["with"]["uses-tree"]
+    builders = {"compiled", "conformance", "k8s", "k8s-long", "packages", "twin"}
+    assert builders.isdisjoint(json.loads(calls["check"]["with"]["jobs"]))
+
+
+def test_a_release_publishes_neither_trees_nor_logs():
+    def options(action, *jobs):
+        return [step["with"] for job in jobs for step in job["steps"] if action in step.get("uses", "")]
+
+    shared = yaml.safe_load((WORKFLOWS / "jobs.yml").read_text())["jobs"]["run"]
+    (download,), uploads = options("download-artifact", PUBLISH), options("upload-artifact", shared, RELEASE["build"])
+    assert [upload["path"] for upload in uploads if fnmatch(upload["name"], download["pattern"])] == ["dist/mesh_*"]
 
 
 def publish(folder, tag):

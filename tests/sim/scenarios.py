@@ -1,6 +1,6 @@
 """What our gossip must achieve, as scenarios with a pass mark each, beside what others have published or we measured.
 
-Each function runs one seed and returns its measures. `SCENARIOS` has the limits for many seeds. `.ci/run sim`
+Each function runs one seed and returns its measures. `SCENARIOS` has the limits for many seeds. `.ci/run sim-gossip`
 runs them all, the tests a few seeds.
 """
 

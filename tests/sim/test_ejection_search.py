@@ -1,6 +1,6 @@
 """The default balancer against round robin and least connections, in generated scenarios.
 
-EJECTION_SEEDS=0:10000 runs the long form, as the job `sim` does.
+EJECTION_SEEDS=0:10000 runs the long form, as the job `sim-balancer` does at night.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""A few seeds of each scenario of `.ci/run sim`, in smaller pools where the pool's size is not the point."""
+"""A few seeds of each scenario of `.ci/run sim-gossip`, in smaller pools where the pool's size is not the point."""
 
 from pathlib import Path
 

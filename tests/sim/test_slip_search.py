@@ -1,4 +1,4 @@
-"""No slip in an example file is ignored silently. SLIPS=20000 runs the long form, as the job `sim` does."""
+"""No slip in an example file is ignored silently. SLIPS=20000 runs the long form of the job `sim-slips`."""
 
 import os
 import random

@@ -25,7 +25,7 @@ from typing import Any
 
 from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
 from tests.support.faults.histories import Clients, linearizable
-from tests.support.host.seeds import run_seed
+from tests.support.host.seeds import run_seed, sized
 
 FROZEN_S = 10.0
 SELDOM_CALLING = 12
@@ -220,7 +220,7 @@ def run(scenario: str, rounds: int | None, seed: int, flags: Sequence[str]) -> N
             folder, "-log-level=info", *flags, clients=0, is_durable=True, settings=OFTEN_COMPACTED
         ) as cluster:
             faults = Faults(cluster, Random(seed))
-            for number in range(1, (rounds or default) + 1):
+            for number in range(1, (rounds or sized(default)) + 1):
                 one_round(faults)
                 if number % 10 == 0:
                     print(f"  {number} rounds in {time.monotonic() - began:.0f} s", flush=True)

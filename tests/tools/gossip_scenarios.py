@@ -1,4 +1,4 @@
-"""`.ci/run sim`: run gossip's scenarios with many seeds and print a table. The status is 1 if a limit is missed."""
+"""`.ci/run sim-gossip`: run the scenarios with many seeds and print a table. The status is 1 if a limit is missed."""
 
 import argparse
 import concurrent.futures
@@ -9,6 +9,7 @@ import time
 
 from agent.cli.common.output import print_table
 from tests.sim.scenarios import SCENARIOS, Measures
+from tests.support.host.seeds import sized
 
 BY_NUMBER = {scenario.number: scenario for scenario in SCENARIOS}
 
@@ -22,9 +23,9 @@ def run(number: str, seed: int) -> Measures:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog=".ci/run sim", description=__doc__)
+    parser = argparse.ArgumentParser(prog=".ci/run sim-gossip", description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="number", help=f"which: {' '.join(BY_NUMBER)} [default: all]")
-    parser.add_argument("--seeds", type=int, help="seeds of each [default: as many as each needs]")
+    parser.add_argument("--seeds", type=int, help="seeds of each [default: depends on the scenario and TEST_SIZE]")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes [default: one for each core]")
     options = parser.parse_args()
     unknown = set(options.scenarios) - set(BY_NUMBER)
@@ -36,7 +37,7 @@ def main() -> None:
             if options.scenarios and scenario.number not in options.scenarios:
                 continue
             started = time.monotonic()
-            seeds = range(options.seeds or scenario.seeds)
+            seeds = range(options.seeds or sized(scenario.seeds))
             runs = list(pool.map(run, [scenario.number] * len(seeds), seeds))
             print(
                 f"scenario {scenario.number}: {len(seeds)} seeds in {time.monotonic() - started:.0f} s", file=sys.stderr

@@ -1,25 +1,27 @@
-"""`.ci/run`, `all`, `status` and `deflake`, in a repository that has the real scripts and three small jobs."""
+"""`.ci/run`, `all`, `status` and `deflake`, in a repository that has the real scripts and a few small jobs."""
 
 import os
 import re
 import shutil
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 import pytest
 
 from tests.support.agents.processes import is_alive, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 ROOT = Path(__file__).parents[2]
 JOBS = """
 unset -f $(compgen -A function job_)
 job_a() { echo a >>../started; }
-job_b() { echo b >>../started; eval "${B:-}"; true; }
+job_b() { echo b >>../started; source ../b.sh; true; }
 job_c() { echo c >>../started; }
-part_d() { echo "d${TEST_SEED:-}" >>../started; echo "1 passed"; }
+job_chaos-mutants() { echo "night-$(sized 50)" >>../started; }
+part_d() { echo "d$TEST_SEED" >>../started; echo "1 passed"; }
 steps=(a b d)
 """
 FAILS = "echo the reason; false"
@@ -40,18 +42,25 @@ class Repository:
         self.root = folder / "repository"
         shutil.copytree(ROOT / ".ci", self.root / ".ci")
         shutil.copy(ROOT / ".gitignore", self.root)
+        (self.root / "tests/tools").mkdir(parents=True)
+        shutil.copy(ROOT / "tests/tools/job_inputs.py", self.root / "tests/tools")
         (self.root / ".ci/install").write_text("#!/bin/sh\n")
         (self.root / ".ci/run").write_text((ROOT / ".ci/run").read_text().replace("\nlist() ", f"{JOBS}list() "))
         self._environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        self._environment["PYTHON"] = sys.executable
         (folder / ".gitconfig").write_text("[user]\nname = Test\nemail = test@example.com\n")
         self.commit()
 
     def commit(self) -> None:
-        script = "git init -q && git add . && git commit -q --allow-empty -m change && git rev-parse HEAD"
-        self.head = subprocess.check_output(script, shell=True, cwd=self.root, env=self._environment, text=True).strip()
+        script = "git init -q && git add . && git commit -q --allow-empty -m change"
+        subprocess.run(script, shell=True, cwd=self.root, env=self._environment, check=True)
 
-    def run(self, *arguments: str, **variables: str) -> tuple[int, list[str]]:
-        """Return the status of `.ci/run`, and the jobs that it started."""
+    def rows(self) -> list[list[str]]:
+        return [line.split("\t") for line in (self.root / ".results/jobs.tsv").read_text().splitlines()]
+
+    def run(self, *arguments: str, b: str = "", **variables: str) -> tuple[int, list[str]]:
+        """Return the status of `.ci/run`, and the jobs that it started. The job `b` runs the script `b`."""
+        self.root.with_name("b.sh").write_text(b)
         (started := self.root.with_name("started")).write_text("")
         options = {"env": self._environment | variables, "start_new_session": True, "text": True}
         done = subprocess.run(
@@ -67,17 +76,17 @@ def ci(tmp_path):
 
 
 def test_all_continues_after_a_failure_and_keeps_its_log(ci):
-    assert ci.run("all", B=FAILS) == (1, ["a", "b", "c"])
-    assert f"Not passed at {ci.head[:8]}: b\n" in ci.output
-    rows = [line.split("\t") for line in (ci.root / ".results/jobs.tsv").read_text().splitlines()]
-    assert [row[:3] for row in rows] == [[ci.head, "a", "passed"], [ci.head, "b", "FAILED"], [ci.head, "c", "passed"]]
+    assert ci.run("all", b=FAILS) == (1, ["a", "b", "c"])
+    assert "Not passed with the current inputs: b\n" in ci.output
+    rows = ci.rows()
+    assert [row[1:3] for row in rows] == [["a", "passed"], ["b", "FAILED"], ["c", "passed"]]
     assert all(row[3].isdigit() for row in rows)
     logs = {path: path.read_text() for path in ci.root.glob(".results/*.log")}
     assert logs == {ci.root / rows[1][4]: "the reason\n"}
 
 
 def test_a_second_run_repeats_only_the_failed_job_and_still_shows_its_failure(ci):
-    ci.run("all", B=FAILS)
+    ci.run("all", b=FAILS)
     assert ci.run("status") == (1, [])
     assert ci.run("all") == (0, ["b"])
     assert ci.run("status") == (0, [])
@@ -85,53 +94,78 @@ def test_a_second_run_repeats_only_the_failed_job_and_still_shows_its_failure(ci
 
 
 def test_a_plain_run_prints_its_steps_and_repeats_only_those_that_failed(ci):
-    assert ci.run(B=FAILS) == (1, ["a", "b", "d"])
+    assert ci.run(b=FAILS) == (1, ["a", "b", "d1"])
     assert {"the reason", "1 passed"} <= set(ci.output.splitlines())
     assert ci.run() == (0, ["b"])
     assert ci.run("all") == (0, ["c"])
 
 
-def test_a_plain_run_checks_uncommitted_files_every_time_and_proves_nothing_for_the_commit(ci):
-    (ci.root / "new.py").touch()
-    assert ci.run() == (0, ["a", "b", "d"])
-    assert ci.run(B=FAILS) == (1, ["a", "b", "d"])
-    (ci.root / "new.py").unlink()
-    assert ci.run() == (0, ["a", "b", "d"])
-
-
 def test_a_run_with_a_random_seed_resumes_with_the_printed_one(ci):
     ci.run()
-    result = ci.run(TEST_SEED="random", B=FAILS)
+    result = ci.run(TEST_SEED="random", b=FAILS)
     (seed,) = set(re.findall(r"TEST_SEED=(\d+)", ci.output))
     assert result == (1, ["a", "b", f"d{seed}"])
     assert ci.run(TEST_SEED=seed) == (0, ["b"])
 
 
 def test_an_interrupted_run_resumes(ci):
-    assert ci.run("all", B="trap 'exit 2' INT; kill -INT 0") == (130, ["a", "b"])
+    assert ci.run("all", b="trap 'exit 2' INT; kill -INT 0") == (130, ["a", "b"])
     assert ci.run("all") == (0, ["b", "c"])
     assert "FAILED" not in ci.output
 
 
-def test_a_result_counts_only_for_its_commit(ci):
-    ci.run("all")
-    earlier = ci.head
-    ci.commit()
-    assert ci.run("all", "c", "a") == (1, ["c", "a"])
-    assert f"not run (passed at {earlier[:8]})" in ci.output
-
-
-def test_uncommitted_files_have_not_passed(ci):
+def test_a_result_counts_for_the_same_files_whether_they_are_committed_or_not(ci):
     ci.run("all")
     (ci.root / "new.py").touch()
-    assert ci.run("status") == ci.run("all") == (2, [])
-    assert "new.py" in ci.output
+    assert ci.run("all", "c", "a") == (1, ["c", "a"])
+    assert re.search(r"b +not run \(passed in \d+ s with other inputs\)", ci.output)
+    ci.commit()
+    assert ci.run("all") == (0, ["b"])
+    (ci.root / "new.py").unlink()
+    assert ci.run("status") == (0, [])
 
 
-@pytest.mark.parametrize("change", ["touch new.py", "git commit --allow-empty -m other"])
-def test_a_job_during_which_the_files_change_has_no_result(ci, change):
-    assert ci.run("all", B=change) == (2, ["a", "b"])
-    assert "\tb\t" not in (ci.root / ".results/jobs.tsv").read_text()
+def test_a_small_run_does_not_count_for_a_full_one(ci):
+    assert ci.run("all") == (0, ["a", "b", "c"])
+    assert ci.run("all", "chaos-mutants") == (0, ["night-5"])
+    assert ci.run("all", TEST_SIZE="full") == (0, ["a", "b", "c", "night-50"])
+    assert ci.run("all", TEST_SIZE="large") == (2, [])
+
+
+def test_a_single_job_records_its_duration_and_counts_only_without_arguments(ci, tmp_path):
+    assert ci.run("a", "-k", "two\nlines") == (0, ["a"])
+    assert ci.run("b", b="sleep 1", GITHUB_STEP_SUMMARY=f"{tmp_path}/summary") == (0, ["b"])
+    _, (_, _, _, seconds, *_) = ci.rows()
+    assert int(seconds) >= 1
+    assert f"b took {seconds} s and passed" in (tmp_path / "summary").read_text()
+    assert ci.run("all") == (0, ["a", "c"])
+
+
+def test_a_later_failure_voids_a_pass(ci):
+    ci.run("all")
+    assert ci.run("b", b="exit 5") == (5, ["b"])
+    assert ci.run("all") == (0, ["b"])
+
+
+@pytest.mark.parametrize(("command", "status"), [("all", 2), ("b", 0)])
+def test_a_job_during_which_its_files_change_has_not_passed(ci, command, status):
+    assert ci.run(command, b="touch new.py")[0] == status
+    assert ci.rows()[-1][:2] == ["-", "b"]
+
+
+def test_nothing_has_passed_if_the_inputs_cannot_be_read(ci):
+    ci.run("all")
+    assert ci.run("all", PYTHON="false") == ci.run("status", PYTHON="false") == (1, [])
+
+
+def test_the_archive_of_a_failure_has_the_results_and_the_logs_of_agents(ci, tmp_path):
+    ci.run("b", b=FAILS)
+    (folder := tmp_path / "pytest-of-root/pytest-0/cluster0").mkdir(parents=True)
+    for name in ("server:1.log", "raft.db"):
+        (folder / name).touch()
+    subprocess.run([ci.root / ".ci/logs"], env=os.environ | {"TMPDIR": str(tmp_path)}, check=True)
+    with tarfile.open(ci.root / "dist/logs.tar.gz") as archive:
+        assert {Path(name).name for name in archive.getnames()} == {"jobs.tsv", "server:1.log"}
 
 
 @pytest.mark.parametrize(

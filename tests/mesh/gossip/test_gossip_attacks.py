@@ -1,4 +1,4 @@
-"""Some thousands of the packets of `gossip_attacks`; a million is `.ci/run sim 9`."""
+"""Some thousands of the packets of `gossip_attacks`; a million is `.ci/run sim-gossip 9`."""
 
 import gc
 

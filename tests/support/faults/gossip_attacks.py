@@ -1,6 +1,6 @@
 """What anybody can send to a gossip port: it must change no belief, raise nothing and fill no memory.
 
-`.ci/run sim 9` sends a million of them, `make test` some thousands. Everything follows from the seed.
+`.ci/run sim-gossip 9` sends a million of them, `make test` some thousands. Everything follows from the seed.
 """
 
 import random

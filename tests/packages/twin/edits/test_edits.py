@@ -14,11 +14,11 @@ from tests.packages.twin.edits.project import EDITS, PROFILE, STORES, Project, S
 from tests.packages.twin.edits.twins import Twins
 from tests.packages.twin.stack import MESH, PLAIN
 from tests.packages.workload_hosts import workload_hosts, write
-from tests.support.host.seeds import run_seed
+from tests.support.host.seeds import run_seed, sized
 
 pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
 
-SEQUENCES, STEPS = 8, 25
+SEQUENCES, STEPS = sized(8), 25
 UP = "up -d --remove-orphans"
 COMMANDS = ("run", "run", "down", "down {}", "stop {}", "restart --no-deps {}", UP, f"--profile {PROFILE} {UP}")
 
