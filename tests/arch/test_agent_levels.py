@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from agent.common.definitions.entry_schemas import KIND_CLASSES
-from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6, RELEASES
+from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, LEVEL_0_4, LEVEL_0_5, LEVEL_0_6, LEVEL_0_7, RELEASES
 from mesh.proxy_settings import SETTINGS
 from mesh.proxyconfig.restrictions import field_level, restricting_inputs, worker_fields
 from mesh.traffic.entries.schema import fields_of
@@ -34,10 +34,11 @@ print(json.dumps([PROTOCOL, found]))
 @pytest.mark.parametrize(
     ("release", "level"),
     [
-        ("17cc1e85", LEVEL_0_3),
-        ("2151a103", LEVEL_0_4),
-        ("e7d0d2d4", LEVEL_0_5),
-        ("fd6d0e17", LEVEL_0_6),
+        pytest.param("17cc1e85", LEVEL_0_3, marks=pytest.mark.extended),
+        pytest.param("2151a103", LEVEL_0_4, marks=pytest.mark.extended),
+        pytest.param("e7d0d2d4", LEVEL_0_5, marks=pytest.mark.extended),
+        pytest.param("fd6d0e17", LEVEL_0_6, marks=pytest.mark.extended),
+        ("cc2c5015", LEVEL_0_7),
     ],
 )
 def test_each_field_that_a_release_lacks_declares_a_later_level(release, level):

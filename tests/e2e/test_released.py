@@ -15,6 +15,7 @@ from mesh.model.formats import ADDITIONS, knows
 from mesh.state import snapshot
 from mesh.state.sealed import sealed_in, unseal
 from tests.e2e.dated_agent import server_with_data
+from tests.e2e.releases import each_release
 from tests.support.agents.processes import wait_until
 from tests.tools.record_judgements import Judged, replayed
 from tests.tools.record_release import FORMAT_LEVELS, GOSSIP_KEY, RELEASED, RELEASES
@@ -92,7 +93,7 @@ def test_log_entries_give_the_same_results_as_in_the_released_version(release: s
         assert_kept(raw_frames(log.state), raw_frames(b"".join(fsm.snapshot()())))
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@each_release
 @pytest.mark.parametrize("days_later", [0.5, 365])
 def test_a_released_data_directory_is_opened_whole(release: str, days_later: float, tmp_path: Path):
     agent = server_with_data(RELEASED / release / "data.tar.xz", tmp_path, days_later=days_later)

@@ -26,7 +26,15 @@ ROOT = Path(__file__).parents[2]
 RELEASED = ROOT / "tests/released"
 CACHE = ROOT / ".tools/released"
 # The format level of each release's log and snapshots.
-FORMAT_LEVELS = {"0fa52ef": 0, "d954ec0b": 27, "17cc1e85": 61, "2151a103": 77, "e7d0d2d4": 99, "fd6d0e17": 116}
+FORMAT_LEVELS = {
+    "0fa52ef": 0,
+    "d954ec0b": 27,
+    "17cc1e85": 61,
+    "2151a103": 77,
+    "e7d0d2d4": 99,
+    "fd6d0e17": 116,
+    "cc2c5015": 134,
+}
 RELEASES = tuple(FORMAT_LEVELS)
 LAST_FROZEN = "17cc1e85"  # later releases promise only the Python names of docs/reference/library.md
 SECOND_KEY = "YW5vdGhlciBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyE="
