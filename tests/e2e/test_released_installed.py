@@ -5,12 +5,15 @@ import sys
 import tarfile
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from agent.integrations.workloads.projects import REMOVED_PROJECTS
+from agent.integrations.workloads.projects import PROJECTS, REMOVED_PROJECTS
 from mesh.state.encryption import KEY_PREFIX, WRONG_KEY
+from mesh.workloads.project_record import AddedProject
 from tests.e2e.dated_agent import dated_program
 from tests.e2e.releases import release_param
 from tests.manual.hosts import Shell
@@ -24,22 +27,30 @@ from tests.tools.record_installed import (
     FOLDER_ID,
     HOSTS,
     ISSUER,
+    MESSAGES,
     OWN_OVERRIDE,
+    PAY_PORT,
     PROJECT,
     SAVED,
+    SIDECAR_PORTS,
+    STOPPED,
     call_api_as,
     call_from,
+    enrollment,
     expect,
+    expect_versions,
     hosts_with,
+    sidecar_ports,
     start_containers,
 )
-from tests.tools.record_release import RELEASED
+from tests.tools.record_release import RELEASED, RELEASES
 
 pytestmark = needs_namespaces
 
 AGE_S = 3600  # the client's stored token lasts a day
 WITHOUT_OWNERS = "2151a103"  # it also has no host tokens, containers, units or users
 BEFORE_0_6 = (WITHOUT_OWNERS, "e7d0d2d4")  # without projects, pairs, invitations, revocations or a recovery key
+BEFORE_0_7 = (*BEFORE_0_6, "fd6d0e17")  # without service records, stored inputs, intention sources or notifications
 
 
 @pytest.fixture(
@@ -49,18 +60,25 @@ def backup(request) -> Path:
     return request.param
 
 
+@contextmanager
+def recorded_hosts(release: str, folder: Path, running: tuple[str, ...] = HOSTS) -> Iterator[tuple[Shell, Shell]]:
+    """Yield the server and the client. Only the `running` ones get their files, and start their agents."""
+    with tarfile.open(RELEASED / release / "server1.tar.xz") as archive:
+        ahead_s = max(member.mtime for member in archive) + AGE_S - time.time()
+    with hosts_with(folder, [sys.executable, "-c", dated_program(ahead_s)]) as shells:
+        if release != WITHOUT_OWNERS:
+            start_containers(shells["host1"])
+        for name in running:
+            shells[name].require(f"tar -C / -xf {RELEASED / release / name}.tar.xz && systemctl start mesh")
+        yield tuple(shells.values())
+        for name in running:
+            assert "Traceback" not in shells[name].require("journalctl -u mesh")
+
+
 @pytest.fixture(scope="module")
 def started(backup, tmp_path_factory) -> Iterator[tuple[Shell, Shell]]:
-    with tarfile.open(backup.with_name("server1.tar.xz")) as archive:
-        ahead_s = max(member.mtime for member in archive) + AGE_S - time.time()
-    with hosts_with(tmp_path_factory.mktemp("installed"), [sys.executable, "-c", dated_program(ahead_s)]) as shells:
-        if backup.parent.name != WITHOUT_OWNERS:
-            start_containers(shells["host1"])
-        for name in HOSTS:
-            shells[name].require(f"tar -C / -xf {backup.with_name(f'{name}.tar.xz')} && systemctl start mesh")
-        yield tuple(shells.values())
-        for shell in shells.values():
-            assert "Traceback" not in shell.require("journalctl -u mesh")
+    with recorded_hosts(backup.parent.name, tmp_path_factory.mktemp("installed")) as shells:
+        yield shells
 
 
 def read(shell: Shell, path: str) -> object:
@@ -107,6 +125,8 @@ def assert_owners(server: Shell, host: Shell, release: str) -> None:
     owners = {one["Name"]: one["Nodes"] for one in read(server, "/v1/acl/owners")}
     of_host = {name: ["host1"] for name in ("web", "cart", "report", "edge", "https://shop.example", "batch*")}
     later = {} if release in BEFORE_0_6 else {"till": [], "blog-web": ["host1"], "blog-db": ["host1"]}
+    if release not in BEFORE_0_7:
+        later |= {name: ["host1"] for name in ("stock", "mail", "audit", "pay")}
     assert owners == {"lost": [], **of_host, **later}
     for name, status in (("web", 200), ("api", 403), ("lost", 403)):
         expect_status(host, f"{AS_HOST} localhost:8500/v1/agent/connect/ca/leaf/{name}", status)
@@ -117,6 +137,8 @@ def assert_workloads(host: Shell, release: str) -> None:
     found = json.loads(host.require(f"curl -s {AS_HOST} localhost:8500/v1/agent/workloads"))["Workloads"]
     kinds = {workload["Name"]: workload["Kind"] for workload in found}
     later = {} if release in BEFORE_0_6 else {"blog-web-1": "container", "blog-db-1": "container"}
+    if release not in BEFORE_0_7:
+        later |= {"stock-v1": "container", "stock-v2": "container"}
     assert kinds == {"shop-cart-1": "container", "report.service": "unit", **later}
 
 
@@ -156,6 +178,55 @@ def assert_only_the_unused_invitation_logs_in(host: Shell) -> None:
     assert_user(host, context, "api")
 
 
+def intention_sources(server: Shell) -> dict[tuple[str, str], list[str] | None]:
+    """Return who set each intention, or None if only an operator did."""
+    rules = read(server, "/v1/connect/intentions")
+    return {(rule["SourceName"], rule["DestinationName"]): rule.get("SetBy") for rule in rules}
+
+
+def assert_intention_sources(server: Shell, host: Shell) -> None:
+    sources = intention_sources(server)
+    assert sources["report", "cart"] is None
+    assert sources["report", "stock"] == [f"the folder {FOLDER_ID.split()[0]}"]
+    assert sources["report", "blog-web"] == ["mesh.allow on host1"]
+    expect(host, "curl -s localhost:9197", "blog-web")
+    assert "lists web, but its intention was deleted" in set_label_callers(host, "report", "web")
+
+
+def set_label_callers(host: Shell, *callers: str) -> str:
+    body = json.dumps({"DestinationName": "blog-web", "Names": callers})
+    return host.require(
+        f"curl -s --fail-with-body -X PUT {AS_HOST} -d '{body}' localhost:8500/v1/connect/label-callers"
+    )
+
+
+def assert_each_source_deletes_only_its_intentions(server: Shell, host: Shell) -> None:
+    """Check the intentions after the folder was pruned, and then remove the label."""
+    pairs = {("report", service) for service in ("cart", "stock", "blog-web")}
+    assert pairs & intention_sources(server).keys() == {("report", "cart"), ("report", "blog-web")}
+    set_label_callers(host)
+    assert pairs & intention_sources(server).keys() == {("report", "cart")}
+
+
+def assert_project_record(host: Shell) -> None:
+    record = msgspec.json.decode(host.require(f"cat {PROJECTS}/blog.json"), type=AddedProject)
+    assert record.callers() == {"blog-web": ("report", "web")}
+    assert record.aliases("db") == {"basket": "basket-api"}
+    assert (record.folder, record.claimed, record.pending()) == (PROJECT, ("blog-db", "blog-web"), [])
+    assert f"{PROJECT}/compose.override.yaml" in host.require("mesh compose remove -p blog -dry-run")
+    status, output = host.run(enrollment("blog-web", Project="other"))
+    assert status != 0
+    assert "project blog" in output
+
+
+def assert_a_sent_problem_is_cleared_and_not_repeated(server: Shell, host: Shell) -> None:
+    server.require("mesh check -notify && mesh check -notify")  # the second run would send a new problem
+    host.require(f"python3 examples/traffic/app.py pay {PAY_PORT} >pay.log 2>&1 &")
+    expect(host, "mesh status", f"pay...{PAY_PORT}...passing...")
+    expect(server, f"mesh check -notify && cat {MESSAGES}", "cleared: ...pay...")
+    assert server.require(f"grep -c '^failure: .*pay' {MESSAGES}") == "1\n"
+
+
 def assert_the_project_can_be_removed(host: Shell) -> None:
     assert host.require(f"cat {PROJECT}/compose.override.yaml").count("runtime: mesh") == 2
     host.require(f"env -C {PROJECT} mesh compose remove")
@@ -183,17 +254,25 @@ def assert_intact(server: Shell, host: Shell, release: str) -> None:
         assert_learning(server, host)
         assert_neighbours(host)
         assert_revocation(server, host)
+    if release not in BEFORE_0_7:
+        expect_versions(host, "stock")
+        assert_intention_sources(server, host)
 
 
 def test_the_configuration_files_are_valid(started):
+    # `mesh check -schedule` creates this folder, and `mesh validate` takes its file for one of the agent.
+    warning = "Warning: /etc/mesh.d/notifications: not read: a subdirectory needs a -config-dir of its own\n"
     for shell in started:
-        assert shell.require("mesh validate /etc/mesh.d") == "Configuration is valid!\n"
+        assert shell.require("mesh validate /etc/mesh.d").removeprefix(warning) == "Configuration is valid!\n"
 
 
 def test_the_data_directories_and_the_backup_have_every_row_and_serve_the_same_traffic(started, backup):
     server, host = started
     assert_intact(server, host, backup.parent.name)
     expect(host, "mesh status", "web...8000...passing...api:9191")
+    if backup.parent.name not in BEFORE_0_7:
+        assert_project_record(host)
+        assert_a_sent_problem_is_cleared_and_not_repeated(server, host)
     backups = [backup]
     if backup.parent.name not in BEFORE_0_6:
         backups.append(backup.with_suffix(".encrypted"))
@@ -206,5 +285,22 @@ def test_the_data_directories_and_the_backup_have_every_row_and_serve_the_same_t
     for restored in backups:
         assert "Ingress default/old" in server.require("mesh apply -prune -f site")  # the folder still owns it
         expect_status(host, "-H 'Host: ingress.example' localhost:8080/old/cart", 404)
+        if backup.parent.name not in BEFORE_0_7:
+            assert_each_source_deletes_only_its_intentions(server, host)
         server.require(f"mesh snapshot restore {restored}")
         assert_intact(server, host, backup.parent.name)
+
+
+@pytest.mark.parametrize("release", [release_param(release) for release in RELEASES[RELEASES.index("cc2c5015") :]])
+def test_a_host_runs_its_services_from_its_records_and_stored_inputs_without_a_server(release, tmp_path):
+    with recorded_hosts(release, tmp_path, running=("host1",)) as (_, host):
+        expect_versions(host, "stock")
+        expect(host, "curl -s -H 'Host: ingress.example' localhost:8080/old/cart", "web GET /echo/cart")
+        expect(host, call_from("blog-db", "blog-web"), "blog-web")
+
+        for workload in reversed(STOPPED):  # a successor gets the port of the workload that stopped last
+            host.require(enrollment(workload, Run="2"))
+        assert sidecar_ports(host) == json.loads(host.require(f"cat {SIDECAR_PORTS}"))
+        expect_versions(host, "mail")
+        expect(host, "curl -s localhost:9198", "cart")
+        expect_status(host, "localhost:9199", 403)  # no intention lets `audit` call `mail`

@@ -24,6 +24,7 @@ ADDRESSES = {
     "2151a103": "127.116.57.133",
     "e7d0d2d4": "127.77.16.64",
     "fd6d0e17": "127.174.127.236",
+    "cc2c5015": "127.15.117.149",
 }
 LENIENT_RELEASE = "d954ec0b"  # it stored input that later releases reject
 only_lenient = pytest.mark.parametrize("release", [LENIENT_RELEASE], indirect=True)

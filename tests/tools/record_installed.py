@@ -4,7 +4,9 @@
 `.ci/install oidc_provider`, Docker's client and Compose 2 as `docker-compose`, but no Docker engine.
 
 On `server1`, `api` runs. On `host1`, `web` calls it, and the gateway `edge` serves `web`. There, the unit `report` also
-calls the container `cart`, the Compose project `blog` runs, and users have logged in.
+calls the container `cart`, the Compose project `blog` runs, and users have logged in. `stock` runs there in two
+versions. Both versions of `mail` and the unit `audit` have stopped, and `server1` has sent a notification
+that `pay` is down.
 """
 
 import json
@@ -30,6 +32,10 @@ ISSUER = "http://127.0.0.1:5556"
 SAVED = "/var/lib/mesh/user"  # files that people keep, such as an invitation or the recovery key
 AS_USER = f"MESH_CONTEXT={SAVED}/context.json"
 AS_INVITED = f"MESH_CONTEXT={SAVED}/invited.json"
+MESSAGES = f"{SAVED}/messages"  # the notifications that were sent
+SIDECAR_PORTS = f"{SAVED}/ports.json"  # of the workloads, by ID
+STOPPED = ("mail-v1", "mail-v2", "audit")
+PAY_PORT = 8003
 PROJECT = "/var/lib/blog"
 OWN_OVERRIDE = "services:\n  db:\n    restart: always\n"
 AS_OPERATOR = '-H "X-Consul-Token: $(cat /etc/mesh.d/operator/token)"'
@@ -38,7 +44,12 @@ _BROKER = "/run/netns.sock"
 # What mesh-workloads.service sends. It needs systemd, so tests/packages/test_released_workloads.py covers its files.
 _WORKLOADS = {
     "cart": {"Kind": "container", "Name": "shop-cart-1", "NetworkNamespace": "cart.1", "Ports": [8001]},
-    "report": {"Kind": "unit", "Name": "report.service", "Upstreams": {"cart": 9192}},
+    "report": {
+        "Kind": "unit",
+        "Name": "report.service",
+        "Upstreams": {"cart": 9192, "stock": 9195, "mail": 9196, "blog-web": 9197},
+    },
+    "audit": {"Kind": "unit", "Name": "audit.service", "Upstreams": {"cart": 9198, "mail": 9199}},
 } | {
     name: {
         "Kind": "container",
@@ -46,6 +57,7 @@ _WORKLOADS = {
         "NetworkNamespace": f"{name}.1",
         "Ports": [8001],
         "Meta": {"mesh-project": "blog"},
+        "Project": "blog",
         "Interfaces": [interface],
         "AdmitsNeighbours": True,
         "Upstreams": {"cart": 9192, neighbour: 9193, "api": 9194},
@@ -55,7 +67,46 @@ _WORKLOADS = {
         ("blog-db", "172.30.0.3/24", "blog-web"),
     )
 }
-_COMPOSE_FILE = "services: {web: {image: web}, db: {image: db}, monitor: {image: monitor, network_mode: host}}"
+_WORKLOADS |= {
+    f"{service}-{version}": {
+        "Service": service,
+        "Kind": "container",
+        "Name": f"{service}-{version}",
+        "NetworkNamespace": f"{service}-{version}.1",
+        "Ports": [8001],
+        "Meta": {"version": version},
+    }
+    for service in ("stock", "mail")
+    for version in ("v1", "v2")
+}
+_COMPOSE_FILE = """
+services:
+  web: {image: web, labels: {mesh.allow: 'report,web', mesh.upstreams: basket=basket-api}}
+  db: {image: db}
+  monitor: {image: monitor, network_mode: host}
+"""
+# The steps of mesh-workloads.service after `docker compose up`: it notes the containers, and applies their labels.
+_DEPLOY_PROJECT = """
+import time, trio
+from unittest.mock import Mock
+from agent.cli.common.installation import host_token
+from agent.common.http.api_client import open_agent_client
+from agent.integrations.workloads.label_effects import LabelEffects
+from agent.integrations.workloads.project_keeper import ProjectKeeper
+from agent.integrations.workloads.project_store import ProjectStore
+
+async def main():
+    store = ProjectStore(Mock())
+    declared = store.records["blog"].declared
+    containers = [Mock(compose_service=name, labels=declared[name], created_at=time.time()) for name in declared]
+    store.observe(Mock(of_project=lambda name: containers))
+    async with open_agent_client("http://127.0.0.1:8500", host_token()) as client:
+        keeper = ProjectKeeper(store, Mock(), Mock(), LabelEffects(client), Mock(), {})
+        for service in store.records["blog"].pending():
+            assert not await keeper._apply_effects("blog", service)
+
+trio.run(main)
+"""
 # The last step of `mesh compose add` configures Docker and systemd, which these hosts lack.
 _WITHOUT_ENGINE = """from agent.cli.setup import workloads; workloads.enable_docker = lambda changes: True
 from agent.__main__ import main; main()"""
@@ -156,6 +207,36 @@ kind: WorkloadGroup
 metadata: {{name: batch}}
 spec: {{metadata: {{labels: {{app: batch}}}}, template: {{ports: {{http: 8080}}}}}}
 """
+# A header selects the version of a service, and only v2 denies a path.
+_VERSION_RULES = """
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: NAME}
+spec: {host: NAME, subsets: [{name: v1, labels: {version: v1}}, {name: v2, labels: {version: v2}}]}
+---
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: NAME}
+spec:
+  hosts: [NAME]
+  http:
+    - match: [{headers: {version: {exact: v2}}}]
+      route: [{destination: {host: NAME, subset: v2}}]
+    - route: [{destination: {host: NAME, subset: v1}}]
+---
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: NAME}
+spec:
+  selector: {matchLabels: {app: NAME, version: v2}}
+  action: DENY
+  rules: [{to: [{operation: {paths: [/echo/old]}}]}]
+---
+apiVersion: consul.hashicorp.com/v1alpha1
+kind: ServiceIntentions
+metadata: {name: NAME}
+spec: {destination: {name: NAME}, sources: [{name: report, action: allow}]}
+"""
 _NEW_CERTIFICATE = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 3650"
 
 
@@ -192,6 +273,25 @@ def call_from(container: str, service: str) -> str:
     return f"nsenter --net=/run/{container} curl -si 127.0.0.1:{_WORKLOADS[container]['Upstreams'][service]}"
 
 
+def enrollment(workload: str, **changes: str) -> str:
+    """Return the command that enrolls a workload. `changes` replace its fields."""
+    body = json.dumps({"Service": workload, "Run": "1", **_WORKLOADS[workload], **changes})
+    return f"curl -s --fail-with-body -X PUT {AS_HOST} -d '{body}' localhost:8500/v1/agent/workload/{workload}"
+
+
+def sidecar_ports(host: Shell) -> dict[str, int]:
+    services = json.loads(host.require(f"curl -s --fail-with-body {AS_HOST} localhost:8500/v1/agent/services"))
+    return {workload: services[f"{workload}-sidecar-proxy"]["Port"] for workload in _WORKLOADS}
+
+
+def expect_versions(host: Shell, service: str) -> None:
+    """Check that `report` reaches both versions of a service, and that each has its own rules."""
+    call = f"curl -si localhost:{_WORKLOADS['report']['Upstreams'][service]}"
+    expect(host, f"{call}/echo/old", f"{service}-v1 GET /echo/old")
+    expect(host, f"{call} -H 'version: v2'", f"{service}-v2")
+    expect(host, f"{call}/echo/old -H 'version: v2'", "HTTP/1.1 403 Forbidden")
+
+
 def _add_project(host: Shell, sources: Path) -> None:
     host.save(File(host.name, f"{PROJECT}/compose.yaml", _COMPOSE_FILE))
     host.save(File(host.name, f"{PROJECT}/compose.override.yaml", OWN_OVERRIDE))
@@ -202,11 +302,38 @@ def _add_project(host: Shell, sources: Path) -> None:
 def _add_workloads(server: Shell, host: Shell) -> None:
     host.save(File(host.name, "/etc/mesh.d/workloads.json", json.dumps({"netns_broker": _BROKER})))
     host.require("systemctl restart mesh")
-    for name, fields in _WORKLOADS.items():
-        body = json.dumps({"Service": name, "Run": "1", **fields})
-        expect(host, f"curl -s --fail-with-body -X PUT {AS_HOST} -d '{body}' localhost:8500/v1/agent/workload/{name}")
+    for name in _WORKLOADS:
+        expect(host, enrollment(name))
     server.require("mesh intention create report cart")
     expect(host, "curl -s localhost:9192", "cart")
+
+
+def _deploy_project(server: Shell, host: Shell, sources: Path) -> None:
+    """Apply the project's labels, and delete one of their two intentions as an operator."""
+    host.save(File(host.name, "deploy.py", _DEPLOY_PROJECT))
+    host.require(f"PYTHONPATH={sources} python3 -P deploy.py")
+    server.require("mesh intention delete web blog-web")
+    expect(host, "curl -s localhost:9197", "blog-web")
+
+
+def _add_versions(server: Shell, host: Shell) -> None:
+    for service in ("stock", "mail"):
+        server.save(File(server.name, f"site/{service}.yaml", _VERSION_RULES.replace("NAME", service)))
+    server.require("mesh apply -prune -f site && mesh intention create audit cart")
+    for service in ("stock", "mail"):
+        expect_versions(host, service)
+
+
+def _stop_workloads(host: Shell) -> None:
+    host.save(File(host.name, SIDECAR_PORTS, json.dumps(sidecar_ports(host))))
+    for name in STOPPED:
+        host.require(f"curl -s --fail-with-body -X DELETE {AS_HOST} localhost:8500/v1/agent/workload/{name}")
+
+
+def _notify(server: Shell, host: Shell) -> None:
+    host.require(f"mesh service add pay -port {PAY_PORT} -check / -yes")
+    server.require(f"mkdir {SAVED} && mesh check -schedule -notify-command 'cat >>{MESSAGES}'")
+    expect(server, f"mesh check -notify && cat {MESSAGES}", "failure: ...pay...")
 
 
 def _add_user(server: Shell, host: Shell) -> None:
@@ -258,7 +385,7 @@ def call_api_as(name: str, server: Shell) -> str:
 
 
 def _save_backups(server: Shell, target: Path) -> None:
-    server.require(f"mkdir {SAVED} && mesh snapshot key >{SAVED}/recovery.key && mesh snapshot key -confirm")
+    server.require(f"mesh snapshot key >{SAVED}/recovery.key && mesh snapshot key -confirm")
     server.require(f"mesh snapshot save {target}/installed.snap")
     server.require("rm /var/lib/mesh/backups/*.snap")  # makes the next scheduled backup due
     expect(server, f"cp /var/lib/mesh/backups/*.snap {target}/installed.encrypted")
@@ -317,13 +444,18 @@ def record(folder: Path, sources: Path, target: Path) -> None:
         _add_project(host, sources)
         start_containers(host, sources)
         _add_workloads(server, host)
+        _deploy_project(server, host, sources)
+        _add_versions(server, host)
         _add_user(server, host)
+        _stop_workloads(host)
         _invite(server, host)
         _learn(server, host)
         _revoke(server, host)
+        _notify(server, host)
         _save_backups(server, target)
-        for shell, further in ((host, f"var/lib/mesh-workloads {PROJECT[1:]}"), (server, "")):
+        for shell, further in ((host, f"var/lib/mesh-workloads {PROJECT[1:]}"), (server, "var/lib/mesh-check")):
             shell.require("systemctl stop mesh")
+            shell.require("rm -f /var/lib/mesh/worker.log")  # it can name the folder of the sources
             shell.require(f"tar -C / -cJf {target}/{shell.name}.tar.xz etc/mesh.d var/lib/mesh {further}")
 
 
