@@ -13,7 +13,7 @@ from mesh.kubernetes.gateways.rendering import DEPLOYMENT, DISRUPTION_BUDGET, re
 from mesh.kubernetes.installation import NEWEST
 from mesh.kubernetes.objects import Metadata
 from mesh.traffic.fields import Table
-from tests.k8s.long.released_image import RELEASES
+from tests.k8s.long.released_image import DEFAULTS_VERSIONS, RELEASES
 from tests.k8s.support import CHART, ROOT, apply, eventually, kubectl, run
 from tests.tools.record_release import checkout
 
@@ -114,7 +114,10 @@ def test_every_pod_gets_the_settings_of_its_component():
         }
 
 
-@pytest.mark.parametrize(("version", "commit"), RELEASES.items())
+@pytest.mark.parametrize(
+    ("version", "commit"),
+    [("0.4", "2151a103"), *((DEFAULTS_VERSIONS[release], commit) for release, commit in RELEASES.items())],
+)
 def test_the_values_of_a_release_give_the_same_pods_and_keep_its_settings_and_immutable_fields(
     tmp_path, version, commit
 ):
@@ -127,10 +130,10 @@ def test_the_values_of_a_release_give_the_same_pods_and_keep_its_settings_and_im
     reused, new = (rendered(own_ca, chart) for chart in (mixed, CHART))
     assert pods(reused) == pods(new)
     settings = controller_settings(new, version)
-    del settings["installation"]
+    if version in ("0.3", "0.4"):
+        del settings["installation"], old["Secret", "mesh"]
     assert settings.pop("admitsInvalid", False) == (("ValidatingWebhookConfiguration", "mesh-validator") not in old)
     assert settings == controller_settings(old)
-    del old["Secret", "mesh"]
     for key, one in old.items():
         for field in ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP"):
             assert new[key].get("spec", {}).get(field) == one.get("spec", {}).get(field)

@@ -1,4 +1,4 @@
-"""A Helm upgrade from each release under load fails no call and changes no decision.
+"""A Helm upgrade under load, from the oldest chart and from the last release, fails no call and changes no decision.
 
 The tests continue with the same installation, in this order.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.k8s.control.custom_resources import GATEWAY_API, define
-from tests.k8s.long.released_image import RELEASES, released_image
+from tests.k8s.long.released_image import DEFAULTS_VERSIONS, RELEASES, released_image
 from tests.k8s.pods.shop import account, create_namespace, deployment, idle_pod, service
 from tests.k8s.support import (
     IMAGE_NAME,
@@ -52,6 +52,7 @@ EXPECTED = {
     "visitor": {"edge": "200 edge_shop", "api": "closed"},
     "banned": {"api": "403", "API:8080": "403", "db": "closed"},
 }
+NAMED = {"web", "legacy", "banned"}  # the callers that are named after a Service in 0.3, and later after an account
 INTENTIONS = {
     "api": [
         {"name": "*", "action": "allow"},
@@ -80,10 +81,13 @@ def second_service(name, app):
     return service(app) | {"metadata": {"name": name}}
 
 
-def callers():
+def callers(*, with_accounts):
     modes = {"legacy": SIDECAR, "visitor": {"mesh/mode": "none"}}
     found = [idle_pod(name, labels={"app": name, **modes.get(name, {})}) for name in EXPECTED]
     found[-1]["spec"]["nodeSelector"] = SERVERS.selector
+    for pod in found:
+        if with_accounts and pod["metadata"]["name"] in NAMED:
+            pod["spec"]["serviceAccountName"] = pod["metadata"]["name"]
     return found
 
 
@@ -164,8 +168,9 @@ def released(request):
     define(GATEWAY_API, "gatewayclasses", "gateways", "httproutes")
     create_namespace(NAMESPACE, "node")
     values = (f"image.tag={commit}", "gateways.serviceType=ClusterIP")
-    if request.param != "0.3":  # which reads all Secrets
-        values += (f"controller.secretNamespaces={{{NAMESPACE}}}",)
+    if request.param != "0.3":  # which reads all Secrets, and lacks the other two values
+        values += (f"controller.secretNamespaces={{{NAMESPACE}}}", "gateways.stopDelaySeconds=5", "testNodes=false")
+        apply(*map(account, NAMED), namespace=NAMESPACE)
     install_chart(*values, chart=checkout(commit) / "charts/mesh")
     apply(
         *map(service, ("api", "web", "legacy", "banned")),
@@ -173,12 +178,12 @@ def released(request):
         second_service("api-admin", "api"),
         second_service("web-metrics", "web"),
         consul("ServiceDefaults", "api", protocol="http"),
-        consul("ServiceDefaults", "db", protocol="tcp"),  # new clusters of 0.4.0 would detect HTTP
+        consul("ServiceDefaults", "db", protocol="tcp"),  # new clusters since 0.4.0 would detect HTTP
         *(consul("ServiceIntentions", to, destination={"name": to}, sources=one) for to, one in INTENTIONS.items()),
         server("api", "v1"),
         server("api", "v2", SIDECAR),
         server("db", "v1"),
-        *callers(),
+        *callers(with_accounts=request.param != "0.3"),
         gateway(namespace=NAMESPACE),
         route("api", namespace=NAMESPACE, parentRefs=[{"name": "edge"}]),
         namespace=NAMESPACE,
@@ -187,14 +192,20 @@ def released(request):
     settle(NAMESPACE)
     with pytest.MonkeyPatch.context() as patch:
         if request.param != "0.3":
-            # With `allPorts`, the proxy accepts a call to a closed port. Until it has detected HTTP there, it closes a
-            # connection whose request is late.
-            patch.setitem(EXPECTED["web"], "API:9090", "503 or closed")
+            # With `allPorts`, the intentions of the pod's account decide about a port that no Service lists. Until the
+            # proxy has detected HTTP there, it closes a connection whose request is late.
+            patch.setitem(EXPECTED["web"], "API:9090", "403 or closed")
         eventually(present_differences, lambda found: not found)
         yield request.param
     kubectl("delete", "namespace", NAMESPACE)
     run("helm", "uninstall", "mesh", f"--namespace={SYSTEM}")
     kubectl("delete", "namespace", SYSTEM)
+
+
+@pytest.fixture
+def oldest_defaults(released):
+    if released != "0.3":
+        pytest.skip("this release was installed with the later defaults")
 
 
 def test_the_upgrade_fails_no_call_and_changes_no_decision(released):
@@ -206,7 +217,8 @@ def test_the_upgrade_fails_no_call_and_changes_no_decision(released):
     assert {one["spec"]["containers"][0]["image"] for one in pods(SYSTEM)} == {IMAGE_NAME}
     after = installation_state()
     assert (after["secrets"], after["bundles"]) == (before["secrets"], before["bundles"])
-    assert get("configmap", "mesh-installation", f"--namespace={SYSTEM}")["data"]["defaults-version"] == released
+    installation = get("configmap", "mesh-installation", f"--namespace={SYSTEM}")["data"]
+    assert installation["defaults-version"] == DEFAULTS_VERSIONS[released]
 
 
 def test_the_same_upgrade_and_its_rollback_restart_nothing():
@@ -217,7 +229,7 @@ def test_the_same_upgrade_and_its_rollback_restart_nothing():
     assert installation_state() == before
 
 
-def test_the_decisions_outlast_the_pods_of_the_old_release():
+def test_the_decisions_outlast_the_pods_of_the_old_release(released):
     names = ("deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     with differences(by_address=False) as found:
         kubectl("rollout", "restart", f"--namespace={NAMESPACE}", *names)
@@ -225,28 +237,27 @@ def test_the_decisions_outlast_the_pods_of_the_old_release():
         settle(NAMESPACE)
     assert not found
     kubectl("delete", "pods", f"--namespace={NAMESPACE}", *EXPECTED)
-    apply(*callers(), namespace=NAMESPACE)
+    apply(*callers(with_accounts=released != "0.3"), namespace=NAMESPACE)
     settle(NAMESPACE)
     assert not present_differences()
 
 
+@pytest.mark.usefixtures("oldest_defaults")
 def test_adopting_the_defaults_of_0_4_fails_no_call_and_changes_no_decision_for_a_services_port():
     with differences() as found:
         upgrade("defaultsVersion=0.4")
     assert all(url.endswith(":9090") and not outcome.startswith("200") for _pod, url, outcome in found)
 
 
+@pytest.mark.usefixtures("oldest_defaults")
 def test_after_the_fixes_of_mesh_check_the_switch_to_accounts_changes_no_decision():
     def reported():
         return {name for name in EXPECTED if f"Pod {NAMESPACE}/{name}:" in mesh("check", fails=True)}
 
-    named = {"web", "legacy", "banned"}
-    assert eventually(reported) == named
-    kubectl("delete", "pods", f"--namespace={NAMESPACE}", *named)
-    fixed = [one for one in callers() if one["metadata"]["name"] in named]
-    for one in fixed:
-        one["spec"]["serviceAccountName"] = one["metadata"]["name"]
-    apply(*map(account, named), *fixed, namespace=NAMESPACE)
+    assert eventually(reported) == NAMED
+    kubectl("delete", "pods", f"--namespace={NAMESPACE}", *NAMED)
+    fixed = [pod for pod in callers(with_accounts=True) if pod["metadata"]["name"] in NAMED]
+    apply(*map(account, NAMED), *fixed, namespace=NAMESPACE)
     settle(NAMESPACE)
     eventually(reported, lambda names: not names)
     upgrade("accountIdentity=true")
