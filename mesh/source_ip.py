@@ -13,7 +13,7 @@ REPLY_TTL, which the rules set, so the connection times out and no plaintext is 
 Newer kernels reject rules that rewrite packets in a user namespace, which includes setting the TTL. There the chains
 are left out, and the proxy connects from the application's own address.
 
-Rules outlive the version that wrote them, so the two values never change.
+Rules outlive the version that wrote them, so the three values never change.
 """
 
 import re
@@ -28,6 +28,7 @@ from mesh.proxy_settings import ProxySettings
 PRESERVE_SOURCE_IP: Final = ProxySettings.preserve_source_ip.key
 REQUEST_TTL: Final = 1
 REPLY_TTL: Final = 255
+PROBE_DSCP: Final = 43  # see `mesh.proxy.source_paths`; RFC 2474 leaves this value to local use
 RULES_HINT: Final = f"{PRESERVE_SOURCE_IP} needs the nftables rules of `mesh redirect-traffic` for inbound connections"
 NO_REWRITING: Final = (
     "this kernel forbids rewriting packets in a user namespace, so the application sees its own address instead of its "

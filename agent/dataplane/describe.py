@@ -91,7 +91,14 @@ def describe(
         certificates=tuple(row for sidecar in sidecars.values() for row in _certificates(sidecar)),
         problems=problems,
         open_connections=open_connections,
+        firewall_problems=tuple(text for listener in chosen for text in _firewall_problems(listener, now)),
     )
+
+
+def _firewall_problems(listener: Served, now: float) -> Iterator[str]:
+    for target in listener.targets:
+        if target.callers is not None and target.callers.paths is not None:
+            yield from [f"{listener.item.sidecar.service}: {text}" for text in target.callers.paths.problems(now)]
 
 
 def _open_connections(service: str, acceptors: Iterable[Acceptor]) -> tuple[OpenConnections, ...]:

@@ -2,7 +2,7 @@
 
 Configuration          sidecar_config, resources, chain_edits, any_port, directory, rule_validation
 New connections        detection, unusual_requests, permissive, port_selection, proxy_protocol, sni_index,
-                       external_match, server_names, neighbour_sources
+                       external_match, server_names, neighbour_sources, source_paths
 Request headers        verbatim, forwarded, edge_hosts, client_cert, client_cert_header, trace_context
 Routing                route_matching, route_index, conditions, match_budget, rewrite
 HTTP exchanges         exchange_states, http_exchange, interfaces, replies, grpc_call, grpc_status

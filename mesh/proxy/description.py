@@ -159,6 +159,7 @@ class Description(msgspec.Struct, frozen=True, rename="pascal"):
     certificates: tuple[CertificateDescription, ...] = ()
     problems: tuple[str, ...] = ()
     open_connections: tuple[OpenConnections, ...] = ()
+    firewall_problems: tuple[str, ...] = ()  # see `mesh.proxy.source_paths`
 
 
 # -- routes as text

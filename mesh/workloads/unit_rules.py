@@ -10,7 +10,7 @@ from mesh.model.egress import EgressMode
 from mesh.model.host_workloads import UNIT_ADDRESS
 from mesh.nftables import BEFORE_CONNTRACK, SYN, SYN_ACK, UDP_REPLIES, chain, log_statement, refusal_rules
 from mesh.redirection import require_between, table_script
-from mesh.source_ip import REQUEST_TTL, source_ip_chains
+from mesh.source_ip import PROBE_DSCP, REQUEST_TTL, source_ip_chains
 from mesh.workloads.egress_rules import Caller, egress_chains
 from mesh.workloads.unit_address import LOOPBACK, UnitAddress
 
@@ -32,6 +32,13 @@ _SKIP_LOCAL: Final = (
     *(f"iif lo {ip} daddr {loopback} accept" for ip, loopback in _LOOPBACKS),
     "iif lo ct state invalid,untracked accept",
     "iif lo ct status & dnat == 0 accept",
+)
+# A probe of `mesh.proxy.source_paths` that gets here has passed the host's own chains.
+_PROBE_CHAIN: Final = chain(
+    "source_ip_probes",
+    "type filter hook input priority 1000000",
+    f"iif lo ip ttl {REQUEST_TTL} ip dscp {PROBE_DSCP} {SYN} {_REJECT}",
+    f"iif lo ip6 hoplimit {REQUEST_TTL} ip6 dscp {PROBE_DSCP} {SYN} {_REJECT}",
 )
 
 
@@ -123,7 +130,7 @@ def unit_rules(
         + chain("local_guard", "type filter hook output priority -1", *local)
         + chain("remote_guard", "type filter hook input priority -1", *remote)
         + chain("listener_guard", "type filter hook input priority -1", *_listener_rules(units))
-        + (source_ip_chains(from_sidecar) if preserves_source_ip else "")
+        + (source_ip_chains(from_sidecar) + _PROBE_CHAIN if preserves_source_ip else "")
         + _egress_chains(units, resolvers, is_owned=is_owned)
     )
     if is_owned:  # a refusal must not outlive the process that would lift it

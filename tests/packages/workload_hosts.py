@@ -87,6 +87,21 @@ def _install_release(machine: Machine, commit: str) -> None:
 
 
 @contextmanager
+def installed_hosts(
+    *names: str, release: str = "", root: Path = WORKLOADS_ROOT, without_mesh: Sequence[str] = ()
+) -> Iterator[Sequence[Machine]]:
+    """Do as `workload_hosts`, but form no cluster."""
+    with tempfile.TemporaryDirectory(prefix="mesh-packages-") as folder:
+        Path(folder).chmod(0o755)
+        if not (dist := os.environ.get("MESH_PACKAGES")):
+            _build_from_sources(Path(folder))
+        with machines((*names, *without_mesh), Path(dist or folder), root) as started:
+            for machine in (started[name] for name in names):
+                _install_release(machine, release) if release else machine.require(INSTALL)
+            yield tuple(started.values())
+
+
+@contextmanager
 def workload_hosts(
     *names: str,
     release: str = "",
@@ -99,19 +114,13 @@ def workload_hosts(
     With the commit of a release, the hosts run that release until INSTALL upgrades them.
     The hosts `without_mesh` are on the same link, and come last.
     """
-    with tempfile.TemporaryDirectory(prefix="mesh-packages-") as folder:
-        Path(folder).chmod(0o755)
-        if not (dist := os.environ.get("MESH_PACKAGES")):
-            _build_from_sources(Path(folder))
-        with machines((*names, *without_mesh), Path(dist or folder), root) as started:
-            server, *others = (started[name] for name in names)
-            for machine in (server, *others):
-                _install_release(machine, release) if release else machine.require(INSTALL)
-            server.require("mesh init")
-            for machine in others:
-                output = server.require(f"mesh join-token create {grant}")
-                machine.require("mesh join " + re.findall(r"mesh1\.\S+", output)[0])
-            yield tuple(started.values())
+    with installed_hosts(*names, release=release, root=root, without_mesh=without_mesh) as started:
+        server, *others = started[: len(names)]
+        server.require("mesh init")
+        for machine in others:
+            output = server.require(f"mesh join-token create {grant}")
+            machine.require("mesh join " + re.findall(r"mesh1\.\S+", output)[0])
+        yield started
 
 
 if __name__ == "__main__":

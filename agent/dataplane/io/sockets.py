@@ -3,6 +3,7 @@
 import _socket
 import errno
 import fcntl
+import select
 import socket
 import struct
 import sys
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from mesh.causes import Cause, Caused, restate
 from mesh.errors import ConfigError
 from mesh.proxy.resources import ListenerKey
-from mesh.source_ip import REPLY_TTL, REQUEST_TTL
+from mesh.source_ip import PROBE_DSCP, REPLY_TTL, REQUEST_TTL
 
 if TYPE_CHECKING:  # the agent uses this module too, and needs no TLS buffers
     from agent.dataplane.io.memory_socket import Socket
@@ -159,6 +160,32 @@ def bind_for_source_ip(sock: socket.socket, application: str, caller: str) -> st
     sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)  # so that each caller has the whole port range
     sock.bind((application, 0))
     return caller
+
+
+def probe_source(application: str, source: str, port: int, wait_s: float) -> bool:
+    """Send a probe of `mesh.proxy.source_paths`, and return whether it gets a response. Raises OSError."""
+    sock = tcp_socket(socket.AF_INET6 if ":" in application else socket.AF_INET)
+    try:
+        sock.settimeout(0)
+        if ":" in application:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_TCLASS, PROBE_DSCP << 2)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, REQUEST_TTL)
+        else:
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, PROBE_DSCP << 2)
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, REQUEST_TTL)
+        # The rules of 0.7.0 let a probe reach the listener. These options send a reset in place of the last ACK.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        error = sock.connect_ex((bind_for_source_ip(sock, application, source), port))
+        if error in (errno.ENETUNREACH, errno.EHOSTUNREACH):  # the route to the caller depends on the source
+            return False
+        if error not in (0, errno.EINPROGRESS):
+            raise OSError(error, "cannot send a probe")
+        poller = select.poll()
+        poller.register(sock, select.POLLOUT)
+        return bool(poller.poll(wait_s * 1000))
+    finally:
+        sock.close()
 
 
 def original_destination(sock: "Socket") -> tuple[str, int] | None:

@@ -328,10 +328,19 @@ class Dialed(Connection):
         self.endpoint.was_reached = self.endpoint.was_reached or has_peer
         if self._is_patient:
             self._check_overdue(awaits_tls=is_queued or has_peer)
+        elif not has_peer and self._is_source_dropped() and self.has_caller():
+            self.source_ip = self.endpoint.target.usable_source(self.source_ip)
+            self.set_deadline(self.reactor.now + self.endpoint.target.connect_timeout_s)
+            if not self._reconnect():
+                self._lose(CONNECT_TIMED_OUT)
         elif self._outlasts_timeout(has_peer=has_peer):
             self._keep_waiting(awaits_tls=is_queued or has_peer)
         else:
             super().time_is_up()
+
+    def _is_source_dropped(self) -> bool:
+        """Return whether the host's firewall has begun to drop its source address, so that a new one would work."""
+        return self.endpoint.target.usable_source(self.source_ip) != self.source_ip
 
     def _outlasts_timeout(self, *, has_peer: bool) -> bool:
         endpoint, target = self.endpoint, self.endpoint.target
@@ -381,6 +390,7 @@ class Dialed(Connection):
             if reason == CONNECT_TIMED_OUT and self.endpoint.target.is_local:
                 may_lack_rules = bool(self.source_ip) and not self.endpoint.was_reached
                 hint = f"; {RULES_HINT}" if may_lack_rules else "; its listen queue may be full"
+                hint += f", or a firewall may drop {self.source_ip} on loopback" if self.source_ip else ""
             self.endpoint.connect_failed(reason + hint)
             # Envoy uses this prefix for network errors, but not for TLS errors.
             reported_reason = (
@@ -393,6 +403,8 @@ class Dialed(Connection):
 
     def is_worth_waiting(self) -> bool:
         endpoint = self.endpoint
+        if self._is_source_dropped():
+            return False
         return self.has_caller() and not endpoint.target.has_alternative(endpoint.key, NEVER, endpoint.address)
 
     def has_caller(self) -> bool:

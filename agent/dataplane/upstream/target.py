@@ -34,6 +34,7 @@ from mesh.proxy.host_counts import Row
 from mesh.proxy.http_exchange import UNCONFIRMED_BYTES_MAX, Exchange
 from mesh.proxy.http_exchange import Target as ExchangeTarget  # `Target` is a released name of `PooledTarget`
 from mesh.proxy.interfaces import Attempt, Channel
+from mesh.proxy.neighbour_sources import OTHER_FAMILY
 from mesh.proxy.outlier import OutlierDetector
 from mesh.proxy.pool import IDLE_TIMEOUT_S
 from mesh.proxy.replies import (
@@ -191,6 +192,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
             self.callers = CallerEndpoints() if config.preserves_source_ip else None
         if self.callers is not None:
             self.callers.neighbours = dict(config.neighbour_sources)
+            if home is None and OTHER_FAMILY in self.callers.neighbours:  # a workload without a namespace is a unit
+                self.callers.probe_paths(self.reactor, members[0])
         if config.dynamic != before.dynamic:
             if self.dynamic is not None:
                 self.dynamic.close()
@@ -204,6 +207,9 @@ class PooledTarget(TargetBase, ExchangeTarget):
         for endpoint in self._all_endpoints():
             endpoint.close_outdated()
         self._bindings.close_outdated()
+
+    def usable_source(self, source_ip: str) -> str:
+        return self.callers.usable_source(source_ip, self.reactor.now) if self.callers and source_ip else source_ip
 
     def _all_endpoints(self) -> list[PooledEndpoint]:
         return [*(self._endpoints if self.dynamic is None else self.dynamic.endpoints).values(), *self.caller_pools]

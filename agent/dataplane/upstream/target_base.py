@@ -63,6 +63,10 @@ class TargetBase(Owner):
         """Return whether another endpoint is healthy, and has failed no connection after the time `since`."""
         return False
 
+    def usable_source(self, source_ip: str) -> str:
+        """Return a caller's address, or the fallback while the host's firewall drops that."""
+        return source_ip
+
     def skip_turns(self, count: int) -> None:
         """Advance the balancer."""
 

@@ -5,16 +5,27 @@ import itertools
 import socket
 import ssl
 import subprocess
+import time
 
 import pytest
 from msgspec.structs import replace
 
+from agent.dataplane.control import Describe
+from agent.dataplane.io.sockets import probe_source
 from agent.dataplane.upstream.caller_endpoints import UNUSED_MAX, CallerEndpoints
+from agent.system.net.nft import run_nft
+from agent.system.net.routes import add_local_route
+from mesh.model.host_workloads import UNIT_ADDRESS
+from mesh.proxy.neighbour_sources import OTHER_FAMILY
 from mesh.proxy.sidecar_config import InboundListener, WorkerConfig
+from mesh.proxy.source_paths import VALID_S
 from mesh.redirection import Redirection, nftables_script
+from mesh.workloads.unit_address import unit_address
+from mesh.workloads.unit_rules import UnitPorts, unit_rules
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority, WorkerProcess
-from tests.support.host.namespaces import hosts, needs_namespaces
+from tests.support.host.namespaces import hosts, ip, needs_namespaces
+from tests.support.host.vpn_rules import wg_quick
 from tests.support.peers import http2_peers
 from tests.support.peers.socket_peers import Peer
 
@@ -50,6 +61,36 @@ class World:
         )
         self.configure(replace(listener, **fields))
         self.application = self.stack.enter_context(self.server.listen(self.inbound.local_address, 8000 + number))
+
+    def serve_unit(self, address=UNIT_ADDRESS, **fields):
+        with self.server.entered():
+            add_local_route(UNIT_ADDRESS)
+        public = address if ":" in address else self.server.address
+        self.serve(public, local_address=address, neighbour_sources=((OTHER_FAMILY, address),), **fields)
+        dialed = unit_address("caller", [address], can_preserve=True)
+        rules = unit_rules(
+            [UnitPorts(application=self.inbound.local_port, address=dialed)], 0, preserves_source_ip=True
+        )
+        self.nft(f"flush ruleset\n{rules}flush chain inet mesh-units listener_guard")  # the test has no cgroup
+        self.stack.callback(self.nft, "flush ruleset")
+
+    def nft(self, script):
+        with self.server.entered():
+            run_nft("-f", "-", script=f"{script}\n")
+
+    def set_firewall(self, rule, hook="input"):
+        self.nft(f"table inet host {{ chain {hook} {{ type filter hook {hook} priority 10; {rule}; }}; }}")
+
+    def firewall_problems(self):
+        return "\n".join(self.worker.ask(Describe()).description.firewall_problems)
+
+    def source_of(self, caller):
+        self.connect(caller).sendall(REQUEST)
+        sock, source = self.accept()
+        while not sock.recv(1):
+            assert self.inbound.detects  # only detection opens an empty connection, and no probe does
+            sock, source = self.accept()
+        return source
 
     def configure(self, inbound):
         self.inbound = inbound
@@ -203,3 +244,107 @@ async def test_the_pools_of_past_callers_are_dropped(world_of):
         callers.for_caller(shared, socket.inet_ntoa((0x0A010000 + number).to_bytes(4)))
     assert len(callers.endpoints) <= UNUSED_MAX + 1
     assert callers.for_caller(shared, "10.0.0.1") is busy
+
+
+@needs_namespaces
+@pytest.mark.parametrize("fields", [{}, {"protocol": "http"}, {"protocol": "http", "detects": True}])
+@pytest.mark.parametrize("verdict", ["drop", "reject"])
+def test_only_a_caller_that_the_firewall_drops_on_loopback_gets_the_fallback_address(world, fields, verdict):
+    dropped, other = world.callers
+    world.serve_unit(**fields)
+    world.set_firewall(f"iifname != eth0 ip saddr {dropped.address} {verdict}")
+    assert [world.source_of(dropped), world.source_of(other)] == [UNIT_ADDRESS, other.address]
+    assert f"such as {dropped.address} as {UNIT_ADDRESS}" in world.firewall_problems()
+    wait_until(lambda: f"such as {dropped.address} as {UNIT_ADDRESS}" in world.worker.log.read_text())
+
+
+@needs_namespaces
+@pytest.mark.parametrize("family", ["address", "address_v6"])
+def test_a_unit_on_the_address_of_a_wg_quick_tunnel_gets_its_calls(world, family):
+    address = getattr(world.server, family)
+    world.serve_unit(address)
+    assert world.source_of(world.callers[0]) == getattr(world.callers[0], family)
+    assert not world.firewall_problems()
+    with world.server.entered():
+        subprocess.run(wg_quick("eth0", address)[0], shell=True, check=True, timeout=10)
+    assert world.source_of(world.callers[1]) == (address if ":" in address else UNIT_ADDRESS)
+
+
+@needs_namespaces
+def test_a_unit_gets_its_calls_if_the_firewall_denies_outgoing_connections(world):
+    world.serve_unit()
+    world.set_firewall("oif != lo ct state new drop", hook="output")
+    assert world.source_of(world.callers[0]) == UNIT_ADDRESS
+
+
+@needs_namespaces
+def test_a_unit_gets_its_calls_if_only_the_hosts_address_has_a_route_to_the_caller(world):
+    world.serve_unit()
+    with world.server.entered():
+        ip(f"rule add from {UNIT_ADDRESS} unreachable")
+        try:
+            assert world.source_of(world.callers[0]) == UNIT_ADDRESS
+        finally:
+            ip(f"rule delete from {UNIT_ADDRESS} unreachable")
+
+
+@needs_namespaces
+def test_a_ban_at_the_units_port_stays_in_effect(world):
+    banned, other = world.callers
+    world.serve_unit(connect_timeout_s=0.1)
+    world.set_firewall(f"ip saddr {banned.address} tcp dport {world.inbound.local_port} drop")
+    world.connect(banned)
+    wait_until(lambda: f"no calls from {banned.address}" in world.firewall_problems())
+    assert world.source_of(other) == other.address
+
+
+@needs_namespaces
+def test_a_probe_passes_although_the_listen_queue_is_full(world):
+    world.serve_unit()
+    world.application.listen(0)
+    with world.server.connect(UNIT_ADDRESS, world.inbound.local_port), world.server.entered():
+        assert probe_source(UNIT_ADDRESS, world.callers[0].address, world.inbound.local_port, 5.0)
+
+
+@needs_namespaces
+def test_the_application_sees_no_probe_under_the_rules_of_an_earlier_release(world):
+    world.serve_unit()
+    world.nft("flush chain inet mesh-units source_ip_probes")
+    assert world.source_of(world.callers[0]) == world.callers[0].address
+
+
+@needs_namespaces
+def test_a_call_right_after_a_new_rule_arrives(world):
+    caller = world.callers[0]
+    world.serve_unit(connect_timeout_s=2 * VALID_S)
+    assert world.source_of(caller) == caller.address
+    world.set_firewall(f"iif lo ip saddr {caller.address} drop")
+    assert world.source_of(caller) == UNIT_ADDRESS
+
+
+@needs_namespaces
+def test_a_request_avoids_the_pooled_connection_that_a_new_rule_has_stalled(world):
+    world.serve_unit(protocol="http")
+    caller = Peer(world.connect(world.callers[0]))
+    caller.send(REQUEST)
+    request(caller, Peer(world.accept()[0]))
+    world.set_firewall(f"iif lo ip saddr {world.callers[0].address} drop")
+    time.sleep(VALID_S)
+    assert world.source_of(world.callers[0]) == UNIT_ADDRESS
+
+
+@needs_namespaces
+@pytest.mark.slow
+def test_a_new_rule_ends_the_session_that_it_stalls_and_its_removal_restores_the_address(world):
+    caller = world.callers[0]
+    world.serve_unit()
+    session = world.connect(caller)
+    world.accept()
+    world.set_firewall(f"iif lo ip saddr {caller.address} drop")
+    session.settimeout(60)
+    with contextlib.suppress(ConnectionResetError):
+        assert not session.recv(1)
+    assert world.firewall_problems()
+    world.nft("delete table inet host")
+    wait_until(lambda: not world.firewall_problems())
+    assert world.source_of(caller) == caller.address

@@ -237,6 +237,7 @@ class Worker(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """A proxy worker, with problems such as a collector that rejects its spans."""
 
     problems: tuple[str, ...] = ()
+    firewall_problems: tuple[str, ...] = ()
 
 
 class Proxies(msgspec.Struct, rename="pascal", frozen=True):
@@ -627,6 +628,9 @@ def check_proxies(proxies: Proxies) -> Iterator[Finding]:
         yield Finding("services", problem.proxy_id, "failure" if is_down else "warning", problem.reason, fix)
     for text in sorted({text for worker in proxies.workers for text in worker.problems}):
         yield Finding("agent", "workers", "warning", text, "fix the collector, file or listener that this names")
+    for text in sorted({text for worker in proxies.workers for text in worker.firewall_problems}):
+        fix = "let the firewall accept those packets on the interface lo; if it should not, add -accept firewall"
+        yield Finding("services", "firewall", "warning", text, fix)
     for gap in proxies.sandbox_gaps:
         fix = (
             "use Linux 5.13 or later with Landlock enabled, install Mesh on a local file system, and allow seccomp and "
