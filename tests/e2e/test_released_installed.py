@@ -260,10 +260,8 @@ def assert_intact(server: Shell, host: Shell, release: str) -> None:
 
 
 def test_the_configuration_files_are_valid(started):
-    # `mesh check -schedule` creates this folder, and `mesh validate` takes its file for one of the agent.
-    warning = "Warning: /etc/mesh.d/notifications: not read: a subdirectory needs a -config-dir of its own\n"
     for shell in started:
-        assert shell.require("mesh validate /etc/mesh.d").removeprefix(warning) == "Configuration is valid!\n"
+        assert shell.require("mesh validate /etc/mesh.d") == "Configuration is valid!\n"
 
 
 def test_the_data_directories_and_the_backup_have_every_row_and_serve_the_same_traffic(started, backup):

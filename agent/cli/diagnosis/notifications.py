@@ -16,13 +16,14 @@ from agent.cli.common.client import Api, CallFailed
 from agent.cli.common.installation import CONFIG_DIR
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, ping
 from agent.cluster.gossip.servers import NOTIFY_TAG
+from agent.common.config.documents import NOTIFICATIONS_FILE
 from agent.interfaces.analysis.checks.cluster import Member
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.system.files import replace_file
 from mesh.errors import Refused, Unreachable
 from mesh.notifications import Claim, History, Problem, after_run
 
-SETTINGS_FILE: Final = CONFIG_DIR / "notifications/settings.json"  # agents do not read subdirectories
+SETTINGS_FILE: Final = CONFIG_DIR / NOTIFICATIONS_FILE
 # The first can be written while the disk is full, and the second outlasts a reboot.
 HISTORY_FILES: Final = Path("/run/mesh-check/history.json"), Path("/var/lib/mesh-check/history.json")
 STALE_S: Final = 300  # after which the claims of a host whose timer has stopped are ignored

@@ -253,6 +253,7 @@ _SUSPECTS = (
     (("YAML",), re.compile(r"[:-] \{\w+\}[^\s,\]}]"), "a placeholder in braces; replace it with a value"),
 )
 
+NOTIFICATIONS_FILE = "notifications/settings.json"  # of `mesh check`; agents do not read subdirectories
 ENDINGS = ", ".join(f".{suffix}" for suffix in FORMATS)
 
 

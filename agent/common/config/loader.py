@@ -17,7 +17,7 @@ from agent.common.config.acl import Acl, AclTokens
 from agent.common.config.advertise import advertised_address
 from agent.common.config.audit import audit_files
 from agent.common.config.checks import check, ip_address
-from agent.common.config.documents import ENDINGS, FORMATS, read_file, read_text, suffix_of
+from agent.common.config.documents import ENDINGS, FORMATS, NOTIFICATIONS_FILE, read_file, read_text, suffix_of
 from agent.common.config.given import RawSettings, is_list_flag
 from agent.common.config.interfaces import InterfaceAddress, interface_addresses
 from agent.common.config.join_lookups import is_lookup, parse_lookup
@@ -123,7 +123,7 @@ def _files_of(directory: Path, format_name: str) -> list[Path]:
             continue
         elif not path.is_dir():
             notice(f"{path}: not read: its name ends in none of {ENDINGS}; rename it or set -config-format")
-        elif any(suffix_of(inner) in FORMATS for inner in path.glob("*")):
+        elif any(suffix_of(inner) in FORMATS and not inner.match(NOTIFICATIONS_FILE) for inner in path.glob("*")):
             notice(f"{path}: not read: a subdirectory needs a -config-dir of its own")
     return read
 
