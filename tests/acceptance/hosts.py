@@ -33,6 +33,8 @@ GATEWAY_PORT = 8000
 class HostShop(Shop):
     """`nodes` has the hosts of node 0 and node 1."""
 
+    exposed = SERVICES["warehouse"]
+
     def __init__(self, nodes: Sequence[Machine]) -> None:
         self.nodes = nodes
         self._containers = {name: instance for name, instance in INSTANCES.items() if instance != UNIT}

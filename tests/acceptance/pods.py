@@ -49,6 +49,8 @@ def _logs(namespace: str) -> str:
 
 
 class PodShop(Shop):
+    exposed = SERVICES["reviews"]  # on the second node, because a pod admits the probes of its own
+
     def __init__(self, namespace: str, mode: str) -> None:
         self.namespace = namespace
         create_namespace(namespace, mode)

@@ -47,6 +47,8 @@ def _curl(run: Callable[..., str], arguments: Sequence[str]) -> list[Response]:
 class Shop(ABC):
     """The application, in the mesh or without it. In URLs, curl expands `[1-10]` to ten requests."""
 
+    exposed: Instance  # `network` has a route to its address, but no permission to call it
+
     @abstractmethod
     def command_in(self, instance: Instance) -> Sequence[str]:
         """Return the start of a command that runs inside an instance."""

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tests.acceptance.application import PROGRAMS, url
 from tests.acceptance.shop import MeshShop, Shop
+from tests.k8s.support import eventually
 
 PROMETHEUS = PROGRAMS.with_name("prometheus") / "bin/prometheus"
 _PROMETHEUS_ADDRESS = "127.0.0.1:9090"  # in the network namespace of a test host
@@ -32,10 +33,16 @@ def hops(trace: dict) -> Counter[tuple[str, str]]:
 def prometheus(shop: MeshShop, folder: Path) -> Iterator[Callable[..., dict[tuple[str, ...], float]]]:
     """Run Prometheus. Yield a function that returns the sums of an expression by some labels."""
 
+    def read(path: str, *options: str) -> dict:
+        (response,) = shop.call_outside(*options, f"{_PROMETHEUS_ADDRESS}/api/v1/{path}")
+        return json.loads(response.body)["data"] if response.status == 200 else {}
+
+    def target_states() -> set[str]:
+        return {target["lastError"] or target["health"] for target in read("targets").get("activeTargets", ())}
+
     def query(expression: str, *labels: str) -> dict[tuple[str, ...], float]:
         parameter = f"query=sum by ({','.join(labels)}) ({expression})"
-        (response,) = shop.call_outside("--data-urlencode", parameter, f"{_PROMETHEUS_ADDRESS}/api/v1/query")
-        rows = json.loads(response.body)["data"]["result"] if response.status == 200 else ()
+        rows = read("query", "--data-urlencode", parameter)["result"]
         return {tuple(map(row["metric"].get, labels)): float(row["value"][1]) for row in rows}
 
     (folder / "prometheus.yml").write_text(json.dumps(shop.prometheus_config() | {"global": {"scrape_interval": "5s"}}))
@@ -43,6 +50,7 @@ def prometheus(shop: MeshShop, folder: Path) -> Iterator[Callable[..., dict[tupl
         process = subprocess.Popen([PROMETHEUS, f"--web.listen-address={_PROMETHEUS_ADDRESS}"], cwd=folder)
     with process:
         try:
+            eventually(target_states, {"up"}.__eq__)
             yield query
         finally:
             process.kill()

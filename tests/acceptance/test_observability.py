@@ -1,8 +1,10 @@
 """What Jaeger, Prometheus and the access logs show."""
 
+import os
 import time
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -30,31 +32,48 @@ WITH_BOTH_ENTRIES = pytest.mark.parametrize(
 )
 
 
-def assert_one_whole_trace(shop, control, entry, calls, visit):
-    expected = [calls + Counter([("", entry)])]
-    for copy, side in ((control, "without Mesh"), (shop, "with Mesh")):
-        since_s = time.time()
-        assert statuses(visit(copy)) == {200: 1}
+def traced_calls(copy, visit, entry, calls, *options):
+    """Make one request, and return the calls in each of its traces once they are complete or overdue."""
 
-        def recorded(copy=copy, since_s=since_s):
-            found = map(hops, traces(copy, entry, since_s))
-            return [{hop: count for hop, count in trace.items() if hop[1] not in SIMULATED} for trace in found]
+    def recorded():
+        found = map(hops, traces(copy, entry, since_s))
+        return [{hop: count for hop, count in trace.items() if hop[1] not in SIMULATED} for trace in found]
 
-        with suppress(AssertionError):
-            eventually(recorded, expected.__eq__, EXPORT_S)
-        assert recorded(), f"Jaeger has no trace {side}"
-        assert recorded() == expected, side
+    since_s = time.time()
+    assert statuses(visit(copy, "traced", *options)) == {200: 1}
+    with suppress(AssertionError):
+        eventually(recorded, whole_trace(entry, calls).__eq__, EXPORT_S)
+    return recorded()
+
+
+def whole_trace(entry, calls):
+    return [{("", entry): 1, **calls}]
+
+
+def new_parent():
+    return "--header", f"traceparent: 00-{os.urandom(16).hex()}-{'1' * 16}-01"
+
+
+@pytest.fixture(scope="module")
+def exporters(shops):
+    """Wait for the exporters that started before Jaeger, and so reconnect only after gRPC's backoff."""
+    for copy in shops:
+        attempt = partial(traced_calls, copy, Shop.order, "storefront", ORDER_CALLS)
+        eventually(lambda attempt=attempt: attempt(*new_parent()), whole_trace("storefront", ORDER_CALLS).__eq__)
 
 
 @WITH_BOTH_ENTRIES
-def test_applications_start_the_same_traces_as_without_mesh(shop, control, visit, entry, calls):
-    assert_one_whole_trace(shop, control, entry, calls, lambda copy: visit(copy, "traced"))
+def test_applications_start_the_same_traces_as_without_mesh(shop, control, exporters, visit, entry, calls):
+    assert traced_calls(control, visit, entry, calls) == whole_trace(entry, calls)
+    recorded = traced_calls(shop, visit, entry, calls)
+    assert recorded, "Jaeger has no trace with Mesh"
+    assert recorded == whole_trace(entry, calls)
 
 
 @WITH_BOTH_ENTRIES
-def test_applications_continue_a_visitors_trace_as_without_mesh(shop, control, visit, entry, calls):
-    parent = f"traceparent: 00-{entry.encode().hex():0<32}-{'1' * 16}-01"
-    assert_one_whole_trace(shop, control, entry, calls, lambda copy: visit(copy, "traced", "--header", parent))
+def test_applications_continue_a_visitors_trace_as_without_mesh(shop, control, exporters, visit, entry, calls):
+    for copy in (control, shop):
+        assert traced_calls(copy, visit, entry, calls, *new_parent()) == whole_trace(entry, calls)
 
 
 def test_prometheus_counts_every_call_and_failure(shop, tmp_path):

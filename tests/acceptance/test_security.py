@@ -80,7 +80,7 @@ def test_a_denied_redis_command_is_not_executed(shop, control):
 
 
 def test_a_plaintext_call_from_outside_the_mesh_is_not_executed(shop, control):
-    server = SERVICES["warehouse"]
+    server = shop.exposed
     for copy, status in ((control, 200), (shop, 0)):
         with copy.executions() as executed:
             responses = copy.call_outside("--max-time", "5", f"{copy.address(server)}:{server.port}")
