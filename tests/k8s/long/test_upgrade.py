@@ -202,12 +202,6 @@ def released(request):
     kubectl("delete", "namespace", SYSTEM)
 
 
-@pytest.fixture
-def oldest_defaults(released):
-    if released != "0.3":
-        pytest.skip("this release was installed with the later defaults")
-
-
 def test_the_upgrade_fails_no_call_and_changes_no_decision(released):
     before = installation_state()
     with differences() as found, watched_bundles() as bundles:
@@ -242,14 +236,14 @@ def test_the_decisions_outlast_the_pods_of_the_old_release(released):
     assert not present_differences()
 
 
-@pytest.mark.usefixtures("oldest_defaults")
+@pytest.mark.parametrize("released", ["0.3"], indirect=True)
 def test_adopting_the_defaults_of_0_4_fails_no_call_and_changes_no_decision_for_a_services_port():
     with differences() as found:
         upgrade("defaultsVersion=0.4")
     assert all(url.endswith(":9090") and not outcome.startswith("200") for _pod, url, outcome in found)
 
 
-@pytest.mark.usefixtures("oldest_defaults")
+@pytest.mark.parametrize("released", ["0.3"], indirect=True)
 def test_after_the_fixes_of_mesh_check_the_switch_to_accounts_changes_no_decision():
     def reported():
         return {name for name in EXPECTED if f"Pod {NAMESPACE}/{name}:" in mesh("check", fails=True)}
