@@ -1,6 +1,6 @@
 """Random starts, stops, crashes and outages of a service's instances, against callers that know only ports.
 
-INSTANCE_SEEDS=0:10000 runs the long form, as the job `sim` does.
+INSTANCE_SEEDS=0:10000 runs the long form, as the job `sim-instances` does.
 """
 
 import os

@@ -62,6 +62,7 @@ SIMULATIONS = {
     "mutants": "tools/mutants",
     "sim-balancer": "sim/test_ejection_search",
     "sim-gossip": "tools/gossip_scenarios",
+    "sim-instances": "sim/test_instance_search",
     "sim-slips": "sim/test_slip_search",
     "sim-tenants": "sim/test_(tenant_|withdrawn_access)",
     "soak": "tools/soak",
