@@ -296,9 +296,12 @@ def test_a_host_runs_its_services_from_its_records_and_stored_inputs_without_a_s
         expect(host, "curl -s -H 'Host: ingress.example' localhost:8080/old/cart", "web GET /echo/cart")
         expect(host, call_from("blog-db", "blog-web"), "blog-web")
 
-        for workload in reversed(STOPPED):  # a successor gets the port of the workload that stopped last
+        for workload in STOPPED:  # in this order, 0.7.0 gave v1 the port of v2
             host.require(enrollment(workload, Run="2"))
-        assert sidecar_ports(host) == json.loads(host.require(f"cat {SIDECAR_PORTS}"))
+        ports, recorded = sidecar_ports(host), json.loads(host.require(f"cat {SIDECAR_PORTS}"))
+        # v1 left the catalog while v2 ran. So no caller knows its port, and nothing shows which version had that port.
+        assert ports.pop("mail-v1") not in recorded.values()
+        assert ports.items() < recorded.items()
         expect_versions(host, "mail")
         expect(host, "curl -s localhost:9198", "cart")
         expect_status(host, "localhost:9199", 403)  # no intention lets `audit` call `mail`
