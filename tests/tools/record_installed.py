@@ -108,7 +108,8 @@ async def main():
 trio.run(main)
 """
 # The last step of `mesh compose add` configures Docker and systemd, which these hosts lack.
-_WITHOUT_ENGINE = """from agent.cli.setup import workloads; workloads.enable_docker = lambda changes: True
+_WITHOUT_ENGINE = """from agent.cli.setup import compose, workloads
+compose.enable_docker = workloads.enable_docker = lambda changes: True  # releases differ in its module
 from agent.__main__ import main; main()"""
 _KEY = "dGhlIGtleSBvZiB0aGUgcmVjb3JkZWQgaXNzdWVyISE="
 _RESOURCES = f"""

@@ -17,8 +17,9 @@ from agent.cli.common.client import Api, ErrorResponse
 from agent.cli.common.flags import F, GoCommand, GoGroup, api_flags
 from agent.cli.common.installation import host_token, stored_token
 from agent.cli.common.output import print_table, printable
-from agent.cli.setup import intentions, leftovers, local_agent, owners, workloads
+from agent.cli.setup import intentions, leftovers, local_agent, owners
 from agent.cli.setup.changes import Changes, dry_run_flag, transaction
+from agent.cli.setup.root_process import enable_docker
 from agent.integrations.workloads.compose_files import OWN_SUFFIX, ComposeFiles, Invocation, locate, read_text
 from agent.integrations.workloads.override_update import invocation_of
 from agent.integrations.workloads.projects import PROJECTS, REMOVED_PROJECTS, added_projects, as_only_writer
@@ -89,7 +90,7 @@ def add(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_run:
         former = added_projects().get(PROJECTS / f"{project.name}.json")
         record = _new_record(former, given, project, joining, is_claimed=has_server)
         _store(changes, PROJECTS, record)
-        first = "" if workloads.enable_docker(changes) else "systemctl restart docker && "
+        first = "" if enable_docker(changes) else "systemctl restart docker && "
     for line in record.changes_since(former) if former else ():
         click.echo(printable(line))
     if not dry_run:

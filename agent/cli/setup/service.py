@@ -20,8 +20,8 @@ from agent.cli.common.repeats import note_kept, reset_flag
 from agent.cli.setup import callees, contents, host_checks, intentions, leftovers, local_agent, owners, units
 from agent.cli.setup.changes import HIDDEN, Changes, dry_run_flag, transaction
 from agent.cli.setup.removals import Removal
+from agent.cli.setup.root_process import start_root_process
 from agent.cli.setup.unit_source_ip import choose_source_ip
-from agent.cli.setup.workloads import start_root_process
 from agent.common.config.documents import read_file
 from agent.integrations.workloads.systemd import read_definitions
 from mesh.errors import Refused

@@ -15,7 +15,7 @@ from agent.cli.setup import host_checks, local_agent
 from agent.cli.setup.changes import Changes
 from agent.cli.setup.local_agent import systemctl
 from agent.cli.setup.own_units import ROOT_UNIT, root_process_responds, unit_state
-from agent.cli.setup.workloads import REQUEST_S, SETTINGS_FILE, start_root_process
+from agent.cli.setup.root_process import REQUEST_S, SETTINGS_FILE, start_root_process
 from agent.integrations.workloads.confinement import apparmor_problem
 from agent.integrations.workloads.systemd import (
     UnitState,

@@ -1,10 +1,9 @@
 """`mesh workloads`: the root process for containers and units, and its setup."""
 
-import shutil
 import time
 from functools import partial
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import click
 import httpx
@@ -14,20 +13,16 @@ from agent.cli.common.client import LOCAL_ADDRESS, require_installed_agent
 from agent.cli.common.flags import GoCommand, GoGroup, api_flags
 from agent.cli.setup import docker_engine, local_agent
 from agent.cli.setup.changes import Changes, dry_run_flag, transaction
-from agent.cli.setup.contents import AGENT_FILE
 from agent.cli.setup.local_agent import systemctl
+from agent.cli.setup.root_process import find_program, start_root_process
 from agent.common.http.api_client import TOKEN_HEADER, AgentClient
-from agent.integrations.workloads.source import BROKER_SOCKET
 from agent.integrations.workloads.systemd import run_program
 from mesh.errors import ConfigError, Refused
 from mesh.workloads.labels import RUNTIME
 
-SETTINGS_FILE: Final = installation.CONFIG_DIR / "workloads.json"
 _PODMAN_FILE: Final = Path("/etc/containers/containers.conf.d/mesh.conf")
-REQUEST_S: Final = 90.0  # mesh-runtime gives up before that
 _STOP_S: Final = 300.0
 _CONNECTIONS: Final = httpx.Limits(max_connections=128, max_keepalive_connections=2)
-_PROGRAMS: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 @click.group(cls=GoGroup)
@@ -40,7 +35,7 @@ def workloads() -> None:
 def enable(*, dry_run: bool) -> None:
     """Add the runtime `mesh` to Docker and Podman, and start the root process. No container is restarted."""
     local_agent.require_root()
-    has_docker, has_podman = bool(_find("dockerd")) or docker_engine.SNAP.exists(), bool(_find("podman"))
+    has_docker, has_podman = bool(find_program("dockerd")) or docker_engine.SNAP.exists(), bool(find_program("podman"))
     if not has_docker and not has_podman:
         raise Refused("this host has neither Docker nor Podman; for a systemd unit, run `mesh service add -unit`")
     with transaction(dry_run=dry_run) as changes:
@@ -54,7 +49,7 @@ def enable(*, dry_run: bool) -> None:
             has_docker = False
         start_root_process(changes, "containers")
         if has_docker:
-            docker_engine.set_runtime(changes, _find("mesh-runtime"))
+            docker_engine.set_runtime(changes, find_program("mesh-runtime"))
         if has_podman:
             _add_to_podman(changes)
     click.echo(f"Containers join with `runtime: {RUNTIME}`. For a Compose project, run `mesh compose add`.")
@@ -107,41 +102,10 @@ def catch_up(**_: object) -> None:
     leaving.catch_up()
 
 
-def start_root_process(changes: Changes, kind: Literal["containers", "units"]) -> None:
-    """Start mesh-workloads.service, have it test the kernel, and connect the agent to its broker. Raises Refused."""
-    if not AGENT_FILE.exists():
-        raise Refused("this host is in no cluster yet: run `mesh init` to start one, or `mesh join TOKEN`")
-    if not installation.has_systemd() or not _find("mesh-runtime"):
-        raise Refused("containers and units need systemd, and Mesh's deb or rpm package")
-    if not _find("nft"):
-        raise Refused("`nft` was not found: install the package nftables")
-    if not SETTINGS_FILE.exists():
-        changes.on_failure(partial(systemctl, "disable", "--now", "mesh-workloads"))
-    changes.make("Start mesh-workloads.service", partial(systemctl, "enable", "--now", "mesh-workloads"))
-    test = partial(run_program, "mesh-runtime", "call", f"test-{kind}", timeout_s=REQUEST_S)
-    changes.make(f"Test the rules for {kind} in a temporary network namespace", test)
-    if not SETTINGS_FILE.exists():
-        changes.on_failure(partial(systemctl, "try-restart", "mesh"))
-        local_agent.write_settings(changes, SETTINGS_FILE, {"netns_broker": str(BROKER_SOCKET)})
-        local_agent.restart(changes)
-
-
-def enable_docker(changes: Changes) -> bool:
-    """Do the part of `mesh workloads enable` that Docker needs. Return False if Docker still needs a restart."""
-    docker_engine.require_supported()
-    docker_engine.require_local_client()
-    start_root_process(changes, "containers")
-    return docker_engine.set_runtime(changes, _find("mesh-runtime"))
-
-
-def _find(program: str) -> str:
-    return shutil.which(program, path=_PROGRAMS) or ""
-
-
 def _add_to_podman(changes: Changes) -> None:
     is_new = not _PODMAN_FILE.exists()
     changes.make_folder(_PODMAN_FILE.parent, 0o755)
-    changes.write(_PODMAN_FILE, f'[engine.runtimes]\n{RUNTIME} = ["{_find("mesh-runtime")}"]\n', 0o644)
+    changes.write(_PODMAN_FILE, f'[engine.runtimes]\n{RUNTIME} = ["{find_program("mesh-runtime")}"]\n', 0o644)
     changes.make("Enable podman.socket, for labels and health", partial(systemctl, "enable", "--now", "podman.socket"))
     if is_new:  # Podman's API reads the runtimes only when it starts
         changes.make("Restart Podman's API, if it runs", partial(systemctl, "try-restart", "podman.service"))
