@@ -7,6 +7,8 @@ x-application: &application
   volumes: ["./app.py:/app.py:ro,z"]
   expose: [80]
   init: true
+  restart: unless-stopped
+  runtime: mesh
 
 services:
   web:
@@ -43,6 +45,8 @@ services:
     command: [--config=/sample/oauth2-proxy.cfg]
     volumes: [".:/sample:ro,z"]
     expose: [4180]
+    restart: unless-stopped
+    runtime: mesh
     profiles: [optional]
 
 networks: {jobs: {}}

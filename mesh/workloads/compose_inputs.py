@@ -13,7 +13,7 @@ _WITHOUT_DEFAULT: Final = re.compile(r"\$(?:\{(\w+)(?:\}|:?\?)|(\w+))")
 _REFERENCES: Final = ("include", "extends", "env_file", "label_file")
 
 
-def referenced_files(text: str) -> Iterator[str]:
+def referenced_files(text: str, below: Sequence[str] = _REFERENCES) -> Iterator[str]:
     """Yield the paths in a file, relative to its folder. A variable becomes its default, and also the wildcard `*`."""
     with suppress(yaml.YAMLError, RecursionError):  # Compose reports that
         pending = [(node, False) for node in yaml.compose_all(text, yaml.SafeLoader)]
@@ -24,7 +24,7 @@ def referenced_files(text: str) -> Iterator[str]:
                 continue
             seen.add(item)
             if isinstance(node, yaml.MappingNode):
-                keys = (*_REFERENCES, *(("path", "file", "<<") if is_path else ()))
+                keys = (*below, *(("path", "file", "<<") if is_path else ()))
                 pending += ((value, key.value in keys) for key, value in node.value)
             elif isinstance(node, yaml.SequenceNode):
                 pending += ((value, is_path) for value in node.value)

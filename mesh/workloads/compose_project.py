@@ -1,7 +1,7 @@
 """The services of a Compose project that can join the mesh, and the calls that would stop working."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -26,6 +26,10 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     services: dict[str, dict[str, Any]] = {}
     networks: dict[str, dict[str, Any] | None] = {}
+
+    def with_runtime(self, names: Iterable[str]) -> "Project":
+        changed = {name: self.services[name] | {"runtime": RUNTIME} for name in names}
+        return msgspec.structs.replace(self, services=self.services | changed)
 
 
 def reason_to_stay_outside(service: dict[str, Any]) -> str:

@@ -4,6 +4,7 @@ A service is *declared* by the project's files, which anybody may have edited, s
 *defined* by its newest container, or by a later `mesh compose add`. One-off containers define nothing.
 """
 
+import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
@@ -42,7 +43,7 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
     override: str
     outside: tuple[str, ...] = ()  # the services that cannot join
     written_at: float = 0.0  # the Unix time of the override; an older container only awaits `docker compose up`
-    services: tuple[str, ...] = ()  # the names in the mesh of all that the override has ever added
+    services: tuple[str, ...] = ()  # the names in the mesh of all that `mesh compose remove` takes out
     folder: str = ""  # in which Compose runs; 0.6.0 stored none of the fields from here on
     files: tuple[str, ...] = ()  # of `-f`
     env_files: tuple[str, ...] = ()
@@ -50,18 +51,33 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}  # Compose's own, such as COMPOSE_FILE
     commanded_at: float = 0.0  # the Unix time of the latest `mesh compose add`
     needs_shell: bool = False  # variables that only the command sees select its services
-    own_runtime: tuple[str, ...] = ()  # the services that have the runtime without Mesh's lines
+    own_runtime: tuple[str, ...] = ()  # the services that have the runtime without Mesh's lines in the override
     claimed: tuple[str, ...] = ()  # the names in the mesh that the agent has accepted for it
     declared: dict[str, Labels] = {}
     definitions: dict[str, Definition] = {}
     version: int = 0  # counts the changes of aliases
     applied: dict[str, Effects | None] = {}  # what the servers have, by the name in the mesh; None if only a part
     retired: tuple[str, ...] = ()  # the former names in the mesh for which rules may remain
+    edits_files: bool = False  # the commands add and remove the runtime in the project's own files
+    subfolder: str = ""  # of the first Compose file, relative to `folder`
 
     def includes(self, labels: Mapping[str, str]) -> bool:
         """Return whether a container with these labels should be in the mesh. An image has no `working_dir`."""
         is_own = f"{COMPOSE_PROJECT}.working_dir" in labels and labels.get(COMPOSE_PROJECT) == self.name
         return is_own and labels.get(COMPOSE_SERVICE) not in self.outside
+
+    def folder_of(self, labels: Mapping[str, str]) -> str:
+        """Return the folder from which a container was deployed. Its label has that of the first Compose file."""
+        return labels.get(f"{COMPOSE_PROJECT}.working_dir", self.folder).removesuffix(f"/{self.subfolder}") or "/"
+
+    def repair_advice(self, labels: Mapping[str, str], created_at: float) -> str:
+        """Return how a container that was created without the runtime gets into the mesh."""
+        if (folder := self.folder_of(labels)) == self.folder and created_at < self.written_at:
+            return "it joins at the next `docker compose up -d`"
+        return (
+            f"run `cd {shlex.quote(folder)} && mesh compose add` with any flags that you give Compose, and then the "
+            "`docker compose up -d` that it prints; for later deployments, commit `runtime: mesh` in the service's file"
+        )
 
     def names(self) -> set[str]:
         """Return the names in the mesh of the defined services."""

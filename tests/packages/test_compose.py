@@ -60,7 +60,7 @@ def names(hosts):
     host = hosts[0]
     host.require("mkdir -p names")
     write(host, "names/compose.yaml", NAMES)
-    host.require(f"cd names && mesh compose add && {UP}")
+    host.require(f"cd names && mesh compose add -override && {UP}")
     yield host
     host.require(f"cd names && {DOWN}")
 
@@ -162,9 +162,23 @@ def test_an_application_sees_the_address_of_each_neighbour(names, callee, networ
 
 
 def test_explicit_files_get_an_override_of_their_own(names):
-    output = names.require("cd names && mesh compose add -p other -f compose.yaml")
+    output = names.require("cd names && mesh compose add -override -p other -f compose.yaml")
     assert output.endswith("docker compose -p other -f compose.yaml -f compose.mesh.yaml up -d")
     names.require("cd names && mesh compose remove -f compose.yaml && ! ls *.mesh.yaml && ls *.override.yaml")
+
+
+def test_a_project_is_followed_to_a_folder_that_its_deployment_deletes(host):
+    idle = "{image: busybox, command: sleep 1d, runtime: mesh}"
+    for folder, more in (("first", ""), ("second", f", job: {idle}")):
+        host.require(f"mkdir -p {folder}/deploy")
+        write(host, f"{folder}/deploy/live.yaml", f"name: moving\nservices: {{web: {idle}{more}}}")
+    host.require("cd first && mesh compose add -f deploy/live.yaml")
+    host.require("docker compose -f second/deploy/live.yaml create && rm -r first second")
+    host.require("docker start moving-web-1 moving-job-1")
+    record = "jq -c '[.folder, (.declared | keys)]' /var/lib/mesh-workloads/projects/moving.json"
+    host.eventually(record, '["/root/second",["job","web"]]')
+    host.eventually(f"({CHECK}) | (! grep 'project moving')")
+    host.require("mesh compose remove -p moving")
 
 
 def test_a_route_applies_to_neighbours(names):
@@ -234,7 +248,7 @@ def test_three_labels_and_one_grant_move_the_database_and_publish_the_stack(host
     other = hosts[1]
     host.require("cd shop && mesh compose add && mesh service grant shop-db=h2")
     other.require("mkdir -p data")
-    database = "name: shop\nservices: {db: {image: postgres, labels: {mesh.allow: '%s'}}}"
+    database = "name: shop\nservices: {db: {image: postgres, runtime: mesh, labels: {mesh.allow: '%s'}}}"
     write(other, "data/compose.yaml", database % "shop-web,shop-worker,shop-migrate")
     other.require(f"cd data && mesh compose add && {UP}")
     other.eventually("docker logs shop-db-1", "ready to accept")

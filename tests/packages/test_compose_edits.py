@@ -85,7 +85,7 @@ def test_a_project_of_the_former_release_keeps_its_containers_and_calls(upgraded
 
 def test_the_command_applies_labels_without_a_new_container_and_an_edit_does_not(host):
     define(host, "shop", web=page("web", upstreams="db=data-first"), worker=page("worker"))
-    host.require(f"cd shop && mesh compose add && {UP} && docker compose run -T web true")
+    host.require(f"cd shop && mesh compose add -override && {UP} && docker compose run -T web true")
     before, web = host.require(STARTS), page("web", upstreams="db=data-second", allow="data-first")
     define(host, "shop", web=web, worker=page("worker"), new=page("new"))
     host.eventually("cat shop/compose.override.yaml", "new:")
@@ -102,7 +102,7 @@ def test_the_command_applies_labels_without_a_new_container_and_an_edit_does_not
 
 def test_a_renamed_service_joins_and_its_old_rules_are_reported(host):
     define(host, "shop", api=page("api"), job=page("job", allow="data-first"))
-    host.require(f"cd shop && mesh compose add && {UP} && mesh intention create shop-job data-second")
+    host.require(f"cd shop && mesh compose add -override && {UP} && mesh intention create shop-job data-second")
     write(host, "egress.yaml", REGISTRY_ONLY)
     host.require("mesh apply -f egress.yaml")
     assert "refused" in host.run(f"cd shop && {GUEST} job wget -qO- api")[1]
@@ -151,20 +151,20 @@ def test_a_hook_reaches_its_neighbour_at_each_deployment(host):
         pytest.skip("needs Compose 5.3: set DOCKER=newest")
     web = page("web") | {"pre_start": [{"command": ["wget", "-qO-", "api"]}]}
     define(host, "shop", api=page("api"), web=web)
-    host.require(f"cd shop && mesh compose add && {UP} api && {UP} && {UP} --force-recreate web")
+    host.require(f"cd shop && mesh compose add -override && {UP} api && {UP} && {UP} --force-recreate web")
     assert host.require(get("shop-api", "web")) == "web"
 
 
 def test_a_named_service_admits_a_container_without_the_runtime_only_by_an_intention(host):
     define(host, "shop", api=page("api", service="named", port="80", allow="shop-job"), job=page("job"), cron=page("c"))
-    host.require(f"cd shop && mesh compose add && {UP} api")
+    host.require(f"cd shop && mesh compose add -override && {UP} api")
     assert host.require(f"cd shop && {GUEST} job wget -qO- api").endswith("api")
     assert "refused" in host.run(f"cd shop && {GUEST} cron wget -qO- api")[1]
 
 
 def test_a_container_without_the_runtime_reaches_what_its_name_may(host):
     define(host, "shop", api=page("api"), job=page("job"), limited=page("limited", egress="api.example"))
-    host.require("cd shop && mesh compose add && docker compose up -d api")
+    host.require("cd shop && mesh compose add -override && docker compose up -d api")
     assert host.require(f"cd shop && {GUEST} job wget -qO- api").endswith("api")  # at its first attempt
     assert "refused" in host.run(f"cd shop && {GUEST} limited wget -qO- api")[1]
     host.require("cd shop && docker compose -f compose.yaml up -d job")

@@ -2,15 +2,19 @@
 
 import json
 import os
+import struct
 import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
 
+from agent.cli.setup.changes import Changes
+from agent.cli.setup.project_files import add_to_own_files, remove_from_own_files
 from agent.integrations.workloads.compose_files import Invocation, locate, read_text
 from mesh.errors import Refused
 from mesh.workloads.compose_override import with_runtime, without_runtime
+from mesh.workloads.compose_project import joining_services
 from tests.packages.machines import COMPOSE_ROOT, ROOT
 
 PROGRAMS = {
@@ -146,3 +150,79 @@ def test_only_a_missing_compose_is_blamed_on_its_version(docker):
     docker.write_text("#!/bin/sh\nexit 1\n")
     with pytest.raises(Refused, match="Compose 2 or newer"):
         add()
+
+
+LABELLED = "services:\n  web: &web # the site\n    image: app\n    labels: [mesh.port=80]\n"
+# The files, and the services that get the runtime in them.
+OWN_FILES = {
+    "merge": ({"compose.yaml": LABELLED + "  db:\n    <<: *web\n  job: *web\n"}, "db job web"),
+    "windows": ({"compose.yaml": "\ufeff" + LABELLED.replace("\n", "\r\n")}, "web"),
+    "json": ({"compose.yaml": services(web={"labels": {"mesh.port": "80"}}, db={})}, "db web"),
+    "extends": (
+        {"compose.yaml": LABELLED + "  db: {extends: {file: db.yaml, service: db}}\n", "db.yaml": services(db={})},
+        "db web",
+    ),
+    "extended": (
+        {"compose.yaml": services(db={"extends": {"file": "a.yaml", "service": "web"}}), "a.yaml": LABELLED},
+        "",
+    ),
+    "include": (SPLIT | {"compose.yaml": "include: [db.yaml, {path: part/a.yaml}]", "part/a.yaml": LABELLED}, "web"),
+    "foreign-include": ({"compose.yaml": "include: [../a.yaml]", "../a.yaml": LABELLED}, ""),
+    "listed": (LISTED | {"compose.yaml": LABELLED}, "web"),
+    "labels-in-the-override": (WEB | {"compose.override.yaml": LABELLED}, ""),
+    "outsider": ({"compose.yaml": LABELLED + "  top: {image: app, network_mode: host}\n"}, "web"),
+    "merging-outsider": ({"compose.yaml": LABELLED + "  top: {<<: *web, network_mode: host}\n"}, ""),
+    "extending-outsider": ({"compose.yaml": LABELLED + "  top: {extends: web, network_mode: host}\n"}, ""),
+}
+
+
+def add_to_own(*, dry_run=False):
+    files = locate(Invocation.here((), "", ()))
+    project = files.load(read_text(files.override))
+    edited = add_to_own_files(Changes(dry_run=dry_run), files, project, joining_services(project))
+    return " ".join(sorted(name for name, service in edited.services.items() if "runtime" in service))
+
+
+@pytest.mark.parametrize("project", OWN_FILES)
+def test_labelled_files_get_the_runtime_and_are_restored(project):
+    texts, expected = OWN_FILES[project]
+    write(texts)
+    assert add_to_own() == expected
+    if expected:
+        remove_from_own_files(Changes(dry_run=False), locate(Invocation.here((), "", ())))
+    assert {name: read_text(Path(name)) for name in texts} == texts
+
+
+@pytest.mark.parametrize(
+    ("target", "mode", "message"),
+    [("live.yaml", 0o750, "Commit"), ("live.yaml", 0o444, "read-only"), ("../live.yaml", 0o644, "outside")],
+)
+def test_a_link_and_a_mode_stay_as_they_are(target, mode, message, capsys):
+    write({target: LABELLED})
+    Path(target).chmod(mode)
+    Path("compose.yaml").symlink_to(target)
+    assert bool(add_to_own()) == (message == "Commit")
+    assert message in "".join(capsys.readouterr())
+    assert (Path("compose.yaml").is_symlink(), Path(target).stat().st_mode & 0o777) == (True, mode)
+
+
+def test_a_file_keeps_its_access_control_list():
+    write({"compose.yaml": LABELLED})
+    entries = (1, 6, -1), (2, 6, 1234), (4, 0, -1), (16, 6, -1), (32, 0, -1)  # as from `setfacl -m u:1234:rw`
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr("compose.yaml", "system.posix_acl_access", acl)
+    assert (add_to_own(), os.getxattr("compose.yaml", "system.posix_acl_access")) == ("web", acl)
+
+
+def test_a_dry_run_neither_edits_a_file_nor_prints_its_secrets(capsys):
+    write({"compose.yaml": services(web={"labels": ["mesh.port=80"], "environment": ["KEY=hunter2"]})})
+    assert (add_to_own(dry_run=True), runtimes()) == ("web", {None})
+    assert "hunter2" not in "".join(capsys.readouterr())
+
+
+def test_a_project_behind_a_link_has_the_name_that_compose_gives_it(tmp_path, monkeypatch):
+    write(WEB)
+    (tmp_path / "current").symlink_to("shop")
+    monkeypatch.setenv("PWD", str(tmp_path / "current"))
+    assert b"name: current\n" in subprocess.check_output(["docker", "compose", "config"])
+    assert add().load("").name == "current"

@@ -459,6 +459,7 @@ def test_the_example_calls_by_name_until_an_intention_denies_it(hosts):
 
 def test_removing_the_package_stops_its_containers_and_leaves_the_engines_as_they_were(cluster):
     app, _ = cluster
+    app.run("cd example && docker-compose down")  # Docker would keep the runtime's name for this project
     app.require(f"docker run -d --name inside {AS_WEB} --init busybox sleep 1d")
     app.require("podman import image.tar busybox")
     app.require(f"{PODMAN} -d --name inside {AS_WEB} --stop-signal KILL busybox sleep 1d")

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from tests.packages.machines import COMPOSE_ROOT
-from tests.packages.workload_hosts import IMAGE, workload_hosts, write
+from tests.packages.workload_hosts import IMAGE, printed_after, workload_hosts, write
 
 SETTINGS = "/etc/docker/daemon.json"
 STACK = """
@@ -104,6 +104,18 @@ def test_a_stack_keeps_the_default_runtime_of_its_first_start(host):
         host.eventually(PAGE, page)
     host.require("cd shop && docker compose down")
     assert host.require("find /run/gpu /run/mesh-workloads/created-with -mindepth 1") == ""
+
+
+def test_a_stack_with_its_own_runtime_line_leaves_to_the_default_runtime_and_returns(host):
+    start_docker(host, GPU | {"default-runtime": "gpu"})
+    write(host, "shop/own.yaml", STACK.replace("<<: *page", "<<: *page\n    runtime: mesh"))
+    add, outsider = f"{ADD} -f own.yaml", "docker run --rm --network shop_default busybox wget -qO- api"
+    host.require(f"{add} && docker compose -f own.yaml up --wait")
+    host.require(" && ".join(printed_after(host.require("mesh workloads leave -yes"), "To run")))
+    assert host.require(outsider) == "api first"
+    host.require(f"cd shop && {host.require(add).rpartition('run: ')[2]}")
+    assert "refused" in host.run(outsider)[1]
+    assert "api stays in the mesh" in host.require("mesh compose remove -p shop && rm shop/own.yaml")
 
 
 def test_runtimes_from_flags_outlast_a_reload_and_a_restart_with_another_config_file(host):

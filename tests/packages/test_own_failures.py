@@ -12,7 +12,7 @@ import pytest
 
 from tests.packages.machines import COMPOSE_ROOT, machines
 from tests.packages.twin.events import PARTS
-from tests.packages.workload_hosts import IMAGE, INSTALL, RCLONE, RECEIVER, write, write_unit
+from tests.packages.workload_hosts import IMAGE, INSTALL, RCLONE, RECEIVER, printed_after, write, write_unit
 from tests.support.agents.processes import wait_until
 
 COMPOSE = """services:
@@ -82,10 +82,6 @@ def wait_until_healthy(host):
 
 def is_open(host, port):
     return host.run(f"curl -fsm2 127.0.0.1:{port}") == (0, "unit")
-
-
-def printed_after(output, heading):
-    return re.search(rf"(?m)^{heading}.*\n((?:  .*\n?)+)", output)[1].splitlines()
 
 
 @pytest.mark.parametrize("unit", ["mesh-workloads", "mesh"])

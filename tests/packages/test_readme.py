@@ -7,16 +7,9 @@ import pytest
 
 from tests.manual.pages import COMPOSE_SETUP, File, all_examples
 from tests.packages.machines import COMPOSE_ROOT, machines
-from tests.packages.workload_hosts import INSTALL, LOCAL_ISSUER, RCLONE, RECEIVER, write
+from tests.packages.workload_hosts import INSTALL, LOCAL_ISSUER, RCLONE, RECEIVER, STACK_IMAGES, WORDPRESS, write
 
 RETRY_S = 60.0
-IMAGES = "systemctl enable --now docker && /opt/sources/tests/packages/stacks/images.sh"
-# The hosts have no registry. Like WordPress, this image responds with an error unless it reaches its database.
-WORDPRESS = """echo '<?php
-new mysqli(getenv("WORDPRESS_DB_HOST"), getenv("WORDPRESS_DB_USER"), getenv("WORDPRESS_DB_PASSWORD"), "wordpress");
-' >index.php
-docker create --name building debian true && docker cp index.php building:/tmp
-docker commit --change 'CMD ["php", "-S", "0.0.0.0:80", "-t", "/tmp"]' building wordpress && docker rm building"""
 
 
 @pytest.fixture
@@ -26,8 +19,8 @@ def hosts():
     with machines(("host1", "host2", "laptop"), Path(packages), COMPOSE_ROOT) as started:
         for host in started.values():
             host.require(f"echo nameserver 127.0.0.1 >/etc/resolv.conf && {INSTALL}")
-        started["host1"].require(IMAGES)
-        started["host2"].require(f"set -e; {IMAGES}; {WORDPRESS}")
+        started["host1"].require(STACK_IMAGES)
+        started["host2"].require(f"set -e; {STACK_IMAGES}; {WORDPRESS}")
         started["host2"].require(f"{RECEIVER} && {RCLONE} && systemd-run rclone serve webdav --addr :7001 /srv")
         remote = f"offsite webdav url=http://{started['host2'].address}:7001"
         started["host1"].require(f"{RCLONE} && rclone config create {remote}")

@@ -34,6 +34,13 @@ IMAGE = """mkdir -p image/{bin,tmp,etc,var/lib/nginx} && cp /bin/busybox /usr/sb
 chroot image /bin/busybox --install -s /bin && grep -E '^(root|nobody|nogroup):' /etc/passwd >image/etc/passwd
 cp /etc/group image/etc && cp --parents $(ldd /usr/sbin/nginx | grep -o '/[^ ]*') image
 tar -C image -cf image.tar . && docker import image.tar busybox"""
+STACK_IMAGES = "systemctl enable --now docker && /opt/sources/tests/packages/stacks/images.sh"
+# The hosts have no registry. Like WordPress, this image responds with an error unless it reaches its database.
+WORDPRESS = """echo '<?php
+new mysqli(getenv("WORDPRESS_DB_HOST"), getenv("WORDPRESS_DB_USER"), getenv("WORDPRESS_DB_PASSWORD"), "wordpress");
+' >index.php
+docker create --name building debian true && docker cp index.php building:/tmp
+docker commit --change 'CMD ["php", "-S", "0.0.0.0:80", "-t", "/tmp"]' building wordpress && docker rm building"""
 # `serve PORT...` echoes datagrams, and `ADDRESS PORT` fails unless it gets an echo.
 UDP = """
 import select, socket, sys
@@ -49,6 +56,10 @@ while True:
 
 def write(host, path, text):
     host.require(f"printf '%s\\n' {shlex.quote(text)} >{path}")
+
+
+def printed_after(output, heading):
+    return re.search(rf"(?m)^{heading}.*\n((?:  .*\n?)+)", output)[1].splitlines()
 
 
 def write_unit(host, name, settings):

@@ -122,15 +122,18 @@ def _uses_docker() -> bool:
 def _check_runtime() -> Finding:
     fix = "mesh workloads enable"
     try:
-        is_loaded, is_stored = docker_engine.is_loaded(), docker_engine.is_stored()
+        loaded, stored = docker_engine.loaded_state(), docker_engine.stored_state()
     except (MeshError, OSError) as error:
         return Finding("host", "Docker", "failure", str(error), "see: journalctl -u docker")
-    if is_loaded is None:
+    if loaded is None:
         return Finding("host", "Docker", "failure", "it is not running", "systemctl start docker")
-    if not is_loaded:
+    if "alias" in (loaded, stored):
+        text = "its runtime `mesh` is set to start containers outside the mesh, as after `mesh workloads leave`"
+        return Finding("host", "Docker", "failure", text, f"run `{fix}`, and restart the containers")
+    if loaded == "missing":
         text = "it has lost the runtime `mesh`, so no container in the mesh can start"
         return Finding("host", "Docker", "failure", text, f"run `{fix}`, and start the containers")
-    if not is_stored:
+    if stored == "missing":
         text = "its daemon.json has lost the runtime `mesh`, so no container in the mesh will start after its restart"
         return Finding("host", "Docker", "failure", text, fix)
     return Finding("host", "Docker", "well", "it has the runtime `mesh`")

@@ -3,7 +3,7 @@
 import os
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -18,6 +18,7 @@ T = TypeVar("T")
 
 dry_run_flag = click.option("-dry-run", is_flag=True, help="Run the checks, and print the changes without making them.")
 HIDDEN = "(hidden)"
+_ACL = "system.posix_acl_access"
 
 
 class Changes:
@@ -95,9 +96,14 @@ class Changes:
 
 
 def _write(path: Path, data: bytes, mode: int, group: int, user: int = -1) -> None:
+    acl = b""
+    with suppress(OSError):  # most files have none
+        acl = os.getxattr(path, _ACL, follow_symlinks=False)
     replace_file(path, data)
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as file:  # the agent's user owns its data directory
         os.fchown(file.fileno(), user, group)
+        if acl:
+            os.setxattr(file.fileno(), _ACL, acl)
         os.fchmod(file.fileno(), mode)
 
 

@@ -1,6 +1,5 @@
-"""`mesh compose`: adds a Compose project to the mesh through its override file."""
+"""`mesh compose`: gives the services of a Compose project the runtime, in its own files or in the override."""
 
-import difflib
 import os
 import shlex
 import time
@@ -17,10 +16,12 @@ from agent.cli.common.client import Api, ErrorResponse
 from agent.cli.common.flags import F, GoCommand, GoGroup, api_flags
 from agent.cli.common.installation import host_token, stored_token
 from agent.cli.common.output import print_table, printable
-from agent.cli.setup import intentions, leftovers, local_agent, owners
+from agent.cli.setup import docker_engine, intentions, leftovers, local_agent, owners, project_files
 from agent.cli.setup.changes import Changes, dry_run_flag, transaction
 from agent.cli.setup.root_process import enable_docker
 from agent.integrations.workloads.compose_files import OWN_SUFFIX, ComposeFiles, Invocation, locate, read_text
+from agent.integrations.workloads.container import RECORDS
+from agent.integrations.workloads.deferred_starts import deferred_start
 from agent.integrations.workloads.override_update import invocation_of
 from agent.integrations.workloads.projects import PROJECTS, REMOVED_PROJECTS, added_projects, as_only_writer
 from agent.integrations.workloads.systemd import run_program
@@ -31,7 +32,7 @@ from mesh.proxy_settings import ProxySettings
 from mesh.traffic.effective import is_http_like
 from mesh.workloads.compose_override import MARK, without_runtime
 from mesh.workloads.compose_project import Project, joining_services, project_warnings, reason_to_stay_outside
-from mesh.workloads.labels import Labels
+from mesh.workloads.labels import RUNTIME, Labels
 from mesh.workloads.project_record import AddedProject
 
 _EMPTY: Final = "x-empty: true\n"
@@ -57,13 +58,23 @@ def compose() -> None:
 
 @compose.command(cls=GoCommand)
 @_compose_flags
+@click.option("-override", "only_override", is_flag=True, help="Write only the override file, now and later.")
 @dry_run_flag
 @api_flags
-def add(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_run: bool, **_: object) -> None:
-    """Give the services of the project in this directory `runtime: mesh`, in Compose's override file.
+def add(
+    *,
+    files: Sequence[Path],
+    name: str,
+    env_files: Sequence[Path],
+    dry_run: bool,
+    only_override: bool = False,
+    **_: object,
+) -> None:
+    """Give the services of the project in this directory `runtime: mesh`. They join at the next `docker compose up`.
 
-    They join at the next `docker compose up`. The project's own file and your lines in the override file stay as they
-    are. Mesh's lines then follow your edits. It includes `mesh workloads enable`.
+    A Compose file with `mesh.` labels gets that line itself, and keeps its comments and layout. For other files, and
+    for a project that already uses Compose's override file, Mesh writes the lines there and keeps them up to date.
+    The command includes `mesh workloads enable`.
 
     Run the command again to apply the labels mesh.allow and mesh.upstreams without recreating a container.
     """
@@ -79,30 +90,55 @@ def add(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_run:
         if not joining:
             raise Refused(f"no service of the project {project.name} can join the mesh")
         services = [one.service for one in joining.values()]
-        of_cluster, has_server = _consult_servers(api, override, services)
+        former = added_projects().get(PROJECTS / f"{project.name}.json")
+        is_added = former is not None or MARK in read_text(override)
+        of_cluster, has_server = _consult_servers(api, services, is_added=is_added)
         for warning in (*project_warnings(project, joining), *of_cluster):
             click.echo(printable(f"Warning: {warning}"), err=True)
-        edits = given.edits(given.with_runtime(project, list(joining), read_text(override)))
-        for path, edited in edits.items():
-            _write(changes, path, edited)
+        may_edit = not only_override and (former.edits_files if former else not is_added)
+        edited = project_files.add_to_own_files(changes, given, project, joining) if may_edit else project
+        has_new_lines = _write_override(changes, given, edited, list(joining)) or edited != project
         if has_server:
             owners.claim_project(changes, api, joining.values())
-        former = added_projects().get(PROJECTS / f"{project.name}.json")
-        record = _new_record(former, given, project, joining, is_claimed=has_server)
+        record = _new_record(former, given, edited, joining, is_claimed=has_server, may_edit=may_edit)
         _store(changes, PROJECTS, record)
         first = "" if enable_docker(changes) else "systemctl restart docker && "
+        recreates = docker_engine.runs_with_alias(project.name, _is_in_mesh)
     for line in record.changes_since(former) if former else ():
         click.echo(printable(line))
     if not dry_run:
         _apply_record(api, record)
-        if former and not (edits or first):
+        if former and not (has_new_lines or first or recreates):
             click.echo(f"Callers and aliases need no new container. To apply other changes, run: {given.up()}")
         else:
-            click.echo(f"To apply this, run: {first}{given.up()}")
+            click.echo(f"To apply this, run: {first}{given.up(recreates=recreates)}")
+
+
+def _write_override(changes: Changes, given: ComposeFiles, project: Project, joining: Sequence[str]) -> bool:
+    """Give the runtime to the services that lack it. Return whether a file has changed."""
+    missing = [name for name in joining if "runtime" not in project.services[name]]
+    unwritten = [name for name in joining if changes.dry_run and name not in missing]
+    edits = given.edits(given.with_runtime(project, joining, read_text(given.override), unwritten))
+    for path, edited in edits.items():
+        project_files.write(changes, path, edited)
+    if missing:
+        advice = "If you deploy with Git or from release folders, put `runtime: mesh` in your own file."
+        click.echo(printable(f"The runtime of {', '.join(missing)} is only in {given.override.name}. {advice}"))
+    return bool(edits)
+
+
+def _is_in_mesh(container_id: str) -> bool:
+    return (RECORDS / f"{container_id}.json").exists() or deferred_start(container_id) is not None
 
 
 def _new_record(
-    former: AddedProject | None, given: ComposeFiles, project: Project, joining: dict[str, Labels], *, is_claimed: bool
+    former: AddedProject | None,
+    given: ComposeFiles,
+    project: Project,
+    joining: dict[str, Labels],
+    *,
+    is_claimed: bool,
+    may_edit: bool,
 ) -> AddedProject:
     former, invocation = former or AddedProject(name=project.name, override=""), given.invocation
     own_runtime = tuple(name for name in joining if "runtime" in project.services[name])
@@ -110,8 +146,10 @@ def _new_record(
         former.with_command(joining, [name for name in joining if project.services[name].get("profiles")]),
         override=str(given.override.resolve()),
         outside=tuple(sorted(project.services.keys() - joining.keys())),
-        written_at=given.override.stat().st_mtime if given.override.exists() else 0.0,
-        services=tuple(labels.service for name, labels in joining.items() if name not in own_runtime),
+        written_at=given.override.stat().st_mtime if given.override.exists() and not own_runtime else time.time(),
+        services=tuple(labels.service for name, labels in joining.items() if may_edit or name not in own_runtime),
+        edits_files=may_edit and bool(own_runtime),
+        subfolder=given.subfolder,
         folder=invocation.folder,
         files=invocation.files,
         env_files=invocation.env_files,
@@ -142,10 +180,11 @@ def _apply_record(api: Api, record: AddedProject) -> None:
 @_compose_flags
 @dry_run_flag
 def remove(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_run: bool) -> None:
-    """Remove the lines that `mesh compose add` has written. The containers leave at the next `docker compose up`.
+    """Remove `runtime: mesh` from the files that `mesh compose add` edits.
 
-    The intentions and sites from a service's labels are removed when its last instance has left. With -p, the command
-    works in any directory, also after the project's own has been deleted.
+    The containers leave at the next `docker compose up`. The intentions and sites from a service's labels are removed
+    when its last instance has left. With -p, the command works in any directory, also after the project's own has
+    been deleted, but it then edits only the override.
     """
     local_agent.require_root()
     with transaction(dry_run=dry_run) as changes, nullcontext() if dry_run else as_only_writer():
@@ -154,41 +193,49 @@ def remove(*, files: Sequence[Path], name: str, env_files: Sequence[Path], dry_r
         override = given.override
         records = [record for record in added_projects().values() if record.override == str(override.resolve())]
         if not records and MARK not in read_text(override):
-            raise Refused("`mesh compose add` has not added this project; use the same folder and flags")
+            moved = added_projects().get(PROJECTS / f"{given.load(_own_lines(override)).name}.json")
+            if not (moved and moved.edits_files):
+                raise Refused("`mesh compose add` has not added this project; use the same folder and flags")
+            records = [moved]
         for path, edited in given.edits(_own_lines(override)).items():
-            _write(changes, path, edited)
+            project_files.write(changes, path, edited)
+        is_here = os.path.realpath(given.invocation.folder) == os.getcwd()  # a stored link may now lead anywhere
+        if is_here and any(record.edits_files for record in records):
+            project_files.remove_from_own_files(changes, given)
         for record in records:
             _store(changes, REMOVED_PROJECTS, replace(record, written_at=time.time()))
         shared = {service for other in added_projects().values() if other not in records for service in other.services}
         services = {service for record in records for service in record.services} - shared
         leftovers.delete_records(changes, local_agent.connect_new(host_token() or stored_token()), sorted(services))
     if not dry_run:
-        up = given.up() if given.invocation.folder == os.getcwd() else _in_folder(given.invocation, given.up())
+        if staying := [service for record in records for service in record.own_runtime]:
+            with suppress(Refused, OSError):  # its files are gone
+                loaded = given.load(_own_lines(override)).services
+                staying = [service for service, settings in loaded.items() if settings.get("runtime") == RUNTIME]
+        for service in staying:
+            click.echo(printable(f"Warning: {service} stays in the mesh until you delete its `runtime:`"), err=True)
+        up = given.up() if is_here else _in_folder(given.invocation, given.up())
         click.echo(f"To apply this, run: {up}")
 
 
 def remove_project(changes: Changes, project: AddedProject) -> str:
     """Take a project out of the mesh without any process of Mesh, and return the command that recreates it.
 
-    An override that the operator's scripts name stays as an empty file. A full disk does not prevent this.
+    An override that the operator's scripts name stays as an empty file. The project's own files stay as they are.
     """
     with nullcontext() if changes.dry_run else as_only_writer():
         given = _files_of(project)
         is_named = not given.is_default and given.override.exists()
         text = _own_lines(given.override)
         for path, edited in given.edits(_EMPTY if is_named and not text.strip() else text).items():
-            try:
-                _write(changes, path, edited)
-            except OSError:  # the shorter text needs no new space
-                with open(os.open(path, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
-                    file.truncate(file.write(edited.encode()))
+            project_files.write(changes, path, edited)
         try:
             _store(changes, REMOVED_PROJECTS, replace(project, written_at=time.time()))
         except OSError as error:
             if (PROJECTS / f"{project.name}.json").exists():
                 raise
             click.echo(printable(f"Warning: the intentions from the labels of {project.name} stay: {error}"), err=True)
-    return _in_folder(given.invocation, given.up())
+    return _in_folder(given.invocation, given.up(recreates=bool(project.own_runtime)))
 
 
 def return_command(project: AddedProject) -> str:
@@ -196,7 +243,8 @@ def return_command(project: AddedProject) -> str:
     invocation = _files_of(project).invocation
     variables = (f"{key}={shlex.quote(value)} " for key, value in invocation.variables.items())
     flags = (flag.replace("--env-file=", "-env-file=") for flag in invocation.command(invocation.files)[2:])
-    return _in_folder(invocation, "".join(variables) + shlex.join(("mesh", "compose", "add", *flags)))
+    command = "mesh", "compose", "add", *flags, *(() if project.edits_files else ("-override",))
+    return _in_folder(invocation, "".join(variables) + shlex.join(command))
 
 
 def _in_folder(invocation: Invocation, command: str) -> str:
@@ -243,12 +291,12 @@ def _print_services(project: Project, joining: dict[str, Labels]) -> None:
     print_table(("Service", "Name in the mesh"), rows)
 
 
-def _consult_servers(api: Api, override: Path, services: Sequence[str]) -> tuple[list[str], bool]:
+def _consult_servers(api: Api, services: Sequence[str], *, is_added: bool) -> tuple[list[str], bool]:
     """Return the warnings, and whether a server responds. Only a project that is in the mesh can do without one."""
     try:
         return list(_cluster_warnings(api, services)), True
     except ErrorResponse as error:
-        if error.code not in OUTAGES or MARK not in read_text(override):
+        if error.code not in OUTAGES or not is_added:
             raise
     return ["no server responds, so a service that has not run on this host will start only when one is back"], False
 
@@ -263,17 +311,3 @@ def _cluster_warnings(api: Api, services: Sequence[str]) -> Iterator[str]:
     defaults = api.attempt("GET", "/v1/config/proxy-defaults/global", accept=(404,))
     if defaults.is_success and is_http_like(protocol := ProxySettings(defaults.json().get("Config")).protocol):
         yield f"proxy-defaults sets the protocol {protocol}; give other services a service-defaults with Protocol auto"
-
-
-def _write(changes: Changes, override: Path, text: str) -> None:
-    """Replace or remove the override file, and keep its owner. A dry run omits the other lines, which may be secret."""
-    former = read_text(override)
-    if not text.strip():
-        changes.remove(override)
-    elif changes.dry_run:
-        lines = difflib.unified_diff(former.splitlines(), text.splitlines(), n=0, lineterm="")
-        changes.make(f"Write {override}", str, "".join(f"{line}\n" for line in list(lines)[2:]))
-    else:
-        status = (override if override.exists() else override.parent).stat()
-        changes.write(override, text, status.st_mode & 0o664, group=status.st_gid)
-        os.chown(override, status.st_uid, -1, follow_symlinks=False)

@@ -1,13 +1,19 @@
-"""Adds the runtime `mesh` to Docker, or removes it. Docker is asked before and after. These functions raise Refused."""
+"""Adds the runtime `mesh` to Docker, or removes it. Docker is asked before and after. These functions raise Refused.
+
+After `mesh workloads leave`, the name `mesh` can be an *alias* of Docker's default runtime. Files that name it then
+work without any part of Mesh. Only that command sets the alias, so no failure of Mesh leaves a container unprotected.
+"""
 
 import json
 import os
 import re
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import click
 import msgspec
@@ -18,7 +24,7 @@ from agent.cli.setup.local_agent import systemctl
 from agent.integrations.workloads.docker_runtimes import BUILT_IN, STOCK, DockerInfo, store_runtimes
 from agent.integrations.workloads.systemd import run_program, show_units
 from mesh.errors import Refused
-from mesh.workloads.labels import RUNTIME
+from mesh.workloads.labels import COMPOSE_PROJECT, RUNTIME
 
 SNAP: Final = Path("/snap/bin/docker")
 _SETTINGS: Final = Path("/etc/docker/daemon.json")
@@ -29,6 +35,8 @@ _DOCKER: Final = "docker", f"--host=unix://{_SOCKET}"
 _BROKEN_RELOAD: Final = (28, 0), (29, 3)
 _RELOAD_S: Final = 15.0
 _POLL_S: Final = 0.25
+
+State = Literal["missing", "alias", "enabled"]
 
 
 def require_supported() -> None:
@@ -62,7 +70,7 @@ def require_local_client() -> None:
 
 
 def set_runtime(changes: Changes, program: str) -> bool:
-    """Add the runtime, or remove it if `program` is "". Return False if Docker still needs a restart."""
+    """Add the runtime, or with STOCK its alias, or with "" remove it. Return False if Docker still needs a restart."""
     path = _settings_file()
     settings, former = _read_settings(path)
     runtimes = {name: runtime for name, runtime in former.items() if name != RUNTIME}
@@ -70,7 +78,13 @@ def set_runtime(changes: Changes, program: str) -> bool:
     if not program and runtimes == former:
         return True
     info = _info() if _PID_FILE.exists() else None
-    is_current = info is not None and runtimes == former and RUNTIME in info.runtimes
+    if program == STOCK:
+        known = (msgspec.to_builtins(info.runtimes) if info else {}) | runtimes
+        default = info.wrapped if info else settings.get("default-runtime", STOCK)
+        runtimes[RUNTIME] = known[default if default in known.keys() - BUILT_IN else RUNTIME]
+    elif program and _state(former) == "alias":
+        click.echo(f"All containers with `runtime: {RUNTIME}` join the mesh again at their next start.", err=True)
+    is_current = info is not None and runtimes == former and _state(info.runtimes) == _state(runtimes)
     if info and not is_current:
         changes.on_failure(partial(systemctl, "start", "docker"))  # after a failed restart, with the former file
         for name, runtime in info.runtimes.items():
@@ -85,10 +99,11 @@ def set_runtime(changes: Changes, program: str) -> bool:
         click.echo(f"Docker is not running. It reads {path} at its next start.", err=True)
         return True
     is_applied = is_current or _apply(changes, info, is_adding=bool(program))
-    if program and not changes.dry_run:
-        info = _wait_for_runtime(path) if is_applied and not is_current else info
+    if program and is_applied and not (is_current or changes.dry_run):
+        info = _wait_for_runtime(path, _state(runtimes))
+    if _state(runtimes) == "enabled" and not changes.dry_run:
         store_runtimes(info)
-    if program and info.wrapped != STOCK:
+    if _state(runtimes) == "enabled" and info.wrapped != STOCK:
         click.echo(f"New containers in the mesh also use Docker's default runtime, {info.wrapped}.", err=True)
     return is_applied
 
@@ -153,10 +168,10 @@ def _apply(changes: Changes, info: DockerInfo, *, is_adding: bool) -> bool:
     return True
 
 
-def _wait_for_runtime(path: Path) -> DockerInfo:
+def _wait_for_runtime(path: Path, wanted: State) -> DockerInfo:
     """Wait for the result of a reload, which is only a signal."""
     deadline = time.monotonic() + _RELOAD_S
-    while RUNTIME not in (info := _info()).runtimes:
+    while _state((info := _info()).runtimes) != wanted:
         if time.monotonic() > deadline:
             raise Refused(f"Docker did not load the runtime {RUNTIME} from {path}: {_reload_failure()}")
         time.sleep(_POLL_S)
@@ -171,11 +186,27 @@ def _reload_failure() -> str:
     return "it reads another file, or docker.service does not control it; see `journalctl -u docker`"
 
 
-def is_loaded() -> bool | None:
-    """Return whether Docker has the runtime, or None if Docker does not run."""
-    return RUNTIME in _info().runtimes if _PID_FILE.exists() else None
+def _state(runtimes: dict[str, Any]) -> State:
+    if RUNTIME not in runtimes:
+        return "missing"
+    return "enabled" if b"mesh-runtime" in msgspec.json.encode(runtimes[RUNTIME]) else "alias"
 
 
-def is_stored() -> bool:
-    """Return whether Docker will have the runtime after a restart."""
-    return RUNTIME in _read_settings(_settings_file())[1]
+def loaded_state() -> State | None:
+    """Return the runtime's state in Docker, or None if Docker does not run."""
+    return _state(_info().runtimes) if _PID_FILE.exists() else None
+
+
+def stored_state() -> State:
+    """Return the state that the runtime will have after Docker's restart."""
+    return _state(_read_settings(_settings_file())[1])
+
+
+def runs_with_alias(project: str, is_in_mesh: Callable[[str], object]) -> bool:
+    """Return whether one of a project's containers has started with the alias. `up -d` alone would not replace it."""
+    query = "ps", "--quiet", "--no-trunc", "--filter=status=running", f"--filter=label={COMPOSE_PROJECT}={project}"
+    for key in filterfalse(is_in_mesh, run_program(*_DOCKER, *query).split() if _PID_FILE.exists() else ()):
+        with suppress(Refused):  # it was removed meanwhile
+            if run_program(*_DOCKER, "inspect", "--format={{.HostConfig.Runtime}}", key).strip() == RUNTIME:
+                return True
+    return False

@@ -10,16 +10,18 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from pathlib import Path
 
 import click
 
 from agent.cli.common.output import printable
-from agent.cli.setup import compose, expose, leftovers, local_agent, service, units
+from agent.cli.setup import compose, docker_engine, expose, leftovers, local_agent, service, units
 from agent.cli.setup.changes import Changes, transaction
 from agent.cli.setup.local_agent import systemctl
 from agent.cli.setup.own_units import AGENT_UNIT, root_process_responds
 from agent.cli.setup.removals import pending_removals
 from agent.integrations.workloads.container import RECORDS, Record
+from agent.integrations.workloads.docker_runtimes import STOCK
 from agent.integrations.workloads.engine import decode
 from agent.integrations.workloads.hosts_file import OWN_BYTES_MAX
 from agent.integrations.workloads.projects import REMOVED_PROJECTS, added_projects
@@ -32,29 +34,60 @@ from mesh.workloads.project_record import AddedProject
 from mesh.workloads.units import UnitDefinition, hosts_file
 
 
+class _UrgentChanges(Changes):
+    """Changes that a full disk does not prevent, if they only shorten files."""
+
+    def write(self, path: Path, text: str, mode: int, *, group: int = -1, secret: str = "") -> None:
+        try:
+            super().write(path, text, mode, group=group, secret=secret)
+        except OSError:
+            if not path.exists() or len(text.encode()) > path.stat().st_size:
+                raise
+            with open(os.open(path, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
+                file.truncate(file.write(text.encode()))
+
+
 def leave(*, asks: bool, dry_run: bool) -> None:
     projects = sorted(added_projects().values(), key=lambda project: project.name)
     definitions, containers = read_definitions(), list(_running_containers())
+    added = {name for project in projects for name in (*project.services, *project.names())}
+    removed = {
+        name for old in added_projects(REMOVED_PROJECTS).values() if not old.own_runtime for name in old.services
+    }
+    others = [container for container in containers if container.labels.service not in added | removed]
+    of_docker = [other for other in others if other.engine == "Docker" and not other.labels.is_one_off]
+    needs_alias = any(project.own_runtime for project in projects) or any(own.labels.is_automatic for own in of_docker)
+    aliased = of_docker if needs_alias else []
     _print_list(
         f"These have `runtime: {RUNTIME}` in your own files or commands. Remove it there, and recreate them:",
-        _with_own_runtime(projects, containers),
+        sorted({container.labels.service for container in others if container not in aliased}),
     )
-    if not (projects or definitions):
+    if not (projects or definitions or aliased):
         click.echo("This host has no added project or unit.")
         return
-    _print_effects(projects, definitions, containers)
+    _print_effects(projects, definitions, [own for own in containers if own.labels.service in added], aliased)
+    if needs_alias:
+        click.echo(f"Until you return, Docker starts every container with `runtime: {RUNTIME}` outside the mesh.")
     if dry_run:
         return
     if asks and not sys.stdin.isatty():
         raise click.UsageError("nothing was changed; to confirm without a terminal, add -yes")
     if asks:
         click.confirm("Take them out of the mesh?", abort=True)
-    changes, failures = Changes(dry_run=False), list[str]()
+    changes, failures = _UrgentChanges(dry_run=False), list[str]()
     recreate, come_back = list[str](), list[str]()
     if definitions:  # first, because it replaces a hung root process, which may hold the projects' lock
         with _noting(failures, "units"):
             _free_units(changes, definitions, come_back)
-    for project in projects:
+    leaving = [project for project in projects if not project.own_runtime]
+    if needs_alias:
+        with _noting(failures, "Docker's runtime"):  # after a failure, the other projects stay for the next attempt
+            recreate += [] if docker_engine.set_runtime(changes, STOCK) else ["systemctl restart docker"]
+            leaving = projects
+            if aliased:
+                recreate.append(shlex.join(("docker", "restart", *(container.name for container in aliased))))
+                come_back.append(f"mesh workloads enable && {recreate[-1]}")
+    for project in leaving:
         with _noting(failures, f"project {project.name}"):
             command = compose.return_command(project)
             recreate.append(compose.remove_project(changes, project))
@@ -89,25 +122,19 @@ def _running_containers() -> Iterator[Record]:
             yield decode(path.read_bytes(), Record)
 
 
-def _with_own_runtime(projects: Sequence[AddedProject], containers: Sequence[Record]) -> list[str]:
-    added = {name for project in (*projects, *added_projects(REMOVED_PROJECTS).values()) for name in project.services}
-    names = {labels.service for project in projects for labels in project.declared.values()}
-    return sorted((names | {container.labels.service for container in containers}) - added)
-
-
 def _print_effects(
-    projects: Sequence[AddedProject], definitions: Mapping[str, UnitDefinition], containers: Sequence[Record]
+    projects: Sequence[AddedProject],
+    definitions: Mapping[str, UnitDefinition],
+    of_projects: Sequence[Record],
+    others: Sequence[Record],
 ) -> None:
-    added = {name for project in projects for name in project.services}
-    running = {record.labels.service: record for record in containers if record.labels.service in added}
+    running = {record.labels.service: record for record in (*of_projects, *others)}
     defined = (definition.labels for project in projects for definition in project.definitions.values())
     labels = {found.service: found for found in (*(record.labels for record in running.values()), *defined)}.values()
     files = {name: record.hosts_file for name, record in running.items()}
     files |= {definition.service: hosts_file(definition.service, unit) for unit, definition in definitions.items()}
-    _print_list(
-        "These leave the mesh:",
-        [*(f"project {project.name}" for project in projects), *(f"unit {unit}" for unit in definitions)],
-    )
+    subjects = [*(f"project {project.name}" for project in projects), *(f"unit {unit}" for unit in definitions)]
+    _print_list("These leave the mesh:", [*subjects, *(f"container {record.name}" for record in others)])
     published = {name: record.closed_ports for name, record in running.items()}
     _print_list("These ports open, without intentions or mTLS:", opening_ports(labels, published, definitions))
     callees = {name: _names_in(path) for name, path in files.items()}

@@ -16,6 +16,7 @@ from agent.cli.setup.changes import Changes, dry_run_flag, transaction
 from agent.cli.setup.local_agent import systemctl
 from agent.cli.setup.root_process import find_program, start_root_process
 from agent.common.http.api_client import TOKEN_HEADER, AgentClient
+from agent.integrations.workloads.docker_runtimes import STOCK
 from agent.integrations.workloads.systemd import run_program
 from mesh.errors import ConfigError, Refused
 from mesh.workloads.labels import RUNTIME
@@ -75,7 +76,9 @@ def disable(*, dry_run: bool) -> None:
             changes.keep("The containers stay stopped.")
         if _PODMAN_FILE.exists():
             changes.remove(_PODMAN_FILE)
-        docker_engine.set_runtime(changes, "")
+        if has_left := docker_engine.stored_state() == "alias":
+            click.echo(f"Docker keeps `{RUNTIME}` as a name for its default runtime, because your files use it.")
+        docker_engine.set_runtime(changes, STOCK if has_left else "")
 
 
 @workloads.command(cls=GoCommand)
@@ -86,6 +89,9 @@ def leave(*, yes: bool, dry_run: bool) -> None:
 
     The command first lists the ports that will open and the calls that will end, and asks. It stops no application,
     and touches no volume. It then prints the commands that recreate the containers, and those for the return.
+
+    If a project has `runtime: mesh` in its own files, that name then selects Docker's default runtime, for all
+    containers, until `mesh compose add` or `mesh workloads enable`.
     """
     from agent.cli.setup import leaving
 

@@ -19,7 +19,6 @@ from agent.integrations.workloads.systemd import run_program
 from mesh.errors import ConfigError, Refused
 from mesh.workloads.compose_override import MARK, with_runtime, without_runtime
 from mesh.workloads.compose_project import Project
-from mesh.workloads.labels import RUNTIME
 
 OWN_SUFFIX: Final = ".mesh.yaml"
 # Both are in the order in which Compose looks for them.
@@ -46,8 +45,9 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def here(cls, files: Sequence[Path], name: str, env_files: Sequence[Path]) -> "Invocation":
         """Return the invocation with these flags, in this process's folder and environment."""
+        logical = os.path.abspath(os.environ.get("PWD", ""))  # as for Compose, a link such as `current` is not resolved
         return cls(
-            folder=os.getcwd(),
+            folder=logical if os.path.realpath(logical) == os.getcwd() else os.getcwd(),
             files=tuple(map(str, files)),
             name=name,
             env_files=tuple(map(str, env_files)),
@@ -85,14 +85,21 @@ class ComposeFiles(msgspec.Struct, frozen=True, kw_only=True):
         return [*(Path(self.invocation.folder, name) for name in self.names), *self.invocation.env_paths]
 
     @property
+    def subfolder(self) -> str:
+        """The folder of the first file, relative to the invocation's, or "." unless it is below that."""
+        relative = os.path.relpath(self.paths[0].parent, self.invocation.folder)
+        return "." if relative.startswith("..") else relative
+
+    @property
     def is_default(self) -> bool:
         """True if Compose finds the override by itself, after `edits`."""
         return not self.invocation.files and (not self.separator or self.is_listed or self.env_file is not None)
 
-    def up(self) -> str:
+    def up(self, *, recreates: bool = False) -> str:
         """Return the shell command that applies the files."""
         names = [name for name in self.names if Path(self.invocation.folder, name).exists()]
         command = shlex.join((*self.invocation.command(names if self.invocation.files else ()), "up", "-d"))
+        command += " --force-recreate" if recreates else ""
         if self.separator and not self.is_default:
             return f"{_LIST}={shlex.quote(self.separator.join(names))} {command}"
         return command
@@ -109,8 +116,13 @@ class ComposeFiles(msgspec.Struct, frozen=True, kw_only=True):
             resets = "".join(f"  {json.dumps(name)}:\n    env_file: !reset []\n" for name in services)
             return _parse(self._config([*documents, f"services:\n{resets}"]))
 
-    def with_runtime(self, project: Project, joining: Sequence[str], override: str) -> str:
-        """Return the override with Mesh's lines for these services. Compose confirms that they change nothing else."""
+    def with_runtime(
+        self, project: Project, joining: Sequence[str], override: str, unwritten: Sequence[str] = ()
+    ) -> str:
+        """Return the override with Mesh's lines for these services. Compose confirms that they change nothing else.
+
+        In a dry run, the `unwritten` services have the runtime only in `project`.
+        """
         added = [name for name in joining if "runtime" not in project.services[name]]
         try:
             text = with_runtime(without_runtime(override), added)
@@ -118,12 +130,10 @@ class ComposeFiles(msgspec.Struct, frozen=True, kw_only=True):
             raise Refused(f"cannot edit {self.override}: {error}") from error
         if text == override:
             return text
-        result = self.load(text)
-        for name in sorted({*result.services, *project.services}):
-            expected = project.services.get(name, {}) | ({"runtime": RUNTIME} if name in joining else {})
-            if _unordered(result.services.get(name)) != _unordered(expected):
-                fix = f"write it without anchors in {self.override}"
-                raise Refused(f"the service {name} would get other settings than intended; {fix}")
+        result = self.load(text).with_runtime(unwritten)
+        if name := unintended_change(project.with_runtime(joining), result):
+            fix = f"write it without anchors in {self.override}"
+            raise Refused(f"the service {name} would get other settings than intended; {fix}")
         return text
 
     def edits(self, override: str) -> dict[Path, str]:
@@ -173,6 +183,14 @@ def read_text(path: Path) -> str:
         return path.read_bytes().decode() if path.exists() else ""
     except UnicodeDecodeError as error:
         raise Refused(f"{path} is not in UTF-8; convert it") from error
+
+
+def unintended_change(expected: Project, actual: Project) -> str:
+    """Return the first service whose settings differ, or ""."""
+    for name in sorted({*expected.services, *actual.services}):
+        if _unordered(expected.services.get(name)) != _unordered(actual.services.get(name)):
+            return name
+    return ""
 
 
 def _unordered(value: object) -> str:

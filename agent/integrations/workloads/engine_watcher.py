@@ -22,6 +22,7 @@ from mesh.workloads.container_life import Phase, Seen
 from mesh.workloads.labels import (
     COMPOSE_ONE_OFF,
     COMPOSE_PROJECT,
+    RUNTIME,
     SERVICE,
     is_labelled,
     mesh_labels,
@@ -36,11 +37,7 @@ _RECONNECT_S: Final = 1.0
 _NO_RUNTIME: Final = (
     "it has labels for Mesh, but runs outside the mesh; add `runtime: mesh` (or --runtime mesh), and create it again"
 )
-_HAS_LEFT: Final = (
-    "its project was added to the mesh, but it was created without Mesh's lines in the override file; run "
-    "`docker compose up -d`, and if you use -f, first run `mesh compose add` with the same flags"
-)
-_PENDING: Final = "its project was added to the mesh, and it joins at the next `docker compose up -d`"
+_HAS_LEFT: Final = "it started after this host had left the mesh; run `mesh workloads enable && docker restart {}`"
 
 
 class EngineWatcher:
@@ -177,7 +174,8 @@ class EngineWatcher:
             if should_run:
                 life.recall_rejection(details.state.error)
             elif details.state.running and is_alive(details.state.pid) and not deferred_start(summary.id):
-                life.observe_outside(reason_if_outside)
+                has_left = reason_if_outside and details.host_config.runtime == RUNTIME
+                life.observe_outside(_HAS_LEFT.format(subject.name) if has_left else reason_if_outside)
 
 
 def _project_of(summary: Summary) -> str:
@@ -192,5 +190,6 @@ def _reason_if_outside(listed: Summary, projects: Iterable[AddedProject]) -> str
         return ""
     for project in projects:
         if project.includes(listed.labels or {}):
-            return _PENDING if listed.created < project.written_at else _HAS_LEFT
+            advice = project.repair_advice(listed.labels or {}, listed.created)
+            return f"its project was added to the mesh, but it was created without the runtime; {advice}"
     return _NO_RUNTIME if is_labelled(listed.labels or {}) else ""

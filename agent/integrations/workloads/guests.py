@@ -137,7 +137,7 @@ class Guests:
         if (record := self._store.records.get(labels.project)) is None:
             return None
         service, is_hook = own.get(COMPOSE_SERVICE, ""), COMPOSE_HOOK in own
-        fix = "if it needs more, make the hook a service" if is_hook else "create it again with Mesh's override file"
+        fix = "if it needs more, make the hook a service" if is_hook else record.repair_advice(own, summary.created)
         return _Guest(
             name=name,
             project=record.name,

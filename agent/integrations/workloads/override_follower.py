@@ -45,7 +45,14 @@ class OverrideFollower:
         thread = trio.CapacityLimiter(1)  # a file system that hangs must delay only this project
         loaded: Versions = {}
         before: Versions = {}  # as root saw them, which may be more than their owner sees
+        deployed_at = 0.0
         while record := self._store.records.get(name):
+            newest = max((created for own in record.definitions.values() for created in own.seen), default=0.0)
+            if record.own_runtime and record.subfolder and newest > max(deployed_at, record.commanded_at):
+                with suppress(MeshError, OSError, RuntimeError):  # Docker is stopped, or links form a loop
+                    if await self._follow_deployment(record, newest) or due_at < math.inf:
+                        due_at = -math.inf
+                    deployed_at = newest
             current = await trio.to_thread.run_sync(file_versions, loaded, limiter=thread, abandon_on_cancel=True)
             if not record.folder:
                 with suppress(MeshError):  # Docker is stopped
@@ -90,8 +97,12 @@ class OverrideFollower:
         if record is None or record.commanded_at != former.commanded_at:
             return
         has_containers = any(definition.seen for definition in record.definitions.values())
-        is_deleted = update.versions and not (any(update.versions.values()) or has_containers)
-        self._store.report(record.name, "files", () if is_deleted else update.problems)
+        is_deleted = update.versions and not any(update.versions.values())
+        needs_override = has_containers and not record.declared.keys() <= set(record.own_runtime)
+        self._store.report(record.name, "files", () if is_deleted and not needs_override else update.problems)
+        if is_deleted and has_containers and not needs_override:  # its files are elsewhere, as on a CI runner
+            declared = record.declared | {service: own.labels for service, own in record.definitions.items()}
+            self._store.change(record.name, declared=declared, own_runtime=tuple(declared))
         if update.needs_shell:
             self._store.change(record.name, needs_shell=True)
         if update.declared is None:
@@ -106,17 +117,32 @@ class OverrideFollower:
             outside=update.outside,
             own_runtime=update.own_runtime,
             override=update.override,
+            subfolder=update.subfolder,
             written_at=time.time() if update.has_written else record.written_at,
         )
+
+    async def _follow_deployment(self, record: AddedProject, created_at: float) -> bool:
+        """Move the record to the folder of its newest container. Return whether that is another one."""
+        for summary in await self._docker.containers():
+            labels = summary.labels or {}
+            folder = record.folder_of(labels)
+            if record.includes(labels) and int(summary.created) == int(created_at) and folder != record.folder:
+                _LOG.info("project %s is now deployed from %s", record.name, folder)
+                self._store.change(
+                    record.name,
+                    folder=folder,
+                    files=record.files and _paths(labels, "config_files"),
+                    env_files=record.env_files and _paths(labels, "environment_file"),
+                    override=str(await trio.Path(folder, record.subfolder).resolve() / Path(record.override).name),
+                )
+                return True
+        return False
 
     async def _find_invocation(self, record: AddedProject) -> None:
         """Complete a record of 0.6.0 from the labels that Compose has given the project's newest container."""
         listed = sorted(await self._docker.containers(), key=lambda summary: -summary.created)
         labels = next((summary.labels for summary in listed if record.includes(summary.labels or {})), None) or {}
-        files, env_files = (
-            tuple(filter(None, labels.get(f"{COMPOSE_PROJECT}.{key}", "").split(",")))
-            for key in ("config_files", "environment_file")
-        )
+        files, env_files = _paths(labels, "config_files"), _paths(labels, "environment_file")
         override = Path(record.override)
         if not override.name.endswith(OWN_SUFFIX):
             files = ()
@@ -127,6 +153,10 @@ class OverrideFollower:
         if self._store.records.get(record.name) == record:
             folder = str(override.parent)
             self._store.change(record.name, folder=folder, files=files, env_files=env_files, name_flag=record.name)
+
+
+def _paths(labels: dict[str, str], key: str) -> tuple[str, ...]:
+    return tuple(filter(None, labels.get(f"{COMPOSE_PROJECT}.{key}", "").split(",")))
 
 
 async def _kill_group(process: trio.Process) -> None:

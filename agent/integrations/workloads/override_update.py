@@ -42,6 +42,7 @@ class Update(msgspec.Struct, kw_only=True):  # mutable: a failure leaves the res
     outside: tuple[str, ...] = ()
     own_runtime: tuple[str, ...] = ()
     override: str = ""
+    subfolder: str = ""
     has_written: bool = False
     needs_shell: bool = False
 
@@ -73,7 +74,8 @@ def _update(result: Update, record_file: Path, lock: int) -> None:
     bases = [Path(record.folder, name) for name in record.files] or [override.with_name(name) for name in DEFAULT_NAMES]
     _watch(result, [*bases, *invocation.env_paths, override])
     files = locate(invocation)
-    if not (files.separator or record.files) and files.override.resolve().parent != override.parent.resolve():
+    folders = override.parent.resolve(), Path(record.folder).resolve()  # a link may lead to a new release
+    if not (files.separator or record.files) and files.override.resolve().parent not in folders:
         raise Refused(f"{override.parent} has no Compose file; run `mesh compose add` in the project's folder")
     texts = _read_inputs(result, files.paths)
     former = read_text(files.override)
@@ -97,7 +99,7 @@ def _update(result: Update, record_file: Path, lock: int) -> None:
         for path, text in edits.items():
             _write(path, text)
         result.versions |= file_versions(map(str, edits))
-    result.outside = tuple(sorted(outside))
+    result.outside, result.subfolder = tuple(sorted(outside)), files.subfolder
     result.override, result.has_written = str(files.override.resolve()), bool(edits)
     result.own_runtime = tuple(name for name in joining if "runtime" in project.services[name])
     if project.name != record.name and not has_variable(texts, "name"):

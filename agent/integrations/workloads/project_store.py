@@ -81,7 +81,8 @@ class ProjectStore:
         self.sync()
         if (record := self.records.get(name)) and service not in record.claimed:
             own = {record.declared[key].service for key in record.own_runtime if key in record.declared}
-            services = {*record.services, *({service} - own if record.folder else ())}
+            is_removable = record.folder and (record.edits_files or service not in own)
+            services = {*record.services, *([service] if is_removable else ())}
             self.change(name, claimed=(*record.claimed, service), services=tuple(sorted(services)))
 
     def disown(self, name: str, service: str) -> None:

@@ -36,7 +36,7 @@ def host():
         only.require("cd stores && mesh compose add && docker compose up -d")
         assert "appear local" not in only.run("mesh check")[1]  # the record is older than root's process
         Twins(only, Project(random.Random(0))).save()
-        only.require(f"cd {MESH} && mesh compose add")
+        only.require(f"cd {MESH} && mesh compose add -override")
         yield only
 
 
