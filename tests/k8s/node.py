@@ -38,6 +38,7 @@ from tests.support.agents.processes import wait_until
 
 INSTALLED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "mesh-k8s")  # by `.ci/install kubernetes`
 FLANNEL = Path(__file__).resolve().parents[2] / ".tools/flannel"  # by `.ci/install flannel`
+RESULTS = Path(__file__).resolve().parents[2] / ".results"
 PATH = os.pathsep.join([str(INSTALLED / "bin"), str(FLANNEL), os.environ["PATH"], "/usr/sbin", "/sbin"])
 PROGRAMS = """etcd kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy coredns kubectl helm
 containerd ctr runc nft conntrack busybox ip openssl unshare nsenter"""
@@ -61,7 +62,9 @@ def main() -> int:
         os.environ[OVERLAY_VARIABLE] = "1" if options.overlay else ""
         check_host()
         with host_unchanged(), tempfile.TemporaryDirectory(prefix="mesh-k8s-", ignore_cleanup_errors=True) as work:
-            return in_namespaces(Path(work))
+            if status := in_namespaces(Path(work)):
+                save_logs(Path(work))
+            return status
     began = time.monotonic()
     config = Cluster(Path(inside)).start(options.images, options.nodes)
     print(f"Kubernetes is ready after {time.monotonic() - began:.0f} s", file=sys.stderr, flush=True)
@@ -73,6 +76,15 @@ def main() -> int:
         **{f"HELM_{kind}_HOME": f"{inside}/helm" for kind in ("CACHE", "CONFIG", "DATA")},
     }
     return subprocess.run(sys.argv[separator + 1 :], env={**os.environ, **variables}).returncode
+
+
+def save_logs(work: Path) -> None:
+    """Copy the logs of the control plane, the nodes and their pods to .results."""
+    for pattern in ("*.log", "node*/*.log", "node*/disk/var/log/pods/*/*/*.log"):
+        for log in work.glob(pattern):
+            saved = RESULTS / log.relative_to(work.parent)
+            saved.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(log, saved)
 
 
 def check_host() -> None:

@@ -209,6 +209,15 @@ def _booted(name: str, network: namespaces.Host, packages: Path, root: Path, has
             nspawn.wait(DEADLINE_S)
 
 
+def _save_journal(machine: Machine) -> None:
+    """Write a host's journal to .results/journals, under the name of the test's file."""
+    test_file = Path(os.environ.get("PYTEST_CURRENT_TEST", "").partition("::")[0]).stem
+    if machine.is_on:
+        (folder := ROOT / ".results/journals").mkdir(parents=True, exist_ok=True)
+        journal = machine.run("journalctl --merge --output=short-precise --lines=20000")[1]
+        (folder / f"{test_file}-{machine.network.namespace}-{machine.name}.log").write_text(journal)
+
+
 @contextmanager
 def machines(
     names: Sequence[str], packages: Path, root: Path = DEBIAN_ROOT, *, has_data_disk: bool = False
@@ -221,6 +230,8 @@ def machines(
         ]
         for machine in booted:
             machine.eventually("systemctl is-active multi-user.target")
+            if "CI" in os.environ:  # a fixture does not learn that a test has failed
+                stack.callback(_save_journal, machine)
         yield {machine.name: machine for machine in booted}
 
 
