@@ -117,7 +117,8 @@ class MeshPodShop(PodShop, MeshShop):
 @contextmanager
 def shops() -> Iterator[tuple[MeshPodShop, PodShop]]:
     """Yield the application in the mesh and its control, both ready to be deployed."""
-    define(ISTIO, "gateways", "virtualservices", "destinationrules", "peerauthentications", "telemetries")
+    define(ISTIO, "gateways", "virtualservices", "destinationrules", "telemetries")
+    define(ISTIO, "authorizationpolicies", "peerauthentications")
     create_namespace(GATEWAY_NAMESPACE, "none")
     install_chart("istioIngressGateway.enabled=true", "metrics.port=8506", "metrics.anonymous=true")
     yield MeshPodShop("shop", "node"), PodShop("plain", "none")

@@ -61,6 +61,13 @@ def test_of_all_pairs_of_services_only_the_allowed_ones_reach_a_server(shop, con
     assert executed_pairs(shop) == {(caller, callee) for caller, callee in pairs if callee in SERVICES[caller].calls}
 
 
+def test_the_callees_proxy_denies_a_path_to_an_allowed_caller(shop, control):
+    for copy, status in ((control, 200), (shop, 403)):
+        with copy.executions() as executed:
+            assert statuses(copy.call(url("reviews", "/env"))) == {status: 1}
+        assert executed.total() == (status == 200)
+
+
 def test_a_denied_grpc_call_is_not_executed(shop, control):
     for copy, caller, is_allowed in (
         (control, CLIENT, True),
