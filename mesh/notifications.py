@@ -69,10 +69,11 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def raised(self) -> list[Problem]:
-        """The problems to send. The end of one repeats the open ones about the same subject."""
-        ended = {entry.problem.subject for entry in self.tracked if entry.streak <= -RUNS}
-        own = (entry for entry in self.tracked if entry.is_own and entry.streak >= RUNS)
-        return [entry.problem for entry in own if _is_due(entry) or entry.problem.subject in ended]
+        """The problems to send. A message about a subject has all of its open problems."""
+        own = [entry for entry in self.tracked if entry.is_own and entry.streak >= RUNS]
+        subjects = {entry.problem.subject for entry in own if _is_due(entry)}
+        subjects.update(entry.problem.subject for entry in self.tracked if entry.streak <= -RUNS)
+        return [entry.problem for entry in own if entry.problem.subject in subjects]
 
     @property
     def cleared(self) -> list[Problem]:
@@ -89,8 +90,12 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
 
     def after_delivery(self) -> "History":
         raised = set(self.raised)
+        subjects = {problem.subject for problem in (*raised, *self.cleared)}
+        # A problem that a message about its subject has left out is sent again if it lasts.
         tracked = tuple(
-            replace(entry, delivered=(entry.problem.revision,)) if entry.problem in raised else entry
+            replace(entry, delivered=(entry.problem.revision,) if entry.problem in raised else ())
+            if entry.problem.subject in subjects
+            else entry
             for entry in self.tracked
             if entry.streak > -RUNS
         )

@@ -1,17 +1,22 @@
 """The subsets through which routes can select an instance with given labels."""
 
+import re
 from collections.abc import Collection, Set
 from contextlib import suppress
+from typing import Final
 
 from mesh.errors import ConfigError
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
 from mesh.model.check import ServiceHealth
+from mesh.model.host_workloads import NAME_KEY
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.workload_identity import DEFAULT_NAMESPACE
 from mesh.names import fold
 from mesh.proxyconfig.endpoints import matching_instances
 from mesh.traffic.chain import Chain
 from mesh.traffic.effective import TrafficConfig
+
+_OTHER_FIELDS: Final = re.compile(r"\b(Service\.(ID|Port)|Checks)\b")
 
 
 def subset_filters(service: str, config: TrafficConfig, chain: Chain) -> set[str]:
@@ -40,6 +45,8 @@ def subsets_of(service: str, node: Node, filters: Collection[str] | None, labels
     row = ServiceHealth(node, Service(service_id=name, service=name, kind=SIDECAR_KIND, meta=labels or {}), ())
     found = {fold(row.service.meta.get("namespace") or DEFAULT_NAMESPACE)}
     for expression in filters:
+        if _OTHER_FIELDS.search(expression):  # no other instance can be shown to match
+            found.add(f"instance {row.service.meta.get(NAME_KEY)}")
         with suppress(ConfigError):  # callers report that, and have no endpoint there
             if labels is None or matching_instances((row,), expression, node.datacenter):
                 found.add(expression)

@@ -19,7 +19,7 @@ from mesh.model.host_workloads import KIND_KEY, WorkloadSpec
 from mesh.proxy_settings import HOLD_S_MAX, ProxySettings
 from mesh.workloads.restart import Process, Restart
 
-STOPPED_MAX: Final = 16  # records of one service that only reserve a port, and as many that only have a name
+STOPPED_MAX: Final = 16  # records of one service that only reserve a port
 MARKED_MAX: Final = 256  # records of one service that have crashed, or have stopped in maintenance
 
 Labels = dict[str, str]
@@ -142,8 +142,13 @@ class HostInstances:
         subsets, current = view.subsets_of(spec.labels), self.registered.get(workload_id)
         in_maintenance = any(other.record.name == name and other.record.maintenance for other in instances)
 
-        def subsets_at(record: InstanceRecord) -> Set[object]:
-            return view.subsets_of(view.announced.get(record.port) if record.labels is None else record.labels)
+        def subsets_at(instance: Instance) -> Set[object]:
+            record = instance.record
+            # Only this host's callers have seen a run during an outage, and they forget it with its registration.
+            is_known_as_announced = record.labels is None or (is_cut_off and not instance.workload_id)
+            return view.subsets_of(
+                view.announced.get(record.port, record.labels) if is_known_as_announced else record.labels
+            )
 
         def is_available(instance: Instance) -> bool:
             record = instance.record
@@ -155,15 +160,15 @@ class HostInstances:
             elif not is_free(record.port):
                 return False
             if record.name == name:
-                return subsets_at(record) <= subsets
-            return subsets_at(record) == subsets and not (in_maintenance or record.maintenance)
+                return subsets_at(instance) <= subsets
+            return subsets_at(instance) == subsets and not (in_maintenance or record.maintenance)
 
         def preference(instance: Instance) -> tuple[bool, ...]:
             record = instance.record
             return bool(instance.hold), record.port in view.announced, record.name == name, not record.name
 
         best = max(filter(is_available, instances), key=preference, default=None)
-        if current is None or not subsets_at(current.record) <= subsets:
+        if current is None or not subsets_at(current) <= subsets:
             return best
         # During an outage, a run that started beside its predecessor moves to the port that other hosts know.
         is_unknown = is_cut_off and not current.hold and current.record.port not in view.announced
@@ -183,7 +188,7 @@ class HostInstances:
     def _occupy(self, instance: Instance, workload_id: str, run: InstanceRecord) -> None:
         """Give a port to a run. Maintenance and a crash belong to a name, and do not pass on with a port."""
         maintenance, former = "", instance.record
-        if former.name not in ("", run.name) and instance.workload_id != workload_id:
+        if former.name != run.name and former.is_marked and instance.workload_id != workload_id:
             self._add(instance.service, replace(former, port=0))
         for other in self.of_service(instance.service):
             if other.record.name == run.name:
@@ -208,10 +213,13 @@ class HostInstances:
             self._prune(instance.service)
 
     def receive_crash(self, service: str, name: str, crash: Crash) -> None:
-        """Record the crash of a known instance. It may arrive before the exit, and the next run clears it."""
-        for instance in self.of_service(service):
-            if instance.record.name == name:
-                instance.record = replace(instance.record, crash=crash)
+        """Record a crash in a known service. It may arrive before the exit, and the next run clears it."""
+        if instances := self.of_service(service):
+            named = (instance for instance in instances if instance.record.name == name)
+            instance = next(named, None) or self._add(
+                service, InstanceRecord(name=name, labels=instances[0].record.labels)
+            )
+            instance.record = replace(instance.record, crash=crash)
 
     def withdraw_crash(self, report_id: str) -> None:
         for instance in self:
@@ -231,10 +239,7 @@ class HostInstances:
         instances = self._by_service[service]
         stopped = [instance for instance in instances if not instance.workload_id]
         kept = [instance for instance in stopped if instance.record.is_marked][:MARKED_MAX]
-        others = [instance for instance in stopped if not instance.record.is_marked]
-        kept += [instance for instance in others if instance.record.port][:STOPPED_MAX]
-        # The report of a crash can arrive after another instance has taken the port.
-        kept += [instance for instance in others if instance.record.name and not instance.record.port][-STOPPED_MAX:]
+        kept += [instance for instance in stopped if instance.record.port and instance not in kept][:STOPPED_MAX]
         instances[:] = [instance for instance in instances if instance.workload_id or instance in kept]
 
     # ---- holds

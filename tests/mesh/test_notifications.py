@@ -71,6 +71,18 @@ def test_a_level_is_sent_each_time_that_it_lasts_and_a_changing_level_hides_no_p
     assert fleet.sent == ["raised"] * count
 
 
+def test_the_last_message_has_the_lasting_problems_of_its_subject_in_all_scopes():
+    rng, history, last, scopes = random.Random(0), History(), set(), ("agent", "cluster")
+    for _ in range(2000):
+        levels = {scope: rng.choice(("", "warning", "failure")) for scope in scopes}
+        found = [replace(DISK, scope=scope, level=level, revision=level) for scope, level in levels.items() if level]
+        for _ in range(runs := rng.randint(1, 2)):
+            history = after_run(history, found, scopes, "h0", ())
+            last = set(history.raised) if history.raised or history.cleared else last
+            history = history.after_delivery()
+        assert runs == 1 or last == set(found)
+
+
 def test_a_subject_is_not_cleared_while_it_has_a_failure_in_another_scope():
     fleet, down = Fleet(1), replace(DISK, scope="cluster")
     fleet.run(2, down, replace(DISK, level="warning"))

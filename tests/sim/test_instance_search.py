@@ -47,6 +47,8 @@ class World:
         chosen = self.instances.choose(
             workload_id, spec, view, lambda port: port not in used, is_cut_off=self.is_cut_off
         )
+        if chosen and chosen.workload_id and (former := chosen.record.labels["version"]) in self.routed:
+            assert former == self.versions[name], "a held or local call reaches an instance that its route excludes"
         instance = self.instances.place(workload_id, spec, chosen)
         reserved = {other.record.port for other in self.instances}
         port = instance.record.port or next(port for port in count(21000) if port not in reserved)
@@ -140,7 +142,7 @@ class World:
     def check(self):
         at_port = {self.instance(name).record.port: self.versions[name] for name in self.running}
         assert len(at_port) == len(self.running)
-        self.seen |= at_port.items()
+        self.seen |= set() if self.is_cut_off else at_port.items()
         for port, version in self.seen:
             if version in self.routed:
                 assert at_port.get(port, version) == version, "a call reaches an instance that its route excludes"
@@ -174,3 +176,16 @@ def test_no_call_reaches_an_excluded_instance_and_the_last_notification_is_true(
             error.add_note(f"INSTANCE_SEEDS={seed}:{seed + 1}, routes to {world.routed}: {', '.join(steps)}")
             raise
     assert len(SEEDS) < 100 or all(counts[key] for key in ("held for another version", "notified failure"))
+
+
+def test_a_rollback_during_an_outage_returns_to_the_port_that_other_hosts_know():
+    world = World(random.Random(0), Counter())
+    world.routed = ["v2"]
+    for version in ("v1", "v2", "v1"):
+        world.versions["api-1"] = version
+        world.stop("api-1")
+        world.start("api-1")
+        world.wait()
+        world.check()
+        world.is_cut_off = True
+    assert {world.instance("api-1").record.port} == world.announced.keys()

@@ -300,8 +300,9 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
         shape = dict[str, list[workloads.Rule]]
         return (queries.optional("/v1/connect/intentions/match", shape, by="source", name=caller) or {}).get(caller, [])
 
-    recent = _recent_calls(queries)
-    for caller, callee in _still_denied(queries, recent):
+    history = queries.optional("/v1/mesh/traffic", Traffic, window=str(traffic.BLOCKED_AGE_MAX.seconds))
+    recent = history.edges if history else ()
+    for caller, callee in _denied_by_workloads(queries, recent):
         if workloads.create_flag(rules_of(caller), callee) is not None:
             denied.add((caller, callee))
 
@@ -340,19 +341,12 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
         yield from traffic.check_egress(egress, datetime.now(UTC))
 
 
-def _recent_calls(queries: Queries) -> list[EdgeRow]:
-    """Return the recent calls to or from this host's workloads."""
+def _denied_by_workloads(queries: Queries, edges: Iterable[EdgeRow]) -> Iterator[tuple[str, str]]:
+    """Yield the pairs whose calls to or from this host's workloads were denied, and still would be."""
     enrolled = queries.optional("/v1/agent/workloads", WorkloadList)
     local = {one.service for one in enrolled.workloads} if enrolled else set()
-    window = str(traffic.BLOCKED_AGE_MAX.seconds)
-    metrics = queries.optional("/v1/mesh/traffic", Traffic, window=window) if local else None
-    return [edge for edge in metrics.edges if local & {edge.source, edge.destination}] if metrics else []
-
-
-def _still_denied(queries: Queries, edges: Iterable[EdgeRow]) -> Iterator[tuple[str, str]]:
-    """Yield the pairs whose calls were denied, and still would be."""
     for edge in edges:
-        if edge.denied and is_service_label(edge.source) and is_service_label(edge.destination):
+        if edge.denied and local & (ends := {edge.source, edge.destination}) and all(map(is_service_label, ends)):
             pair = {"source": edge.source, "destination": edge.destination}
             if queries.optional("/v1/connect/intentions/check", dict, **pair) == {"Allowed": False}:
                 yield edge.source, edge.destination

@@ -15,7 +15,7 @@ import trio
 
 from agent.integrations.workloads.container_names import ContainerNames
 from agent.integrations.workloads.egress import WorkloadEgress
-from agent.integrations.workloads.engine import SIGNALLED_FILE, Bundle, Config, Details, Engine, RuntimeState
+from agent.integrations.workloads.engine import UNSTOPPED_FILE, Bundle, Config, Details, Engine, RuntimeState
 from agent.integrations.workloads.resolvers import (
     HOSTS_MAX,
     container_dns,
@@ -158,6 +158,7 @@ class Container:
         self._inspected: tuple[str, ...] = ()  # its interfaces
         self.early_status: int | None = None  # of the HEALTHCHECK, when Mesh last ran it during a restart
         self._has_failed_check = False  # in the engine's latest run, which may have come too early
+        self.unstopped_file = Path(record.hosts_file).with_name(UNSTOPPED_FILE)
         self.egress = WorkloadEgress(Path(record.hosts_file).with_name(EGRESS_FILE))
         record.resolvers = record.resolvers or container_resolvers(Path(record.hosts_file).with_name("resolv.conf"))
         self.follow_egress(None)
@@ -253,13 +254,12 @@ class Container:
         return _signal_number(name) in (signal.SIGTERM, _signal_number(self.record.stop_signal))
 
     def note_signal(self, name: str) -> None:
-        """Store whether an exit after this signal is still a crash. A new run passes no name."""
-        marker = Path(self.record.hosts_file).with_name(SIGNALLED_FILE)
-        with suppress(OSError):  # on a full disk, the engine's own record decides
-            if not name or self.is_stopped_by(name) or _signal_number(name) in _ENDING_SIGNALS:
-                marker.unlink()
-            else:
-                marker.touch()
+        """Store whether an exit after this signal is a crash. A run that has got none passes no name."""
+        with suppress(OSError):  # a full disk must not prevent a start or a stop
+            if name and (self.is_stopped_by(name) or _signal_number(name) in _ENDING_SIGNALS):
+                self.unstopped_file.unlink()
+            elif not self.is_stopping:
+                self.unstopped_file.write_text(name)
 
     def begin_stop(self, signal_name: str) -> None:
         """Note a stop signal. The kernel discards it unless the first process catches or awaits it. Raises OSError."""

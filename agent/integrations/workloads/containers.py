@@ -111,6 +111,8 @@ class Containers:
             try:
                 container = Container(decode(path.read_bytes(), Record))
                 self._broker.add(container.namespace, container.network.descriptor)
+                if not container.unstopped_file.exists():  # 0.7.0 wrote none
+                    container.note_signal("")
                 self._track(container)
             except (MeshError, OSError):
                 path.unlink()  # it has exited
@@ -220,7 +222,6 @@ class Containers:
             ):
                 raise Refused(conflict)
             self._starting.add(container)
-            container.note_signal("")
             container.set_interfaces(tuple(sorted(container.network.interfaces())))
             container.scan()
             await container.set_rules(self._agent.virtual_network)
@@ -233,6 +234,7 @@ class Containers:
             await self._names.write(container)  # this also updates its project's record
             await self._labels.prepare(labels)
             container.record.virtual_network = container.virtual_network  # the first enrollment reveals it
+            container.note_signal("")
             self._track(container)
         except BaseException:
             self._agent.remove(container.workload_id)

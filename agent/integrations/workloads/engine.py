@@ -45,7 +45,9 @@ _DOCKER_FILE: Final = "config.v2.json"
 _DOCKER_HOST_FILE: Final = "hostconfig.json"
 _PODMAN_FILES: Final = "*containers.json"  # newer releases have a second one for `--rm`
 IMAGE_LABELS_FILE: Final = "mesh-image-labels.json"  # beside the hosts file, so that the engine removes it
-SIGNALLED_FILE: Final = "mesh-signalled"  # marks a run whose latest signal, such as SIGHUP, was no stop signal
+# It exists from a start until a stop signal, and names any other signal. Podman 4.3 does not show a user's stop, and
+# Docker records any signal as one, even SIGHUP.
+UNSTOPPED_FILE: Final = "mesh-unstopped"
 _NO_IMAGE_FILE: Final = "mesh-image-missing"  # marks a container that keeps the labels of an earlier release
 FILE_BYTES_MAX: Final = 4 << 20  # an image chooses the size of its labels and its environment
 RESPONSE_BYTES_MAX: Final = 32 << 20
@@ -565,10 +567,13 @@ class Engine:
         """Describe how a container of the mesh has crashed, or return "" if it runs, has finished or was stopped."""
         state, name = details.state, details.name.lstrip("/")
         has_failed = state.status in DOWN_STATES and state.exit_code and not state.error
-        if not has_failed or details.host_config.runtime != RUNTIME or details.host_config.auto_remove:
+        if not (has_failed and details.hosts_path) or details.host_config.auto_remove:
             return ""
-        was_signalled = (Path(details.hosts_path).parent / SIGNALLED_FILE).exists()  # Docker records that as a stop
-        if not was_signalled and await self._is_stopped_by_user(container_id, details):
+        try:
+            other_signal = Path(details.hosts_path).with_name(UNSTOPPED_FILE).read_bytes()
+        except OSError:
+            return ""
+        if not other_signal and await self._is_stopped_by_user(container_id, details):  # while this process was down
             return ""
         cause = "has run out of memory" if state.oom_killed else f"has exited with status {state.exit_code}"
         return f"{name} {cause}; see `{self.name.lower()} logs {name}`"
@@ -696,9 +701,9 @@ class Podman(Engine):
         return bool(marks.state.get("StoppedByUser"))
 
     async def inspect(self, container_id: str) -> Details:
-        """Add the real runtime after a failure. The API that Podman shares with Docker always reports `oci`."""
+        """Add the real runtime after a failed start. The API that Podman shares with Docker always reports `oci`."""
         details = await super().inspect(container_id)
-        if details.state.running or not (details.state.error or details.state.exit_code):
+        if details.state.running or not details.state.error:
             return details
         runtime = decode(await self._call("GET", f"/v4.0.0/libpod/containers/{container_id}/json"), _PodmanRuntime)
         host_config = msgspec.structs.replace(details.host_config, runtime=runtime.name)
