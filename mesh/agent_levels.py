@@ -64,6 +64,7 @@ HARMLESS_0_4: Final = Harmless(since=LEVEL_0_4)
 HARMLESS_0_5: Final = Harmless(since=LEVEL_0_5)
 HARMLESS_0_6: Final = Harmless(since=LEVEL_0_6)
 HARMLESS_0_7: Final = Harmless(since=LEVEL_0_7)
+HARMLESS_0_8: Final = Harmless(since=LEVEL_0_8)
 STORED_AS_DENIAL: Final = FailsClosed(since=LEVEL_0_4, how="it reads a denial: `mesh.filters.ext_authz.stored`")
 ONLY_FOR_INGRESSES: Final = FailsClosed(since=LEVEL_0_4, how="its gateways serve no Ingress")
 

@@ -88,6 +88,18 @@ def refusal_rules(unavailable: Iterable[tuple[str, int]], log: str = "") -> list
     ]
 
 
+def delay_rules(delayed: Iterable[tuple[str, int]]) -> list[str]:
+    """Do as `refusal_rules`, but drop the SYN, so that the caller's kernel repeats it."""
+    try:
+        pairs = [(ip_address(ip_address(address).packed), port) for address, port in delayed]  # without a zone
+    except ValueError as error:
+        raise ConfigError(f"invalid address of a restarting service: {error}") from error
+    return [
+        *by_family(f"daddr {{}} {SYN} drop", [str(address) for address, port in pairs if not port]),
+        *by_family(f"daddr . tcp dport {{}} {SYN} drop", [f"{address} . {port}" for address, port in pairs if port]),
+    ]
+
+
 def guard_chain(allowed: Iterable[str]) -> str:
     """Return the chain that rejects all other inbound connections, including those that conntrack did not track."""
     hook = "type filter hook input priority -1"

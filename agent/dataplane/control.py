@@ -16,6 +16,7 @@ last configuration when its agent disconnects.
 | `Handover(offset)` | `HandoverReply(keys, remaining)` and its listening sockets, starting at the offset |
 | `Observed(since_s)` | `ObservedReply(listeners)`: the callers of its services |
 | `ListPairs()` | `PairsReply(ages_s)`: the time since each caller last called each destination |
+| `ReportHold(proxy_id)` | `HoldReply(report)`: the ports of a restarting application, and the services that it awaits |
 | `Count()` | `CountReply(shown)`: traffic metrics by caller and callee since the worker started |
 | `Describe(service)` | `DescribeReply(description)`: its current state |
 | `Tap(key, filter)` | `TapReply(records, dropped)`: requests since the last poll; the first poll starts the tap |
@@ -43,6 +44,7 @@ ever added, with defaults. A message is never sent to a peer that does not know 
 9. Ask, Answer, targets without an idle timeout, and a gateway's limit per client that follows the worker's capacity
 10. ListPairs, Load, and rules for learning
 11. The `host_secret` of Ping and Pong, and endpoints that are dialed on loopback
+12. ReportHold, and one-way ports
 """
 
 import struct
@@ -55,6 +57,7 @@ from mesh.authz.observed import ObservedListener
 from mesh.errors import ProtocolError, Unreachable
 from mesh.model.pairs import Pair
 from mesh.proxy.description import Description
+from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.outdated import OutdatedConnections, OutdatedRequest
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.scaling import Load
@@ -146,6 +149,12 @@ class Observed(msgspec.Struct, frozen=True, tag=True):
 
 class ListPairs(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A request for the pairs of caller and destination since the worker started."""
+
+
+class ReportHold(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A request for the state of a sidecar whose application restarts."""
+
+    proxy_id: str
 
 
 class Count(msgspec.Struct, frozen=True, tag=True):
@@ -256,6 +265,10 @@ class PairsReply(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     ages_s: list[tuple[Pair, float]]
 
 
+class HoldReply(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    report: HoldReport
+
+
 class CountReply(msgspec.Struct, frozen=True, tag=True):
     """The traffic metrics, by listener and target."""
 
@@ -316,6 +329,7 @@ Request = (
     | Handover
     | Observed
     | ListPairs
+    | ReportHold
     | Count
     | Describe
     | Tap
@@ -333,6 +347,7 @@ Reply = (
     | HandoverReply
     | ObservedReply
     | PairsReply
+    | HoldReply
     | CountReply
     | DescribeReply
     | TapReply

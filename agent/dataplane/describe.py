@@ -31,6 +31,7 @@ from mesh.proxy.description import (
     described_tcp_routes,
 )
 from mesh.proxy.gate import CONNECTION_CAUSES
+from mesh.proxy.hold_report import HoldReport, PortReport
 from mesh.proxy.resources import ChainListener, ServedListener
 from mesh.proxy.sidecar_config import FilterChain, InboundListener, OutboundListener, SidecarConfig, TargetConfig
 from mesh.proxy.target_report import group_unfinished
@@ -99,6 +100,30 @@ def _firewall_problems(listener: Served, now: float) -> Iterator[str]:
     for target in listener.targets:
         if target.callers is not None and target.callers.paths is not None:
             yield from [f"{listener.item.sidecar.service}: {text}" for text in target.callers.paths.problems(now)]
+
+
+def report_hold(acceptors: list[Acceptor]) -> HoldReport:
+    """Report on the listeners of one sidecar."""
+    awaited: list[PooledTarget] = []
+    for acceptor in by_protocol(acceptors):
+        relays = list(acceptor.accepted) if isinstance(acceptor, TcpAcceptor) else []
+        for relay in relays:
+            relay.count_bytes()
+        if not acceptor.stats.inbound:
+            awaited += [relay.target for relay in relays if relay.is_unanswered]
+            awaited += [target for target in acceptor.router.configured_targets if target.breaker.requests]
+    ports = [
+        PortReport(
+            port=acceptor.target.config.endpoints[0].port,
+            has_received=acceptor.target.metrics.bytes_sent > 0,
+            has_responded=acceptor.target.metrics.bytes_received > 0,
+            serves_http=acceptor.metrics.requests > 0,
+            holds_connections=acceptor.target.hold is None or acceptor.target.hold.connections.is_open,
+        )
+        for acceptor in acceptors
+        if acceptor.stats.inbound and acceptor.target.config.endpoints
+    ]
+    return HoldReport(ports=tuple(ports), awaited=tuple(sorted({target.config.service for target in awaited})))
 
 
 def _open_connections(service: str, acceptors: Iterable[Acceptor]) -> tuple[OpenConnections, ...]:

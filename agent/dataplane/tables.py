@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from msgspec.structs import replace
 
 from agent.dataplane.called_ports import CalledPorts, derived
-from agent.dataplane.describe import Served, describe
+from agent.dataplane.describe import Served, describe, report_hold
 from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.builder import Acceptor, AcceptorBuilder, by_protocol
 from agent.dataplane.downstream.downstream_tls import MeshTls
@@ -47,6 +47,7 @@ from mesh.model.pairs import Pair
 from mesh.model.workload_ports import direct_port_number
 from mesh.proxy.any_port import inbound_at
 from mesh.proxy.description import Description, Refusal
+from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.host_counts import HostCounts, Row, no_rows
 from mesh.proxy.outdated import OutdatedConnections, OutdatedRequest, merged
 from mesh.proxy.resources import ListenerKey, ServedListener, listener_changes, listeners, successions
@@ -437,8 +438,8 @@ class Tables:
         target.may_probe = not item.sidecar.workload_slot
         if target.hold is None and item.hold is not None:
             target.hold = Hold(self._reactor, item.sidecar.service)
-        if target.hold is not None:
-            target.hold.update(item.hold)
+        if target.hold is not None and isinstance(item.listener, InboundListener):
+            target.hold.update(item.hold, item.listener.local_port)
         self._acceptors[item.service_key] = acceptor
         return acceptor
 
@@ -647,6 +648,9 @@ class Tables:
             problems=self._logs.failures + self._tracer.failures + self._gateways.problems,
             acceptors=self._all_acceptors(),
         )  # fmt: skip
+
+    def report_hold(self, proxy_id: str) -> HoldReport:
+        return report_hold([acceptor for key, acceptor in self._acceptors.items() if key[0] == proxy_id])
 
     def flush_logs(self) -> None:
         """Write the buffered access log lines and export the buffered spans."""

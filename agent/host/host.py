@@ -555,6 +555,7 @@ class Host:
             nursery.start_soon(self._keep_running, "local instances", self._local.run)
             nursery.start_soon(self._keep_running, "workload records", self.workloads.follow_records)
             nursery.start_soon(self._keep_running, "workload restarts", self.workloads.follow_restarts)
+            nursery.start_soon(self._keep_running, "workload holds", self.workloads.follow_holds)
             if self._host_token is not None:
                 follow_names = partial(self._owned_names.run, self._host_token, self._runtime.random_source("names"))
                 nursery.start_soon(self._keep_running, "owned names", tracked(follow_names))

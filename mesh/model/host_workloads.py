@@ -13,6 +13,7 @@ KIND_KEY: Final = "mesh-workload"  # in an instance's metadata
 NAME_KEY: Final = "mesh-workload-name"
 PROJECT_KEY: Final = "mesh-project"  # of Compose
 CLOSED_PORTS_KEY: Final = "mesh-closed-ports"  # the optional ports that do not listen, such as `80,443`
+HANDSHAKES_KEY: Final = "mesh-handshakes"  # of a restarting instance, such as `514=delayed,6379=refused`
 OPEN_PORTS_KEY: Final = "mesh-open-ports"  # the ports that callers reach without the sidecar, such as `80,53/udp`
 OTHER_PORTS_KEY: Final = "mesh-other-ports"  # see `mesh.model.other_ports`
 CRASHED_KEY: Final = "mesh-crashed"  # see `agent.host.workloads.crashes`
@@ -156,6 +157,10 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     unavailable: Annotated[
         tuple[tuple[str, int], ...],
         Meta(description="The addresses in `Hosts` without a listening instance, each with a port or 0 for all"),
+    ] = ()
+    delayed: Annotated[
+        tuple[tuple[str, int], ...],
+        Meta(description="The addresses and ports of restarting one-way services, at which its handshakes wait"),
     ] = ()
     neighbours: Annotated[dict[str, str], Meta(description="The ID of the container at each real address")] = {}
     admitted: Annotated[tuple[str, ...], Meta(description="The addresses of the neighbours that may call it")] = ()

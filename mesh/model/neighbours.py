@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth
-from mesh.model.host_workloads import CLOSED_PORTS_KEY
+from mesh.model.host_workloads import CLOSED_PORTS_KEY, HANDSHAKES_KEY
 from mesh.model.intention import IMPLIED_KEY as IMPLIED_KEY
 from mesh.model.intention import WILDCARD, Intention
 from mesh.names import fold
@@ -84,7 +84,7 @@ class SharedNetworks:
         proxy_id, interfaces = sidecar.service_id, sidecar.proxy_settings.container_interfaces
         if not interfaces:
             return self.remove(proxy_id)
-        meta = {key: value for key, value in sidecar.meta.items() if key != CLOSED_PORTS_KEY}
+        meta = {key: value for key, value in sidecar.meta.items() if key not in (CLOSED_PORTS_KEY, HANDSHAKES_KEY)}
         member = replace(sidecar, meta=meta), interfaces
         if self._members.get(proxy_id) == member:
             return set()

@@ -11,7 +11,8 @@ TCP and tunnels        relay, relay_framing, relay_drain, relay_guard
 Load balancing         balancing, hashing, failover
 Ejection               ejection, gate, comparison, ejection_board, outlier, failure_accrual
 Connection pools       endpoint_pool, pool, keep_alive, accept_guard, handshake_pacer, connection_auth, liveness
-Limits                 capacity, breaker, hold_queue, rate_limit, client_connections, client_requests, host_counts
+Limits                 capacity, breaker, rate_limit, client_connections, client_requests, host_counts
+Restarts               hold_queue, hold_report
 Logs and metrics       success, access_log, tap, stalls, handshake_failures, metric_overrides, protobuf
 Reports to the agent   description, sync_status, target_report, outdated, scaling
 """

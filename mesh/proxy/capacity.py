@@ -15,6 +15,7 @@ from mesh.proxy.replies import Reply
 SOCKET_BYTES: Final = 24 * 1024  # with its TLS state
 REQUEST_BYTES: Final = 8 * 1024
 RETAINED_BYTES_MAX: Final = 32 * 1024 * 1024
+HELD_BYTES_MAX: Final = 64 * 1024 * 1024
 IDLE_RELAYS_LOAD: Final = 0.5  # above this, an mTLS connection closes with its TCP relay
 YIELD_LOAD: Final = 0.75  # above this, a worker lets the others accept new connections first
 STREAMS_LOAD: Final = 0.85
@@ -43,11 +44,12 @@ class _Loan:
 class Capacity:
     """The limits of one worker. Its owner counts `requests` in flight, and passes the number of open sockets."""
 
-    __slots__ = ("_loans", "_sockets_max", "_state_bytes_max", "budget", "requests", "retained_bytes")
+    __slots__ = ("_loans", "_sockets_max", "_state_bytes_max", "budget", "held_bytes", "requests", "retained_bytes")
 
     def __init__(self, descriptors: int, memory_bytes: int) -> None:
         self.requests = 0
         self.retained_bytes = 0  # of large request bodies, which may still have to move to another instance
+        self.held_bytes = 0  # of large calls that wait for a restarting application
         self.budget = MemoryBudget(0)
         self._loans: dict[object, _Loan] = {}  # oldest first
         self.resize(descriptors, memory_bytes)
@@ -71,6 +73,10 @@ class Capacity:
     def may_retain(self, size_bytes: int) -> bool:
         """Return whether `retained_bytes` may grow by this much."""
         return self.retained_bytes + size_bytes <= min(RETAINED_BYTES_MAX, self.budget.bytes_max // 8)
+
+    def may_hold(self, size_bytes: int) -> bool:
+        """Return whether `held_bytes` may grow by this much."""
+        return self.held_bytes + size_bytes <= min(HELD_BYTES_MAX, self.budget.bytes_max // 2)
 
     def load(self, sockets: int) -> float:
         """Return the used fraction of the scarcer resource."""

@@ -1,8 +1,11 @@
 """The calls that wait at a sidecar while its application restarts (`mesh.workloads.restart`).
 
-Holding only delays a call. At any limit the call goes on to the application's port, and succeeds or fails as it would
-have without the wait. The time limit counts from the first held call, and not for each. Otherwise the threads of a site
-with an optional cache would get stuck again and again.
+At a limit of time or number, a call goes on to the application's port, and fails if that is closed. A one-way sender
+would not notice that failure (`mesh.proxy.hold_report`). The time limit counts from the first held call, and not for
+each. Otherwise the threads of a site with an optional cache would get stuck again and again.
+
+A caller that has left may try again, so its call must not be delivered. Its close is visible only behind its data. A
+held call is therefore read completely, or fails if the worker has no room for it.
 
 Held calls resume a few at a time, because a listen queue may have only five places. New calls do not queue behind them.
 """
@@ -10,6 +13,9 @@ Held calls resume a few at a time, because a listen queue may have only five pla
 from collections import deque
 from typing import Final, Protocol
 
+from mesh.proxy.capacity import Capacity
+from mesh.proxy.replies import Reply
+from mesh.proxy.retry import REPLAY_BYTES_MAX
 from mesh.proxy_settings import HOLD_S_MAX
 
 CALLS_MAX: Final = 1024  # Envoy's default for pending requests
@@ -18,6 +24,27 @@ GROWTH_PER_S: Final = 20  # of that limit, so that a full queue empties in about
 PATIENCE_S: Final = 0.1  # after which a resumed call, such as a long poll, no longer counts among those
 RESUME_INTERVAL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.25  # for the calls whose callers have left
+
+NO_ROOM: Final = Reply(
+    503, b"the service is restarting, and the request is too large to wait", "OM", ((b"retry-after", b"5"),),
+    "hold_buffer_full",
+)  # fmt: skip
+
+
+class HeldBytes:
+    """One call's part of the worker's room for held data. A small call needs none."""
+
+    def __init__(self, capacity: Capacity) -> None:
+        self._capacity = capacity
+        self._size_bytes = 0
+
+    def fits(self, size_bytes: int) -> bool:
+        return size_bytes <= REPLAY_BYTES_MAX or self._capacity.may_hold(size_bytes - self._size_bytes)
+
+    def resize(self, size_bytes: int) -> None:
+        size_bytes = size_bytes if size_bytes > REPLAY_BYTES_MAX else 0
+        self._capacity.held_bytes += size_bytes - self._size_bytes
+        self._size_bytes = size_bytes
 
 
 class HeldCall(Protocol):

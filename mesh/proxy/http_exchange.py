@@ -3,7 +3,7 @@
 The module is pure. It uses connections through `Caller` and `Channel`, endpoints through `Target`, and statistics
 through `Dispatcher`. An exchange ends exactly once, with `Dispatcher.finished`, in any order of events (an early
 response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer, or the
-part that a filter awaits, plus one read. Only a body on its way to a sidecar may borrow more from the worker.
+part that a filter awaits, plus one read. Only a body that is held or goes to a sidecar may borrow more.
 
 `mesh.proxy.exchange_states` has its states, and `mesh.proxy.attempts` its upstream half. `mesh.filters.mirror` handles
 mirrored requests, and `mesh.filters.forwarding` buffers whole bodies.
@@ -265,7 +265,7 @@ class Exchange(UpstreamRequest):
         "_buffered", "_capacity", "_details", "_gave_up", "_held", "_is_full_duplex", "_may_send_body", "_relay",
         "_request_trailers", "_retained", "_retained_bytes", "_work", "awaited_bytes", "awaited_s", "bytes_received",
         "bytes_sent", "context", "decision", "delayed_until", "dispatcher", "error_source", "flags", "forwarded",
-        "idle_s", "is_cut", "mirrors", "near", "plan", "progressed_at", "reply_body", "request_deadline",
+        "idle_s", "is_cut", "mirrors", "near", "on_body", "plan", "progressed_at", "reply_body", "request_deadline",
         "request_ended_at", "request_hash", "response_at", "started_at", "state", "status", "wait",
     )  # fmt: skip
 
@@ -317,6 +317,7 @@ class Exchange(UpstreamRequest):
         self._is_full_duplex = full_duplex or request.verbatim
         self._capacity = capacity
         self._held = False  # reading from the caller is paused
+        self.on_body: Callable[[], None] | None = None  # during a hold, it limits the body in place of a pause
 
         # The record for metrics and logs.
         self.started_at = started_at
@@ -486,7 +487,8 @@ class Exchange(UpstreamRequest):
         self._retained.append(data)
         self._retained_bytes += len(data)
         is_full = self._retained_bytes > self.plan.retry.policy.buffer_bytes_max
-        if is_full and self.channel is None and not self._held and self._retained_bytes >= self.awaited_bytes:
+        must_wait = is_full and self.channel is None and self.on_body is None
+        if must_wait and not self._held and self._retained_bytes >= self.awaited_bytes:
             self._held = True
             self.near.pause_reading()
 
@@ -508,6 +510,8 @@ class Exchange(UpstreamRequest):
             self._retain(data)
             if self.state == AWAITING_BODY:
                 self._await_filter()
+            elif self.on_body is not None:
+                self.on_body()
             return
         if self.replayable or self.borrowed_bytes:
             self._retain(data)

@@ -17,6 +17,7 @@ from mesh.agent_levels import (
     HARMLESS_0_5,
     HARMLESS_0_6,
     HARMLESS_0_7,
+    HARMLESS_0_8,
     LEVEL_0_4,
     LEVEL_0_6,
     STORED_AS_DENIAL,
@@ -107,6 +108,7 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     doubtful: Annotated[bool, HARMLESS_0_6] = False  # not healthy, but next in the order of `mesh.proxy.failover`
     is_on_host: Annotated[bool, HARMLESS_0_7] = False  # workers dial it on loopback; see `mesh.proxyconfig.own_host`
     is_stopping: Annotated[bool, HARMLESS_0_7] = False  # or restarting, so its sidecar may hold calls
+    handshake: Annotated[str, HARMLESS_0_8] = ""  # or `delayed` or `refused` meanwhile; read by the agent
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -481,7 +483,8 @@ class HoldConfig(msgspec.Struct, frozen=True, kw_only=True):
     began_at: Annotated[float, HARMLESS_0_7]
     requests_s: Annotated[float, ProxySettings.hold_requests_ms]
     connections_s: Annotated[float, ProxySettings.hold_connections_ms]
-    exempt_callers: Annotated[tuple[str, ...], HARMLESS_0_7] = ()  # services whose shutdown may wait for their calls
+    exempt_callers: Annotated[tuple[str, ...], HARMLESS_0_7] = ()  # services whose own restart may wait for their calls
+    one_way_ports: Annotated[tuple[int, ...], HARMLESS_0_8] = ()  # see `mesh.proxy.hold_report`
 
 
 class SidecarConfig(msgspec.Struct, frozen=True, dict=True):

@@ -12,7 +12,7 @@ from mesh.model.catalog import TERMINATING_KIND, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label, upstream_label
-from mesh.model.host_workloads import CLOSED_PORTS_KEY
+from mesh.model.host_workloads import CLOSED_PORTS_KEY, HANDSHAKES_KEY
 from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.last_resort import (
     as_last_resort,
@@ -392,8 +392,8 @@ class UpstreamRender:
         if self._here.cut_off_node is not None and not any(endpoint.healthy for endpoint in endpoints):
             endpoints, warnings = self._endpoints_of(target, port, groups, self._recovered(groups, selected))
         # Without a server, the end of a restart on another host would never arrive.
-        if marked := {endpoint_id(row) for row in stopping if self._here.cut_off_node in (None, row.node.node)}:
-            endpoints = tuple(replace(endpoint, is_stopping=endpoint.id in marked) for endpoint in endpoints)
+        if marked := {endpoint_id(row): row for row in stopping if self._here.cut_off_node in (None, row.node.node)}:
+            endpoints = tuple(_as_stopping(one, marked[one.id], port) if one.id in marked else one for one in endpoints)
         self._warnings += warnings
         if doubts and not all(one.healthy for one in endpoints):
             failing = [[without_doubtful_checks(row) for row in rows if row.status == "critical"] for rows in selected]
@@ -499,6 +499,11 @@ def _subset(rows: Sequence[ServiceHealth], instances: Instances, datacenter: str
     if chosen and (rivals or not instances.is_only_against_rival):
         return chosen
     return [row for row in rows if id(row) not in rivals] or list(rows)
+
+
+def _as_stopping(endpoint: EndpointConfig, row: ServiceHealth, port: Port) -> EndpointConfig:
+    handshakes = dict(item.partition("=")[::2] for item in row.service.meta.get(HANDSHAKES_KEY, "").split(","))
+    return replace(endpoint, is_stopping=True, handshake=handshakes.get(str(port.number_on(row.service)), ""))
 
 
 def _is_named_by(target: ChainTarget, instances: Instances) -> bool:

@@ -33,6 +33,7 @@ from mesh.nftables import (
     UDP_REPLIES,
     by_family,
     chain,
+    delay_rules,
     guard_chain,
     log_statement,
     refusal_rules,
@@ -51,6 +52,7 @@ class Reachability(msgspec.Struct, frozen=True, kw_only=True):
     direct: tuple[tuple[str, int], ...] = ()  # their open ports, at which they see this container's address
     admitted: tuple[str, ...] = ()  # the addresses of the neighbours that may send datagrams
     unavailable: tuple[tuple[str, int], ...] = ()  # see `mesh.proxyconfig.unavailable`
+    delayed: tuple[tuple[str, int], ...] = ()  # likewise
     bound: Mapping[tuple[str, int], str] = {}  # where a port listens, if not at the address that its sidecar dials
     egress_mode: EgressMode = "direct"
     egress_ports: tuple[int, ...] = ()
@@ -93,6 +95,7 @@ def container_rules(
     log = log_statement() if logs_refusals else ""
     early = (
         *refusal_rules(reach.unavailable, log),
+        *delay_rules(reach.delayed),
         *(f"{ip} daddr . tcp dport @learned_{ip} accept" for ip in _FAMILIES if near),
         *by_family("daddr . tcp dport {} accept", sorted({*listening, *direct})),
         *by_family(f"daddr {{}} {SYN} meta mark != {SOCKET_MARK} notrack", near),

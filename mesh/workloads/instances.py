@@ -62,6 +62,7 @@ class Hold:
     settings: ProxySettings
     workload_ids: set[str]  # of the stopped run and its successors
     callers: frozenset[str]  # the processes that were running at the stop
+    logged: set[tuple[int, str]] = field(default_factory=set)  # the items of `Restart.handshakes`
 
 
 @dataclass(eq=False, kw_only=True)

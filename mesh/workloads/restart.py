@@ -11,11 +11,13 @@ start begin no restart.
 """
 
 import math
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final
 
 import msgspec
 
+from mesh.proxy.hold_report import HoldReport
 from mesh.proxy_settings import HOLD_S_MAX
 
 SUCCESSOR_S: Final = 3.0  # after the exit, or after the latest sign of a successor
@@ -68,6 +70,10 @@ class Restart:
         self.ports = stopping.listening
         self.ignores_check = stopping.has_broken_check
         self.held_since = now
+        self.one_way_ports: frozenset[int] = frozenset()
+        self.awaited: set[str] = set()  # the restarting services for which a listening successor has waited
+        self._last_awaited: set[str] = set()
+        self._expired_ports: frozenset[int] = frozenset()  # TCP ports whose connections are no longer held
         self._process = stopping
         self._entered_at = now
         self._expected_at = -math.inf
@@ -87,6 +93,28 @@ class Restart:
     def is_slow_to_exit(self, now: float) -> bool:
         """Return whether its shutdown may be waiting for its own calls to another restarting service."""
         return self.phase is Phase.STOPPING and now >= self._entered_at + SLOW_EXIT_S
+
+    def receive_reports(self, reports: Sequence[HoldReport], restarting: Collection[str]) -> None:
+        """Take over the reports of all workers. `restarting` has the services that may hold this one's calls."""
+        ports = [port for report in reports for port in report.ports if port.port in self.ports]
+        used = frozenset(port.port for port in ports if port.has_received or port.has_responded)
+        tcp = used - {port.port for port in ports if port.serves_http}
+        if self.phase is not Phase.STARTING:  # a successor may only be slow to respond
+            self.one_way_ports = tcp - {port.port for port in ports if port.has_responded}
+        elif self._listens(self._process):
+            awaited = {service for report in reports for service in report.awaited if service in restarting}
+            self.awaited |= awaited & self._last_awaited  # a quick call is not in two reports
+            self._last_awaited = awaited
+        self._expired_ports = tcp & {port.port for port in ports if not port.holds_connections}
+
+    def handshakes(self, connections_s: float, now: float) -> dict[int, str]:
+        """Return the ports at which the callers' hosts have to delay or to refuse new connections."""
+        if not self.holds_calls:
+            return {}
+        if now < self.held_since + connections_s:
+            return dict.fromkeys(self.one_way_ports, "delayed")
+        listening = () if self.phase is Phase.VACANT else self._process.listening
+        return dict.fromkeys((self._expired_ports | self.one_way_ports).difference(listening), "refused")
 
     def receive_concurrent(self, count: int) -> None:
         """Take over the number of other restarts on the host, which share its CPUs and may be its dependencies."""
@@ -120,10 +148,12 @@ class Restart:
             if not self._concurrent or now >= self._ready_at + RULES_S:
                 self._end(Outcome.READY)
 
+    def _listens(self, process: Process) -> bool:
+        return bool(process.listening) and self.ports & process.declared <= process.listening
+
     def _is_ready(self, process: Process) -> bool:
-        listens = bool(process.listening) and self.ports & process.declared <= process.listening
         is_excused = self.ignores_check or process.has_broken_check
-        return listens and process.is_active and (process.passes_check or is_excused)
+        return self._listens(process) and process.is_active and (process.passes_check or is_excused)
 
     def next_deadline(self) -> float:
         if not self.holds_calls:
@@ -149,6 +179,18 @@ class Restart:
         if self.phase is Phase.LINGERING:
             self.held_since = now
         self.phase, self._entered_at, self._ready_at = phase, now, math.inf
+        self.awaited.clear()
 
     def _end(self, outcome: Outcome) -> None:
         self.phase, self.outcome = Phase.OVER, outcome
+
+
+def dependencies(restart: Restart, others: Mapping[str, Restart]) -> set[str]:
+    """Return the services that a successor waits for, also through the others on its host, which are listed by service.
+
+    Their calls must reach it before it is ready. Otherwise two health checks that call each other would never pass.
+    """
+    found = set(restart.awaited)
+    for _ in others:
+        found.update(*[others[service].awaited for service in found & others.keys()])
+    return found

@@ -252,8 +252,11 @@ class Undecided(TcpAccepted):
             self._at_deadline = "relay"
             self.set_deadline(min(now + wait_s, self._line_ends_at))
 
-    def unsent_bytes(self) -> int:
-        return len(self._first)
+    def take_unsent(self) -> bytes:
+        if not self._is_relay:
+            return b""  # they may still become a request
+        first, self._first = self._first, b""
+        return first
 
     def _forward(self, data: bytes) -> bool:
         """Relay the client's bytes. Return False if they have ended the connection instead."""
@@ -331,8 +334,10 @@ class Undecided(TcpAccepted):
         if self.closed:
             _hang_up(far)
         elif self._is_relay:
-            self._start_relay(far)
-            first, self._first = self._first, b""
+            relay = self._start_relay(far)
+            if retained := super().take_unsent():  # they were sent to an instance that has rejected them
+                self._relay_bytes(relay, retained)
+            first = self._take_first_bytes()
             if first and not self._forward(first):
                 return
             if self.saw_eof:

@@ -3,6 +3,7 @@
 Between sidecars, a connection that reaches no application moves to another instance (`mesh.proxy.app_unreachable`).
 """
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -18,6 +19,7 @@ from agent.dataplane.tls.sniffer import TLS_RECORD
 from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed, socket_for
 from agent.dataplane.upstream.dynamic_endpoints import Rejected, Unresolved
 from agent.dataplane.upstream.endpoint import FAILURE_EWMA_S, Endpoint
+from agent.dataplane.upstream.hold import Hold
 from agent.dataplane.upstream.idle_relay import keep_idle, take_idle
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import MutualTls
@@ -27,7 +29,7 @@ from mesh.proxy.capacity import STREAMS_LOAD
 from mesh.proxy.detection import client_protocol
 from mesh.proxy.failover import MOVES_MAX
 from mesh.proxy.hashing import xxh64
-from mesh.proxy.hold_queue import HeldCall
+from mesh.proxy.hold_queue import NO_ROOM, HeldBytes, HeldCall
 from mesh.proxy.liveness import Keepalive
 from mesh.proxy.port_selection import selects_relay
 from mesh.proxy.proxy_protocol import proxy_line
@@ -39,6 +41,8 @@ from mesh.proxy.sidecar_config import BUSY_WAIT_S
 from mesh.proxy.unusual_requests import is_unusual
 from mesh.traffic.policy import PoolPolicy
 from mesh.traffic_metrics.instances import RESET
+
+_LOG = logging.getLogger("mesh.dataplane")
 
 IDLE_TIMEOUT_S = 3600.0  # no byte either way: Envoy's TCP proxy default
 BUSY_S = 1.0  # covers the pauses within a transaction
@@ -88,10 +92,9 @@ class TcpAccepted(Accepted):
     __slots__ = (
         "_awaits_first_bytes", "_counted_in", "_counted_out", "_ends_at", "_failure", "_idle_s", "_is_counted",
         "_moves", "_owes_status", "_protocol", "_relay", "_retained", "_started_at", "_tried", "_upstream", "acceptor",
-        "decision", "drain", "first_service", "flags", "has_finished", "has_given_up", "has_stalled", "hello_random",
-        "imported", "is_returned", "named_endpoint", "on_response", "progressed_at", "server_name", "target",
-        "termination",
-        "was_held",
+        "decision", "drain", "first_service", "flags", "has_finished", "has_given_up", "has_stalled", "held",
+        "hello_random", "imported", "is_returned", "named_endpoint", "on_response", "progressed_at", "server_name",
+        "target", "termination",
     )  # fmt: skip
 
     def __init__(
@@ -107,7 +110,7 @@ class TcpAccepted(Accepted):
         self._upstream: TcpDialed | None = None
         self._tried: tuple[Endpoint, ...] = ()
         self._moves = 0
-        self.was_held = False  # it is then read before the relay starts, which shows whether the client has left
+        self.held: HeldConnection | None = None  # from the start of its hold to that of its relay
         self._retained = b""  # what the client has sent, until the next sidecar's status arrives
         self._owes_status = False  # to the calling sidecar
         self.is_returned = False  # that status was a rejection
@@ -154,10 +157,13 @@ class TcpAccepted(Accepted):
             self._give_up("OM")
             return
         hold = target.hold
-        if hold is not None and not tried and hold.connections.is_open and hold.connections.add(HeldConnection(self)):
-            self.was_held = True
-            self.resume_reading()
-            return
+        if hold is not None and not tried and hold.connections.is_open:
+            held = self.held or HeldConnection(self, hold)
+            if hold.connections.add(held):
+                self.held = held
+                self.resume_reading()
+                held.add(self.take_unsent())
+                return
         try:
             endpoint = self.choose()
         except Unresolved:
@@ -261,7 +267,7 @@ class TcpAccepted(Accepted):
     def is_busy(self, now: float) -> bool:
         """Return whether a call may be in flight: the server owes a response, or bytes have moved recently."""
         if self._relay is None:
-            return not self.was_held
+            return self.held is None
         return self._relay.awaits_far or now - self.progressed_at < BUSY_S
 
     def count_bytes(self) -> None:
@@ -314,6 +320,8 @@ class TcpAccepted(Accepted):
             self.is_returned, self.wire.held = True, b""
             is_busy = self._failure == CONNECT_TIMED_OUT and self.target.is_local and self.target.waits_if_busy
             self._send_status(RELAY_OVERLOADED if flags in ("OM", "UO") else RELAY_BUSY if is_busy else RELAY_UNREACHED)
+        elif self.held is not None:
+            self.abort()  # its bytes have been read, so a close would look like a success
         else:
             text, reason = "the connection %s reached no instance (%s): %s", self.termination or self._failure
             self.reactor.repeats.warning(flags, text, self.describe(), flags, reason or "none is available")
@@ -345,6 +353,8 @@ class TcpAccepted(Accepted):
     def far_ready(self, far: "TcpDialed") -> None:
         """Start to relay, because the upstream side is connected and verified."""
         relay = self._start_relay(far)
+        if first := self._take_first_bytes():
+            self._relay_bytes(relay, first)
         if self.saw_eof:
             relay.ended(self)
 
@@ -364,10 +374,16 @@ class TcpAccepted(Accepted):
         self._set_timeouts()
         self.flush_timeout_s = far.flush_timeout_s = self._idle_s
         self.resume_reading()
-        retained, self._retained = self._retained, b""
-        if retained:
-            self._relay_bytes(relay, retained)
         return relay
+
+    def take_unsent(self) -> bytes:
+        """Remove and return the client's bytes that wait for the relay, except for those in `held`."""
+        retained, self._retained = self._retained, b""
+        return retained
+
+    def _take_first_bytes(self) -> bytes:
+        held, self.held = self.held, None
+        return self.take_unsent() if held is None else held.take() + self.take_unsent()
 
     def _relay_bytes(self, relay: Relay, data: bytes) -> None:
         if self._upstream is not None and self._upstream.awaits_status:
@@ -453,14 +469,12 @@ class TcpAccepted(Accepted):
         else:
             self._relay_bytes(self._relay, data)
 
-    def unsent_bytes(self) -> int:
-        """Return the number of the client's bytes that wait for the relay to start."""
-        return len(self._retained)
-
     def _buffered(self) -> None:
         self.progressed_at = self.reactor.now
-        if not self.was_held or self.unsent_bytes() > REPLAY_BYTES_MAX:
+        if self.held is None:
             self.pause_reading()
+        else:
+            self.held.add(self.take_unsent())
 
     def reader_of(self, count: int) -> "TcpDialed | None":
         """Return the upstream side for splicing, but only after the first bytes have shown the protocol."""
@@ -504,6 +518,8 @@ class TcpAccepted(Accepted):
     def finished(self) -> None:
         if self._upstream is not None and not self._upstream.closed and not self._upstream.closing:
             self._upstream.abort()
+        if self.held is not None:
+            self.held.log_loss()
         self.acceptor.accepted_gone(self)
 
     def account(self) -> LoggedConnection:
@@ -526,14 +542,47 @@ class TcpAccepted(Accepted):
 
     def released(self) -> None:
         self.reactor.capacity.release(self)
-        self._upstream = self._relay = None
+        self._upstream = self._relay = self.held = None
 
 
 class HeldConnection(HeldCall):
-    """A connection that has not chosen an endpoint yet."""
+    """A connection that waits for a restarting application, with the bytes that its client has sent."""
 
-    def __init__(self, accepted: TcpAccepted) -> None:
+    def __init__(self, accepted: TcpAccepted, hold: Hold) -> None:
         self._accepted = accepted
+        self._hold = hold
+        self._bytes = HeldBytes(hold.reactor.capacity)
+        self._data = bytearray()
+
+    def add(self, data: bytes) -> None:
+        """Store more of the client's bytes. A one-way sender can be paused, because its close decides nothing."""
+        accepted = self._accepted
+        self._data += data
+        if len(self._data) <= REPLAY_BYTES_MAX:
+            return
+        if self._hold.is_one_way:
+            accepted.pause_reading()
+        elif self._bytes.fits(len(self._data)):
+            self._bytes.resize(len(self._data))
+            accepted._send_status(RELAY_ACCEPTED)  # until then, the caller's sidecar does not read any further
+        else:
+            accepted.flags, accepted.termination = NO_ROOM.flags, NO_ROOM.details
+            accepted.abort()
+
+    def take(self) -> bytes:
+        data, self._data = bytes(self._data), bytearray()
+        self._bytes.resize(0)
+        return data
+
+    def log_loss(self) -> None:
+        """Discard the bytes of a connection that has ended without a relay. Their sender may never notice that."""
+        accepted = self._accepted
+        if size_bytes := len(self.take()):
+            reason = accepted.termination or accepted._failure or accepted.flags or "it was closed while it waited"
+            if accepted.is_returned:
+                reason += "; they are lost unless the caller's sidecar finds another instance"
+            text = "the restarting %s did not get %d bytes of the held connection from %s at %s: %s"
+            _LOG.warning(text, self._hold.service, size_bytes, self.caller_name(), accepted.remote_address, reason)
 
     def caller_name(self) -> str:
         return self._accepted.caller.name
@@ -542,9 +591,7 @@ class HeldConnection(HeldCall):
         accepted = self._accepted
         if accepted.closed or accepted.closing:
             return True
-        if accepted.saw_eof:
-            return accepted.has_given_up or not accepted.unsent_bytes()
-        return accepted.has_closed_unread()
+        return accepted.saw_eof and (not self._data or (accepted.has_given_up and not self._hold.is_one_way))
 
     def is_answered(self) -> bool:
         accepted = self._accepted

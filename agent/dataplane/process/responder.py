@@ -21,6 +21,7 @@ from agent.dataplane.control import (
     EndTap,
     FindOutdated,
     HandoverReply,
+    HoldReply,
     ListPairs,
     Nack,
     Observed,
@@ -32,6 +33,7 @@ from agent.dataplane.control import (
     ProbeHosts,
     Reconfigure,
     Reply,
+    ReportHold,
     StatsReply,
     Tap,
     TapReply,
@@ -62,6 +64,7 @@ SimpleRequest = (
     | Ping
     | Observed
     | ListPairs
+    | ReportHold
     | Count
     | Describe
     | Tap
@@ -102,6 +105,8 @@ class Responder:
                 return self._pong()
             case ListPairs():
                 return PairsReply(ages_s=self._tables.pair_ages())
+            case ReportHold(proxy_id=proxy_id):
+                return HoldReply(report=self._tables.report_hold(proxy_id))
             case Observed(since_s=since_s):
                 return ObservedReply(self._tables.observed(since_s))
             case Count():

@@ -2,15 +2,16 @@
 
 import logging
 
-from msgspec.structs import replace
-
 from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.telemetry.metrics import Sample
-from mesh.proxy.hold_queue import CALLS_MAX, HeldCall, HoldQueue
+from mesh.proxy.grpc_status import is_grpc
+from mesh.proxy.hold_queue import CALLS_MAX, NO_ROOM, HeldBytes, HeldCall, HoldQueue
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Attempt
+from mesh.proxy.retry import REPLAY_BYTES_MAX
 from mesh.proxy.sidecar_config import HoldConfig
+from mesh.proxy_settings import HOLD_S_MAX
 
 _LOG = logging.getLogger("mesh.dataplane")
 
@@ -18,9 +19,28 @@ _LOG = logging.getLogger("mesh.dataplane")
 class HeldRequest(HeldCall):
     """An attempt that has not chosen an endpoint yet."""
 
-    def __init__(self, attempt: Attempt, exchange: Exchange) -> None:
+    def __init__(self, hold: "Hold", attempt: Attempt, exchange: Exchange) -> None:
+        self._hold = hold
+        self._bytes = HeldBytes(hold.reactor.capacity)
         self._attempt = attempt
         self._exchange = exchange
+
+    def limit_body(self) -> None:
+        """Count the body so far. Reject the request as soon as it is clear that the body does not fit."""
+        exchange = self._exchange
+        is_withheld = exchange.request.expects_continue and not exchange.bytes_received
+        size_bytes = 0 if is_withheld else exchange.request.content_length or exchange.bytes_received
+        if self._bytes.fits(size_bytes):
+            self._bytes.resize(exchange.bytes_received)
+            return
+        text = "%s is restarting, and a request from %s got 503, because the worker has no room to hold %d bytes"
+        self._hold.reactor.repeats.warning(NO_ROOM.details, text, self._hold.service, self.caller_name(), size_bytes)
+        self._release()
+        exchange.fail(NO_ROOM)
+
+    def _release(self) -> None:
+        self._bytes.resize(0)
+        self._exchange.on_body = None
 
     def caller_name(self) -> str:
         connection = self._exchange.caller
@@ -29,6 +49,8 @@ class HeldRequest(HeldCall):
     def has_left(self) -> bool:
         if self._attempt.done or "DC" in self._exchange.flags.split(","):
             return True
+        if self._exchange.half_closed and self._exchange.bytes_received > REPLAY_BYTES_MAX:
+            return True  # even a late close can arrive directly behind that much data
         connection = self._exchange.caller
         return isinstance(connection, Accepted) and connection.has_closed_unread()
 
@@ -36,9 +58,11 @@ class HeldRequest(HeldCall):
         return self._attempt.done or self._exchange.response_started
 
     def resume(self) -> None:
+        self._release()
         self._exchange.plan.target.acquire(self._attempt, self._exchange)
 
     def drop(self) -> None:
+        self._release()
         if not self._attempt.done:
             self._exchange.follow_close()
 
@@ -69,7 +93,7 @@ class HeldCalls:
         """Hold a call while the queue `is_open`. Return False if it is full, or the caller is exempt."""
         if not self.queue.add(call, self._reactor.now):
             if call.caller_name() in self.queue.exempt_callers:
-                text = "%s is shutting down, so its calls to the restarting %s are not held"
+                text = "the restart of %s may depend on its calls to the restarting %s, so they are not held"
                 self._reactor.repeats.warning("hold exemption", text, call.caller_name(), self._service)
             else:
                 text = "%s is restarting and %d %ss wait for it, so further ones are not held"
@@ -110,17 +134,38 @@ class Hold:
     def __init__(self, reactor: Reactor, service: str) -> None:
         self.requests = HeldCalls(reactor, service, "request")
         self.connections = HeldCalls(reactor, service, "connection")
-        self._limits: HoldConfig | None = None
+        self.reactor = reactor
+        self.service = service
+        self.is_one_way = False
+        self._limits = 0.0, 0.0, 0.0
 
     @property
     def is_active(self) -> bool:
         return any(held.is_open or len(held.queue.calls) > 0 for held in (self.requests, self.connections))
 
-    def update(self, config: HoldConfig | None) -> None:
-        for held in (self.requests, self.connections):
-            held.queue.exempt_callers = () if config is None else config.exempt_callers
-        limits = None if config is None else replace(config, exempt_callers=())
+    def add_request(self, attempt: Attempt, exchange: Exchange) -> bool:
+        """Hold a request and read its body. Return False if it has to go on now."""
+        request = HeldRequest(self, attempt, exchange)
+        if not self.requests.add(request):
+            return False
+        if not (exchange.request.http2 and is_grpc(exchange.request)):  # a cancellation overtakes a stream's data
+            exchange.on_body = request.limit_body
+            request.limit_body()
+            if not exchange.done:
+                exchange.channel_drained()
+        return True
+
+    def update(self, config: HoldConfig | None, port: int = 0) -> None:
+        """Apply a sidecar's hold to one of its ports. Nobody waits for a one-way message, so it stays until the end."""
+        if config is None:
+            config = HoldConfig(began_at=0.0, requests_s=0.0, connections_s=0.0)
+        else:
+            self.is_one_way = port in config.one_way_ports
+        self.requests.queue.exempt_callers = config.exempt_callers
+        self.connections.queue.exempt_callers = () if self.is_one_way else config.exempt_callers
+        connections_s = HOLD_S_MAX if self.is_one_way and config.connections_s else config.connections_s
+        limits = config.began_at, config.requests_s, connections_s
         if limits != self._limits:
             self._limits = limits
-            self.requests.open(0.0 if config is None else config.requests_s)
-            self.connections.open(0.0 if config is None else config.connections_s)
+            self.requests.open(config.requests_s)
+            self.connections.open(connections_s)

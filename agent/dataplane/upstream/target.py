@@ -13,7 +13,7 @@ from agent.dataplane.upstream.caller_endpoints import CallerEndpoints
 from agent.dataplane.upstream.channel import HttpChannel
 from agent.dataplane.upstream.dynamic_endpoints import DynamicEndpoints, Rejected, Unresolved
 from agent.dataplane.upstream.endpoint import FAILURE_EWMA_S, Endpoint, key_of
-from agent.dataplane.upstream.hold import HeldRequest, Hold
+from agent.dataplane.upstream.hold import Hold
 from agent.dataplane.upstream.http2_channel import ClientStream
 from agent.dataplane.upstream.multiplexed import REQUEST_BYTES_MAX, MultiplexedStream
 from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
@@ -429,7 +429,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
     def acquire(self, attempt: Attempt, exchange: Exchange) -> None:
         """Choose an endpoint and get a channel for the attempt, or reject the attempt with a local reply."""
         hold = self.hold
-        if hold is not None and hold.requests.is_open and hold.requests.add(HeldRequest(attempt, exchange)):
+        if hold is not None and hold.requests.is_open and hold.add_request(attempt, exchange):
             return
         bound = self._bindings.find(exchange) if len(self._bindings.channels) else None
         if bound is None and authenticates_connection(exchange.forwarded.headers):

@@ -581,6 +581,15 @@ class LocalState:
             self._checks[check_key] = replace(check, row=_of_service(check.row, service))
         self._notify((key,), redefined=True)
 
+    def set_meta(self, service_id: str, name: str, value: str) -> None:
+        """Set one pair of a service's metadata until its next registration, or with "" remove it."""
+        key = fold(service_id)
+        if (entry := self._services.get(key)) and entry.stored.service.meta.get(name, "") != value:
+            others = {other: text for other, text in entry.stored.service.meta.items() if other != name}
+            service = replace(entry.stored.service, meta=others | ({name: value} if value else {}))
+            self._services[key] = replace(entry, stored=replace(entry.stored, service=service))
+            self._notify((key,), redefined=True)
+
     async def keep_result(self, check_id: str, *, expires_at_s: float) -> None:
         """Store a TTL check's latest result, so that it survives a restart before `expires_at_s` (Unix time).
 

@@ -12,9 +12,11 @@ from agent.dataplane.control import (
     DescribeReply,
     EndTap,
     FindOutdated,
+    HoldReply,
     Nack,
     OutdatedReply,
     Reply,
+    ReportHold,
     Request,
     Tap,
     TapReply,
@@ -22,9 +24,11 @@ from agent.dataplane.control import (
 from agent.host.workers.edges import Workers
 from agent.host.workers.external_traffic import ExternalTraffic
 from agent.host.workers.place import Worker
+from mesh.agent_levels import LEVEL_0_8
 from mesh.errors import ConfigError, LimitExceeded, Refused, Unreachable
 from mesh.names import fold
 from mesh.proxy.description import Description
+from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.outdated import NodeOutdated, OutdatedRequest, merged
 from mesh.proxy.tap import TapFilter, TapRecord, outcome_of
 from mesh.proxy.target_report import EndpointReport, TargetDetails, TargetReport
@@ -112,6 +116,16 @@ class WorkerViews:
         """
         replies = await _request_all(self._workers, Describe(service))
         return tuple(reply.description for reply in replies.values() if isinstance(reply, DescribeReply))
+
+    async def hold_reports(self, proxy_id: str) -> list[HoldReport]:
+        """Return each worker's report on a sidecar, or none unless all respond."""
+        workers = self._supervisor.workers
+        able = tuple(worker for worker in workers if worker.protocol >= LEVEL_0_8)
+        with contextlib.suppress(LimitExceeded, Unreachable):
+            replies = await _request_all(able, ReportHold(proxy_id=proxy_id))
+            if len(replies) == len(workers):
+                return [reply.report for reply in replies.values() if isinstance(reply, HoldReply)]
+        return []
 
     async def reports(self, service: str, node: str) -> tuple[TargetReport, ...]:
         """Return the local sidecars' statistics for the upstream `service`. `node` is this host's name."""

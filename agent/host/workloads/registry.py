@@ -43,6 +43,7 @@ from mesh.errors import Code, LimitExceeded, NotFound, Refused, Unreachable
 from mesh.model.catalog import Node, Proxy
 from mesh.model.check import SERVICE_MAINTENANCE_PREFIX, CheckDefinition, CheckStatus, maintenance_check
 from mesh.model.host_workloads import (
+    HANDSHAKES_KEY,
     KIND_KEY,
     NAME_KEY,
     OTHER_PORTS_KEY,
@@ -130,7 +131,7 @@ class Workloads:
         self._instances = records.instances
         self._credentials: dict[str, tuple[str, AclAuthorizer]] = {}  # of each enrollment, by ID
         self._failures: dict[str, WorkloadStatus] = {}  # by folded ID, oldest first
-        self._restarts = Restarts(state, sidecars, self._instances)
+        self._restarts = Restarts(state, sidecars, self._instances, views, contact)
         self._crashes = CrashRegistrations(state, records)
         self._lock = trio.Lock()
         self._changed = trio.Event()
@@ -258,6 +259,7 @@ class Workloads:
             learning_names=self._sidecars.learning_names(proxy_id),
             wildcard_names=self._sidecars.wildcard_names(proxy_id),
             unavailable=unavailable_ports(config, set(hosts.values()), reached) if config and hosts else (),
+            delayed=self._restarts.delayed_ports(workload_id, config, set((hosts or {}).values())) if config else (),
             neighbours={address: other.removesuffix(SIDECAR_SUFFIX) for address, other, _ in near},
             admitted=tuple(address for address, _, is_allowed in near if is_allowed),
             egress_mode=config.egress_mode if config and hosts is not None else None,
@@ -394,6 +396,7 @@ class Workloads:
         announced = replace(spec, closed_ports=closed, other_ports=self._other_ports(spec))
         definition = workload_definition(workload_id, announced, outbound_port, instance.record.port)
         is_new_run = former is None or former.run != spec.run
+        replaced = state.service(workload_id + SIDECAR_SUFFIX)
         try:
             await state.add_service(definition, replace_checks=is_new_run or not spec.ports, token=token, rights=rights)
         finally:
@@ -402,6 +405,8 @@ class Workloads:
             else:
                 self._release(workload_id, _NOT_ENROLLED)
         instance.spec, self._credentials[workload_id] = spec, (token, rights)
+        if replaced and not spec.is_listening:  # callers may learn only later that a failed restart is over
+            state.set_meta(replaced.service_id, HANDSHAKES_KEY, replaced.meta.get(HANDSHAKES_KEY, ""))
         if is_new_run:
             instance.reached.clear()
             for check_id in (health_check_id(workload_id), probe_check_id(workload_id)):
@@ -463,6 +468,15 @@ class Workloads:
             async with self._lock:
                 for instance in self._restarting():
                     await self._review_restart(instance)
+
+    async def follow_holds(self) -> None:
+        """Poll the workers about each hold, until cancelled. A busy worker must not delay `follow_restarts`."""
+        while True:
+            while not self._instances.holding():
+                await self._changed.wait()
+            await trio.sleep(RESTART_POLL_S)
+            for instance, _ in self._instances.holding():
+                await self._restarts.read_reports(instance.workload_id)
 
     async def _review_restart(self, instance: Instance) -> None:
         workload_id, spec = instance.workload_id, instance.spec

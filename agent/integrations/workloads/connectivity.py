@@ -146,6 +146,7 @@ class Connectivity:
             ),
             admitted=tuple(one for one in near if record.neighbours[one]),
             unavailable=status.unavailable if status and self._agent.is_connected else (),  # or nothing would lift it
+            delayed=status.delayed if status and self._agent.is_connected else (),
             bound={(container.address, port): address for port, address in container.bound.items()},
             interfaces=record.interfaces,
         )

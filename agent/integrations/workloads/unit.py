@@ -224,6 +224,7 @@ class Unit:
             is_open=self.definition.is_port_open,
             activators=self.activators,
             unavailable=status.unavailable if status else (),
+            delayed=status.delayed if status else (),
             egress_ports=self.egress.ports,
             log_prefix=self.definition.service if status and logs else "",
             logs_queries=self.lacks_hosts_file and self.definition.hosts_mode != "never",

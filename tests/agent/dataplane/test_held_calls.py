@@ -1,12 +1,15 @@
 """A sidecar holds calls while its application restarts."""
 
+import contextlib
 import select
 import time
 
 import pytest
 from msgspec.structs import replace
 
-from agent.dataplane.control import Ack
+from agent.dataplane.control import Ack, ReportHold
+from mesh.proxy.capacity import HELD_BYTES_MAX
+from mesh.proxy.hold_report import PortReport
 from mesh.proxy.sidecar_config import HoldConfig, WorkerConfig
 from mesh.traffic.policy import OutlierDetection
 from tests.support.agents.processes import wait_until
@@ -37,6 +40,17 @@ class Restarting:
         client = self.hops.client()
         client.send(self.message)
         return client
+
+    def upload(self, size_bytes):
+        """Send a call with a large body, which ends with `order`."""
+        client = self.hops.client()
+        client.send(self.message.removesuffix(b"order").replace(b"5", b"%d" % size_bytes))
+        with contextlib.suppress(ConnectionError):
+            client.send(bytes(size_bytes - 5) + b"order")
+        return client
+
+    def report(self, sidecar):
+        return self.pair.worker.ask(ReportHold(proxy_id=sidecar.proxy_id)).report
 
     def wait_for_held(self, count):
         wait_until(lambda: self.pair.worker.counter("mesh_held_calls_active") == count)
@@ -82,6 +96,90 @@ def test_a_call_is_dropped_when_its_caller_leaves(restarting):
     time.sleep(0.2)  # an immediate half-close would only mark the end of the message
     client.close()
     restarting.wait_for_held(0)
+
+
+def test_only_the_last_attempt_of_a_large_call_is_delivered(restarting):
+    for size_bytes in (300_000, 10_000_000):
+        client = restarting.upload(size_bytes)
+        restarting.wait_for_held(1)
+        time.sleep(0.5 * (restarting.message != POST))
+        client.close()
+        restarting.wait_for_held(0)
+    client = restarting.upload(1_000_000)
+    restarting.wait_for_held(1)
+    restarting.change(hold=None)
+    restarting.serve(client)
+
+
+def test_a_call_beyond_the_budget_fails_during_the_hold_and_frees_its_room(restarting):
+    client = restarting.upload(HELD_BYTES_MAX + 1)
+    if restarting.message == POST:
+        assert b" 503 " in client.read_head()
+    else:
+        with contextlib.suppress(ConnectionError):
+            assert client.at_end()
+    restarting.wait_for_held(0)
+    client = restarting.upload(1_000_000)
+    restarting.wait_for_held(1)
+    restarting.change(hold=None)
+    restarting.serve(client)
+
+
+@pytest.mark.parametrize("detects", [False, True])
+@pytest.mark.parametrize("size_bytes", [10, 100_000])
+def test_a_one_way_message_outlasts_its_sender_and_the_limit_for_connections(pair, in_process, detects, size_bytes):
+    restarting = Restarting(pair, "tcp", detects, in_process=in_process)
+    restarting.change(hold=replace(HOLD, connections_s=0.1, one_way_ports=(8080,), exempt_callers=("web",)))
+    client = restarting.upload(size_bytes)
+    restarting.wait_for_held(1)
+    time.sleep(0.1)
+    client.close()
+    time.sleep(0.3)  # for a sweep
+    restarting.wait_for_held(1)
+    restarting.change(hold=None)
+    app = restarting.hops.app()
+    assert app.read(1 + size_bytes) == bytes(size_bytes - 4) + b"order"
+    assert app.at_end()
+
+
+@pytest.mark.parametrize("detects", [False, True])
+def test_each_lost_connection_is_logged(pair, detects):
+    restarting, size_bytes = Restarting(pair, "tcp", detects), 40 + detects
+    restarting.change(hold=replace(HOLD, one_way_ports=(8080,)))
+    for _ in range(12):
+        restarting.upload(size_bytes - 1).close()
+    restarting.wait_for_held(12)
+    restarting.hops.listener.close()
+    restarting.change(hold=None)
+    line = f"api did not get {size_bytes} bytes of the held connection from web"
+    wait_until(lambda: pair.worker.log.read_text().count(line) == 12)
+
+
+@pytest.mark.parametrize("detects", [False, True])
+def test_a_report_shows_what_the_application_has_received_and_sent(pair, detects):
+    restarting = Restarting(pair, "tcp", detects)
+    client = restarting.call()
+    restarting.wait_for_held(1)
+    assert restarting.report(restarting.api).ports == (PortReport(port=8080),)
+    restarting.change(hold=None)
+    app, one_way = restarting.hops.app(), PortReport(port=8080, has_received=True, holds_connections=False)
+    app.read_until(b"order")
+    assert restarting.report(restarting.api).ports == (one_way,)
+    app.send(b"+")
+    client.read(1)
+    assert restarting.report(restarting.api).ports == (replace(one_way, has_responded=True),)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_report_names_the_services_that_owe_a_response(pair, kind):
+    restarting = Restarting(pair, *KINDS[kind], target={"service": "api"})
+    client = restarting.call()
+    restarting.wait_for_held(1)
+    assert restarting.report(restarting.web).awaited == ("api",)
+    assert restarting.report(restarting.api).ports[0].serves_http == kind.endswith("http")
+    restarting.change(hold=None)
+    restarting.serve(client)
+    assert restarting.report(restarting.web).awaited == ()
 
 
 def test_a_deny_ends_a_held_call(restarting):

@@ -5,7 +5,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from mesh.workloads.restart import Outcome, Phase, Process, Restart
+from mesh.proxy.hold_report import HoldReport, PortReport
+from mesh.workloads.restart import Outcome, Phase, Process, Restart, dependencies
 
 PORTS = frozenset((80, 443))
 OLD = Process(id="old", declared=PORTS | {9000}, listening=PORTS)
@@ -65,6 +66,42 @@ def test_calls_wait_only_while_a_successor_is_likely(events, outcome, seconds):
 
 def test_a_check_that_the_predecessor_failed_is_ignored():
     assert held_s(play({1: CLOSED, 4: UNCHECKED}, replace(OLD, has_broken_check=True))[1]) == 4
+
+
+SILENT = PortReport(port=80, has_received=True)
+EXPIRED = replace(SILENT, has_responded=True, holds_connections=False)
+
+
+@pytest.mark.parametrize(
+    ("workers", "successor", "early", "late"),
+    [
+        pytest.param([SILENT, PortReport(port=80)], CLOSED, "delayed", "refused", id="one-way"),
+        pytest.param([SILENT], UNCHECKED, "delayed", None, id="one-way, listens again"),
+        pytest.param([SILENT, replace(SILENT, has_responded=True)], CLOSED, None, None, id="responds in one worker"),
+        pytest.param([EXPIRED], CLOSED, None, "refused", id="past the limit"),
+        pytest.param([EXPIRED], UNCHECKED, None, None, id="past the limit, listens again"),
+        pytest.param([EXPIRED, PortReport(port=80, serves_http=True)], CLOSED, None, None, id="also HTTP"),
+        pytest.param([PortReport(port=80, holds_connections=False)], CLOSED, None, None, id="never used"),
+    ],
+)
+def test_callers_connect_only_while_their_data_can_wait(workers, successor, early, late):
+    restart = Restart(OLD, 0)
+    restart.receive_reports([HoldReport(ports=(port,)) for port in workers], ())
+    restart.receive_process(successor, 1)
+    assert [restart.handshakes(10, now).get(80) for now in (9, 10)] == [early, late]
+    restart.receive_process(NEW, 2)
+    assert restart.handshakes(10, 2) == {}
+
+
+def test_a_listening_successor_takes_calls_only_from_the_restarts_that_it_waits_for():
+    calls = {"a": ("b", "running"), "b": ("c",), "c": ("a",), "web": ("db",), "db": (), "closed": ("a",)}
+    restarts = {service: Restart(OLD, 0) for service in calls}
+    for service, restart in restarts.items():
+        restart.receive_process(CLOSED if service == "closed" else UNCHECKED, 1)
+        for quick in ((), ("web",)):
+            restart.receive_reports([HoldReport(awaited=calls[service] + quick)], calls)
+    found = {service: dependencies(restarts[service], restarts) for service in ("a", "web", "db", "closed")}
+    assert found == {"a": {"a", "b", "c"}, "web": {"db"}, "db": set(), "closed": set()}
 
 
 def test_any_order_of_events_has_a_bounded_hold_that_ends_for_its_reason():

@@ -42,5 +42,12 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
         return _LINE.format(test, self.step, self.plain, self.mesh, "", "; ".join(self.faults))
 
 
+def check(report, rows):
+    for row in rows:
+        report(row)
+    faults = {row.step: row.faults for row in rows if row.faults}
+    assert not faults, faults
+
+
 def _seconds(value: float | None) -> str:
     return "" if value is None else "never" if value == math.inf else f"{value:.1f} s"

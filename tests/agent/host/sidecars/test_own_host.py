@@ -6,10 +6,10 @@ from msgspec.structs import replace
 from mesh.model.catalog import Node, VirtualIp
 from mesh.model.check import NODE_MAINTENANCE_ID, Check, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.host_workloads import CLOSED_PORTS_KEY
-from mesh.model.last_resort import IN_MAINTENANCE
+from mesh.model.host_workloads import CLOSED_PORTS_KEY, HANDSHAKES_KEY
+from mesh.model.last_resort import IN_MAINTENANCE, STOPPING
 from mesh.proxyconfig.render import render
-from mesh.proxyconfig.unavailable import unavailable_ports
+from mesh.proxyconfig.unavailable import delayed_ports, unavailable_ports
 from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.proxyconfig.virtual import VirtualListeners, preloaded_services_max
 from mesh.subscriptions.topics import sidecar_instance
@@ -96,6 +96,34 @@ def test_a_virtual_ip_accepts_connections_for_an_unhealthy_instance_only_during_
         config = render(facts(host=host, **inputs), None, cache).config
         refused.append(bool(unavailable_ports(config, {"240.0.0.1"})))
     assert refused == [True, False, True]
+
+
+def restarting(number, handshakes):
+    return row(number, replace(FAILING, output=STOPPING), meta={HANDSHAKES_KEY: handshakes})
+
+
+@pytest.mark.parametrize(
+    ("host", "rows", "handshake"),
+    [
+        (HERE, [restarting(2, "80=delayed")], "delayed"),
+        (HERE, [restarting(2, "79=delayed,80=refused")], "refused"),
+        (HERE, [restarting(2, "81=refused,nonsense")], ""),
+        (HERE, [restarting(2, "80=delayed"), row(3)], ""),
+        (HERE, [restarting(2, "80=refused"), restarting(3, "80=delayed")], "delayed"),
+        (CUT_OFF, [restarting(1, "80=delayed")], "delayed"),
+        (CUT_OFF, [restarting(2, "80=refused")], ""),
+    ],
+)
+def test_a_host_delays_or_refuses_handshakes_only_while_it_can_learn_of_the_restarts_end(host, rows, handshake):
+    inputs = facts(
+        host=host,
+        service=caller(mode="transparent", upstreams=()),
+        virtual=(VirtualIp("api", "240.0.0.1"),),
+        upstreams={"api": UpstreamInputs(API, {"api": tuple(map(sidecar_instance, rows))})},
+    )
+    config, addresses = render(inputs).config, {"240.0.0.1"}
+    found = bool(delayed_ports(config, addresses)), bool(unavailable_ports(config, addresses, addresses))
+    assert found == (handshake == "delayed", handshake == "refused")
 
 
 @pytest.mark.parametrize(("config", "limit"), [(CONTAINER, 128), (POD, 20), (CONTAINER | {"preload_services": 0}, 0)])

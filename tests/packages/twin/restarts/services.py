@@ -25,7 +25,7 @@ echo host all all all trust >$$OWN/pg_hba.conf
 {} ./postgres -F -D $$OWN -h '*' -k /tmp -c log_checkpoints=off -c log_connections=on"""
 
 
-def _container(name: str, host: str, port: int, protocol: str, script: str, **fields) -> App:
+def container(name: str, host: str, port: int, protocol: str, script: str, **fields) -> App:
     own = f"{STATE}/${{COMPOSE_PROJECT_NAME}}-{name}"
     definition = {
         "command": ["sh", "-ec", script],
@@ -38,14 +38,14 @@ def _container(name: str, host: str, port: int, protocol: str, script: str, **fi
 
 def _postgres(name: str, port: int, start: str, **fields) -> App:
     script = f"{_POSTGRES.format(start)} -p {port}"
-    return _container(name, OTHER_CLIENT, port, "postgres", script, user="postgres", stop_signal="SIGINT", **fields)
+    return container(name, OTHER_CLIENT, port, "postgres", script, user="postgres", stop_signal="SIGINT", **fields)
 
 
 _MARIADB = APPS["db"].container | {"labels": {"mesh.port": "3306", "mesh.allow": CALLERS[CLIENT]}}
 _IS_READY = {"test": "/usr/lib/postgresql/*/bin/pg_isready -h 127.0.0.1", "interval": "10s", "retries": 5}
 REDEPLOYED = {
-    "gunicorn": _container("gunicorn", CLIENT, 80, "http", f"{_START} {_GUNICORN} --bind :80"),
-    "redis": _container("redis", OTHER_CLIENT, 6379, "redis", f"{_START} redis-server --protected-mode no --save ''"),
+    "gunicorn": container("gunicorn", CLIENT, 80, "http", f"{_START} {_GUNICORN} --bind :80"),
+    "redis": container("redis", OTHER_CLIENT, 6379, "redis", f"{_START} redis-server --protected-mode no --save ''"),
     "postgres": _postgres("postgres", 5432, _START, healthcheck=_IS_READY),
     "unit": App(host=OTHER_CLIENT, port=9000),
 }

@@ -15,7 +15,7 @@ from tests.packages.twin.events import ACTIONS, PARTS, Action
 from tests.packages.twin.restarts.callers import CADDY, OLD, calling, parse, program, wait_until_served
 from tests.packages.twin.restarts.services import CALLERS, IDLE, OLD_CLIENT, REDEPLOYED, STATE, USUAL_START, Services
 from tests.packages.twin.stack import CLIENT, HOSTS, MESH, PLAIN, SIDES
-from tests.packages.twin.table import RESULTS, Counts, Row
+from tests.packages.twin.table import RESULTS, Counts, Row, check
 from tests.support.agents.processes import wait_until
 
 pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
@@ -75,12 +75,6 @@ def duplicates(services, name):
     posts = {side: services.host_of(name).path(f"{STATE}/{side}-{name}.posts").read_text().split() for side in SIDES}
     plain, mesh = (len(posts[side]) - len(set(posts[side])) for side in (PLAIN, MESH))
     return Counts(step=f"{name}: duplicate POSTs", plain=plain, mesh=mesh, faults=["delivered twice"] * bool(mesh))
-
-
-def check(report, rows):
-    for row in rows:
-        report(row)
-    assert not {row.step: row.faults for row in rows if row.faults}
 
 
 @pytest.mark.parametrize("has_server", [True, False], ids=["redeployments", "redeployments-no-server"])
