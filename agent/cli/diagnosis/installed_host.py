@@ -128,7 +128,7 @@ def _check_runtime() -> Finding:
     if loaded is None:
         return Finding("host", "Docker", "failure", "it is not running", "systemctl start docker")
     if "alias" in (loaded, stored):
-        text = "its runtime `mesh` is set to start containers outside the mesh, as after `mesh workloads leave`"
+        text = "its runtime `mesh` is set to start containers outside the mesh, because its workloads have left"
         return Finding("host", "Docker", "failure", text, f"run `{fix}`, and restart the containers")
     if loaded == "missing":
         text = "it has lost the runtime `mesh`, so no container in the mesh can start"
