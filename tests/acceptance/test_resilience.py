@@ -34,9 +34,10 @@ def test_retries_hide_a_failing_instance_until_it_is_ejected(shop, control):
 
 
 def test_a_failing_request_is_repeated_only_as_often_as_its_route_allows(shop, control):
-    for copy, service, attempts in ((control, "pricing", 1), (shop, "pricing", 4), (shop, "reviews", 1)):
+    cases = (control, "pricing", 500, 1), (shop, "pricing", 500, 4), (shop, "reviews", 503, 1)
+    for copy, service, status, attempts in cases:
         with copy.executions() as executed:
-            assert statuses(copy.call("--data", "", url(service, "/status/500"))) == {500: 1}
+            assert statuses(copy.call("--data", "", url(service, f"/status/{status}"))) == {status: 1}
         assert executed.total() == attempts
     shop.wait_until_serving()  # successes reset the count of consecutive errors
 
