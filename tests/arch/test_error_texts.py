@@ -67,6 +67,7 @@ EXCEPTIONS = {
     "check.output.endswith(mark)",
     "output.endswith(NOT_PASSED_YET)",
     "check.output.startswith(IN_MAINTENANCE)",
+    "MARK in read_text(override)",
     "MARK not in read_text(override)",
     "MARK in former",
     "line.rstrip().endswith(MARK)",
