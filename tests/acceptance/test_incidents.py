@@ -1,4 +1,4 @@
-"""What `mesh check` reports while a service deep in the graph is in trouble."""
+"""The findings of `mesh check` during an incident deep in the graph."""
 
 import re
 from contextlib import contextmanager

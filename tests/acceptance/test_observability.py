@@ -1,4 +1,4 @@
-"""What Jaeger, Prometheus and the access logs show."""
+"""Traces in Jaeger, metrics in Prometheus, and access logs."""
 
 import os
 import time

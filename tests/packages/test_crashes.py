@@ -1,4 +1,4 @@
-"""How a container's end is reported, with real Docker and Podman."""
+"""Reports of crashed and stopped containers, with real Docker and Podman."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which changes void the recorded pass of a CI job."""
+"""The changes that void the recorded pass of a CI job."""
 
 import re
 import subprocess
