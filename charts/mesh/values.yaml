@@ -37,6 +37,8 @@ apiServerSources: []
 # Follow the zones of nodes, wildcard DestinationRules, and each Service's sessionAffinity, internalTrafficPolicy and
 # trafficDistribution. In a running mesh, this changes which pods get the calls. It lets the controller read nodes.
 serviceRouting: null
+# The Services that Flagger generates inherit the intentions of their Canary's Service. It lets the controller read Canaries.
+canaryIntentions: null
 # Callers outside the cluster reach pods at the ports 61000 to 64999 of their nodes. Set it if VMs cannot reach pod IPs,
 # as with an overlay network. It needs `node` in `modes`.
 nodePorts: false

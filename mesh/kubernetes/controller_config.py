@@ -149,6 +149,7 @@ class ControllerConfig(Section, frozen=True, kw_only=True):
     linked_agents: bool = False  # the agents of pods send heartbeats to the servers instead of gossiping
     preserve_source_ip: bool = msgspec.field(default=False, name="preserveSourceIP")
     account_identity: bool = False
+    canary_intentions: bool = False  # see `mesh.kubernetes.enrollment.canaries`
     virtual_network: str = VIRTUAL_NETWORK
 
     def __post_init__(self) -> None:

@@ -15,6 +15,7 @@ class OwnerReference(Part, frozen=True, kw_only=True):
     kind: str = ""
     name: str = ""
     uid: str = ""
+    api_version: str = ""
 
 
 class Metadata(Part, frozen=True, kw_only=True):

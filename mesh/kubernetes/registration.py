@@ -22,6 +22,7 @@ _NEVER: Final = "87600h"  # the check needs no heartbeat, because gossip reports
 class _InstanceOptions(msgspec.Struct, frozen=True, kw_only=True):
     is_last_resort: bool = False
     is_former: bool = False
+    has_left: bool = False
 
 
 class Instance(_InstanceOptions, frozen=True):
@@ -48,9 +49,8 @@ def instances_of(enrollment: Enrollment, address: str, *, is_remote: bool) -> It
     if workload is None:
         return
     for service in workload.services:
-        meta, tags = instance_labels(
-            workload.namespace, workload.service_account, workload.name, workload.labels, service.meta
-        )
+        labels = workload.labels | service.former_labels
+        meta, tags = instance_labels(workload.namespace, workload.service_account, workload.name, labels, service.meta)
         # The UID separates a StatefulSet's new pod from its predecessor, whose containers may still be stopping.
         service_id = f"{workload.name[:_ID_PART_MAX]}-{workload.uid[:8]}-{service.name[:_ID_PART_MAX]}"
         check = {"CheckID": readiness_check_id(service_id), "Name": "Kubernetes readiness", "TTL": _NEVER}
@@ -68,6 +68,7 @@ def instances_of(enrollment: Enrollment, address: str, *, is_remote: bool) -> It
             sidecar = _sidecar(workload, service, service_id, address, is_remote=is_remote)
             body |= {"Ports": _ports(service), "Connect": {"SidecarService": sidecar}}
         options = {"is_last_resort": service.is_last_resort, "is_former": service.is_former}
+        options["has_left"] = bool(service.former_labels)
         yield Instance(service_id, workload.uid, body, enrollment.token, service.is_ready, **options)
 
 

@@ -50,9 +50,10 @@ class WorkloadService(msgspec.Struct, frozen=True, omit_defaults=True):
     ports: tuple[WorkloadPort, ...] = ()
     cluster_ips: tuple[str, ...] = ()
     is_ready: bool = False
-    is_last_resort: bool = False  # the pod is terminating, and still serves
+    is_last_resort: bool = False  # the pod is terminating or has left the Service, and still serves
     is_former: bool = False  # the pod has only the name of this Service, which does not select it
     meta: dict[str, str] = {}  # see `mesh.kubernetes.service_routing`
+    former_labels: dict[str, str] = {}  # of a pod that has just left the Service
 
 
 class WorkloadGateway(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -82,6 +82,12 @@ def deciding_services(proxy: Proxy) -> tuple[str, ...]:
     return (proxy.destination_service_name, *workload_ports(proxy).destinations)
 
 
+def original_service(proxy: Proxy) -> str:
+    """Return the service whose rules a Canary's Service inherits, and for any other proxy its own service."""
+    first = (names[0] for names in workload_ports(proxy).intentions.values() if names)
+    return next(first, proxy.destination_service_name)
+
+
 def direct_port_name(number: int) -> str:
     """Return the name of a workload's port. The name of a Kubernetes Service's port has no underscore."""
     return f"_{number}"

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import WorkloadConfig
@@ -20,6 +21,7 @@ from mesh.model.neighbours import Neighbour
 from mesh.model.node_ports import pod_network
 from mesh.model.remotes import RemoteCluster
 from mesh.model.users import UserLogin
+from mesh.model.workload_ports import original_service
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.connection_settings import seconds
@@ -132,7 +134,11 @@ class SidecarInputs:
         """The effective settings of the workload behind the proxy."""
         proxy = self.service.proxy
         service = "" if proxy is None else proxy.destination_service_name
-        return self.config.workload(service, self.labels, self.service.kind)
+        own = self.config.workload(service, self.labels, self.service.kind)
+        if proxy is None or (original := self.owners.get(original_service(proxy))) is None:
+            return own
+        inherited = (rule for rule in original.authentication if rule not in own.authentication)
+        return replace(own, authentication=(*own.authentication, *inherited))
 
     @cached_property
     def owners(self) -> Mapping[str, WorkloadConfig]:

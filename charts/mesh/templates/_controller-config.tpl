@@ -44,6 +44,7 @@ injection: {{ toJson $injection }}
 {{- include "mesh.nonEmpty" (dict
   "admitsInvalid" (include "mesh.isOn" (list . .Values.controller.rejectInvalid) | ne "true")
   "accountIdentity" (include "mesh.isOnSince" (list . "0.5" .Values.accountIdentity) | eq "true")
+  "canaryIntentions" (include "mesh.isOnSince" (list . "0.8" .Values.canaryIntentions) | eq "true")
   "allPorts" (include "mesh.isOn" (list . .Values.allPorts) | eq "true")
   "port" .Values.controller.port
   "nodePorts" .Values.nodePorts

@@ -32,6 +32,9 @@ rules:
 - {apiGroups: [admissionregistration.k8s.io], resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations], verbs: [list, watch]}
 - {apiGroups: [apiregistration.k8s.io], resources: [apiservices], verbs: [list, watch]}
 - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
+{{- if include "mesh.isOnSince" (list . "0.8" .Values.canaryIntentions) }}
+- {apiGroups: [flagger.app], resources: [canaries], verbs: [list, watch]}
+{{- end }}
 {{- if include "mesh.isOn" (list . .Values.serviceRouting) }}
 - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
 {{- end }}

@@ -74,5 +74,12 @@ class Problem(msgspec.Struct, frozen=True, tag=True):
     pod: PodRef | None = None
 
 
-ToAgent = Enroll | Problem
+class Admitted(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """The services whose proxies a pod's rules now admit connections to."""
+
+    uid: str
+    services: frozenset[str]
+
+
+ToAgent = Enroll | Problem | Admitted
 FromAgent = Enrolled | Workloads

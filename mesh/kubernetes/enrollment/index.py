@@ -5,6 +5,8 @@ from collections.abc import Hashable, Iterable, Iterator
 from typing import Generic, NamedTuple, TypeVar
 
 from mesh.kubernetes.controller_config import ControllerConfig
+from mesh.kubernetes.enrollment.canaries import CanaryId, Inheritance, original_of
+from mesh.kubernetes.enrollment.departures import LEAVING_S, UNREPLACED_S, Departure, with_departures
 from mesh.kubernetes.enrollment.identity import Naming, Record
 from mesh.kubernetes.enrollment.node_ports import NodePorts, service_node_ports
 from mesh.kubernetes.enrollment.placement import Placement, place, service_account
@@ -12,6 +14,7 @@ from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Metadata, Object, Pod, Service
 from mesh.kubernetes.outsiders.api_server import ApiCalls
 from mesh.kubernetes.outsiders.open_ports import with_open_ports
+from mesh.kubernetes.resources.kinds import Resource
 from mesh.kubernetes.service_routing import node_locality
 from mesh.names import qualified_name, short_name
 
@@ -55,6 +58,10 @@ class WorkloadIndex:
         self._localities: dict[str, str] = {}  # by node
         self._services: dict[Key, Service] = {}
         self._api_calls: ApiCalls = {}
+        self._canaries: dict[CanaryId, str] = {}  # the original Service of each
+        self._memberships: dict[Key, list[Service]] = {}  # by pod, the Services that select it
+        self._departures: dict[Key, dict[Key, Departure]] = {}  # by pod, and then by Service
+        self._now: float | None = None
         self._node_ports: dict[str, NodePorts] = {}  # by node, because each of its sidecars asks after each change
         self._service_ports = Counter[int]()  # on every node
         self._pods = _Groups[tuple[str, ...], Key]()  # by the groups of `_groups_of`
@@ -87,6 +94,24 @@ class WorkloadIndex:
 
     def place(self, pod: Pod, namespace: Object | None = None) -> Placement:
         """Return the placement of any pod without storing it. `namespace` replaces the stored one."""
+        name, selecting = pod.metadata.namespace, self._selecting(pod)
+        departures = self._departures_of(pod, selecting).values()
+        selecting += (departure.service for departure in departures)
+        inheritance = Inheritance(selecting, self._canaries if self._config.canary_intentions else None)
+        placement = place(
+            pod,
+            namespace or self._namespaces.get(name) or Object(metadata=Metadata(name=name)),
+            inheritance.services,
+            self._config,
+            is_account_taken=Key(name, service_account(pod)) in self._services,
+            records=self.records,
+            is_service=lambda service: Key(name, short_name(service, name)) in self._services,
+            locality=self._localities.get(pod.spec.node_name, ""),
+        )
+        placement = with_departures(inheritance.apply(placement), departures)
+        return with_open_ports(placement, self._services, self._api_calls, self._config)
+
+    def _selecting(self, pod: Pod) -> list[Service]:
         name, labels = pod.metadata.namespace, pod.metadata.labels
         key_sets = (
             selector_keys
@@ -94,17 +119,50 @@ class WorkloadIndex:
             if all(label in labels for label in selector_keys)
         )
         selectors = (tuple((label, labels[label]) for label in selector_keys) for selector_keys in key_sets)
-        placement = place(
-            pod,
-            namespace or self._namespaces.get(name) or Object(metadata=Metadata(name=name)),
-            [self._services[key] for selector in selectors for key in self._selectors[name, selector]],
-            self._config,
-            is_account_taken=Key(name, service_account(pod)) in self._services,
-            records=self.records,
-            is_service=lambda service: Key(name, short_name(service, name)) in self._services,
-            locality=self._localities.get(pod.spec.node_name, ""),
-        )
-        return with_open_ports(placement, self._services, self._api_calls, self._config)
+        return [self._services[key] for selector in selectors for key in self._selectors[name, selector]]
+
+    def _selected(self, service: Service) -> set[Key]:
+        namespace = service.metadata.namespace
+        sets = sorted((self._pods["label", namespace, *pair] for pair in service.spec.selector.items()), key=len)
+        return sets[0].intersection(*sets[1:]) if sets else set()
+
+    def _departures_of(self, pod: Pod, selecting: list[Service]) -> dict[Key, Departure]:
+        """Return the Services that selected a running pod a moment ago, and that still exist."""
+        before = self.placements.get(pod.key)
+        if self._now is None or before is None or before.workload is None or before.workload.gateway is not None:
+            return {}
+        if before.pod.metadata.uid != pod.metadata.uid:
+            return {}
+        found = self._departures.get(pod.key, {}) | {
+            service.key: Departure(service=service, labels=before.pod.metadata.labels, since=self._now)
+            for service in self._memberships[pod.key]
+        }
+        staying = {service.key for service in selecting}
+        return {key: departure for key, departure in found.items() if key in self._services and key not in staying}
+
+    def handle_timer(self, now: float) -> list[Change]:
+        """Advance the time, and end the departures that are due. Before the first call, pods leave immediately."""
+        self._now = now
+        left = {key for departures in self._departures.values() for key in departures}
+        replaced = {
+            key for key in left if any(self.placements[pod].pod.is_ready for pod in self._selected(self._services[key]))
+        }
+        due = [
+            (pod, key)
+            for pod, departures in self._departures.items()
+            for key, departure in departures.items()
+            if now - departure.since >= (LEAVING_S if key in replaced else UNREPLACED_S)
+        ]
+        for pod, key in due:
+            del self._departures[pod][key]
+        return self._place_again({pod for pod, _ in due})
+
+    def set_canaries(self, canaries: Iterable[Resource]) -> list[Change]:
+        """Store all of Flagger's Canaries."""
+        before = self._canaries
+        self._canaries = {(canary.metadata.namespace, canary.metadata.uid): original_of(canary) for canary in canaries}
+        namespaces = {namespace for (namespace, _), _ in before.items() ^ self._canaries.items()}
+        return self._place_again(key for namespace in namespaces for key in self._pods["namespace", namespace])
 
     def set_api_calls(self, calls: ApiCalls) -> list[Change]:
         """Store the API server's calls to Services."""
@@ -137,6 +195,14 @@ class WorkloadIndex:
     def set_pod(self, key: Key, pod: Pod | None) -> list[Change]:
         """Store a pod, or remove it."""
         before, after = self.placements.get(key), None if pod is None else self.place(pod)
+        selecting = self._selecting(pod) if pod else []
+        if pod and (departures := self._departures_of(pod, selecting)):
+            self._departures[key] = departures
+        else:
+            self._departures.pop(key, None)
+        self._memberships[key] = selecting
+        if pod is None:
+            del self._memberships[key]
         if before == after:
             return []
         for one in filter(None, (before, after)):
@@ -157,12 +223,12 @@ class WorkloadIndex:
         concerned: set[Key] = set()
         if (before is None) != (service is None):
             concerned = self._pods["account", *key] | self._pods["identity", qualified_name(key.name, key.namespace)]
+            concerned |= {pod for pod, departures in self._departures.items() if key in departures}
         for one, count in ((before, -1), (service, 1)):
             if one is not None and one.spec.selector:
                 selector = tuple(sorted(one.spec.selector.items()))
                 self._count(key, selector, count)
-                sets = sorted((self._pods["label", key.namespace, *pair] for pair in selector), key=len)
-                concerned |= sets[0].intersection(*sets[1:])
+                concerned |= self._selected(one)
         return self._place_again(concerned) + self._reserve(service_node_ports(before), service_node_ports(service))
 
     def _reserve(self, before: set[int], after: set[int]) -> list[Change]:

@@ -329,3 +329,41 @@ async def test_with_account_identities_each_service_of_a_port_counts_at_the_addr
         assert await shop.allowed(8080) == ["stranger"]
         await shop.delete("other")
         assert await shop.allowed(8080) == ["client"]
+
+
+def targeting_api(kind, **spec):
+    spec["targetRefs"] = [{"kind": "Service", "name": "api"}]
+    metadata = {"name": "api", "namespace": "shop"}
+    return {"apiVersion": "security.istio.io/v1", "kind": kind, "metadata": metadata, "spec": spec}
+
+
+async def start_canary(shop, *others):
+    shop.cluster.index.set_canaries([kubernetes.canary("api")])
+    await shop.apply(kubernetes.generated(service("api-primary", HTTP)), *others)
+
+
+STRANGER = {"from": [{"source": {"principals": ["cluster.local/ns/shop/sa/stranger"]}}]}
+ORIGINAL_RULES = {
+    "an allow": (DENY_ALL, intentions("api", client="allow")),
+    "a deny": (intentions("api", stranger="deny"), intentions("api-primary", stranger="allow")),
+    "a wildcard": (intentions("api", client="allow", **{"*": "deny"}), intentions("api-primary", stranger="allow")),
+    "its own deny": (intentions("api", **{"*": "allow"}), intentions("api-primary", stranger="deny")),
+    "its own audit mode": (MAY_BE_PERMISSIVE, intentions("api", stranger="deny"), lax("api-primary")),
+    "a policy": (targeting_api("AuthorizationPolicy", action="DENY", rules=[STRANGER]),),
+}
+
+
+@pytest.mark.parametrize("others", [(), (service("api", HTTP, clusterIPs=[OTHER_IP]),)], ids=["alone", "shared"])
+@pytest.mark.parametrize("rules", ORIGINAL_RULES)
+async def test_a_canarys_service_admits_whom_the_original_admits(pods, rules, others, autojump_clock):
+    async with pods(ORIGINAL_RULES[rules], account_identity=True, canary_intentions=True) as shop:
+        await start_canary(shop, *others)
+        assert await shop.allowed(80, address=THIRD_IP) == await shop.allowed(8080) == ["client"]
+
+
+async def test_a_canarys_service_verifies_the_originals_jwts(pods, autojump_clock):
+    keys = '{"keys": [{"kty": "RSA", "e": "AQAB", "n": "' + "_" * 344 + '"}]}'
+    issuer = targeting_api("RequestAuthentication", jwtRules=[{"issuer": "login", "jwks": keys, "fromParams": ["jwt"]}])
+    async with pods((issuer,), account_identity=True, canary_intentions=True) as shop:
+        await start_canary(shop)
+        assert [await shop.call(80, path, address=THIRD_IP) for path in ("/", "/?jwt=invalid")] == ["8080", 401]

@@ -1,13 +1,15 @@
 """Kubernetes objects, and the controller's decisions about them, for tests that need no Kubernetes."""
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.enrollment.identity import updated_record
 from mesh.kubernetes.enrollment.index import WorkloadIndex
 from mesh.kubernetes.enrollment.records import StoredRecord, record_fields
 from mesh.kubernetes.kinds import Key
-from mesh.kubernetes.objects import Metadata, Object, Pod, Service
+from mesh.kubernetes.objects import Metadata, Object, OwnerReference, Pod, Service
+from mesh.kubernetes.resources.kinds import Resource
 
 READY = {"conditions": [{"type": "Ready", "status": "True"}]}
 
@@ -26,6 +28,17 @@ def service(name, *ports, within="shop", age=0, **spec):
     own = {"name": name, "namespace": within, "creationTimestamp": f"2001-01-01T00:00:{59 - age:02}Z"}
     spec = {"selector": {"tier": "a"}, "ports": ports, "clusterIPs": ["10.96.0.9"], **spec}
     return msgspec.convert({"metadata": own, "spec": spec}, Service)
+
+
+def canary(target="back", *, within="shop", **spec):
+    metadata = Metadata(name="release", namespace=within, uid="uid-release")
+    return Resource(metadata=metadata, spec={"targetRef": {"name": target}, **spec})
+
+
+def generated(unowned, **fields):
+    """Return a Service with the Canary as its owner."""
+    owner = {"api_version": "flagger.app/v1beta1", "kind": "Canary", "name": "release", "uid": "uid-release", **fields}
+    return replace(unowned, metadata=replace(unowned.metadata, owner_references=(OwnerReference(**owner),)))
 
 
 def replica(name, labels=None, *, owner="back", template="5d8f", address="10.0.0.1", **fields):

@@ -19,6 +19,7 @@ from mesh.errors import ProtocolError, Refused, Unreachable
 from mesh.kubernetes.cni.messages import (
     ENROLL_S,
     PROBLEMS_MAX,
+    Admitted,
     Enroll,
     Enrolled,
     FromAgent,
@@ -51,7 +52,8 @@ class AgentLink:
         self._numbers = itertools.count()
         self._waiting: dict[int, trio.MemorySendChannel[Enrolled]] = {}
         self._problems: deque[Problem] = deque(maxlen=PROBLEMS_MAX)
-        self._has_problems = trio.Event()
+        self._admitted: dict[str, Admitted] = {}  # not sent yet
+        self._has_reports = trio.Event()
 
     async def enroll(self, pod: PodRef) -> Workload | None:
         """Return a pod's workload once the agent serves it, or None if it is outside the mesh.
@@ -78,7 +80,14 @@ class AgentLink:
         """Log a warning, and queue it for the agent, which has it published as an event."""
         _LOG.warning("%s%s", "" if problem.pod is None else f"pod {problem.pod}: ", problem.message)
         self._problems.append(problem)
-        self._has_problems.set()
+        self._has_reports.set()
+
+    def confirm_rules(self, workload: Workload) -> None:
+        """Notify the agent that a pod has the rules for this workload."""
+        if self._channel is not None:
+            services = frozenset(service.name for service in workload.services)
+            self._admitted[workload.uid] = Admitted(uid=workload.uid, services=services)
+            self._has_reports.set()
 
     async def run(self, listening: socket.socket, changed: Callable[[], None]) -> NoReturn:
         """Serve the agent, and call `changed` for each list of workloads."""
@@ -87,7 +96,7 @@ class AgentLink:
             async with await listener.accept() as stream, trio.open_nursery() as nursery:
                 self._channel = channel = Channel(stream)
                 self.connection += 1
-                nursery.start_soon(self._send_problems, channel)
+                nursery.start_soon(self._send_reports, channel)
                 await self._receive(channel, changed)
                 self._channel = None
                 while self._waiting:
@@ -109,9 +118,9 @@ class AgentLink:
         except ProtocolError as error:
             _LOG.error("closing the connection to the node agent: %s", error)
 
-    async def _send_problems(self, channel: Channel) -> NoReturn:
+    async def _send_reports(self, channel: Channel) -> NoReturn:
         while True:
-            while self._problems:
-                await channel.send(self._problems.popleft())
-            self._has_problems = trio.Event()
-            await self._has_problems.wait()
+            while self._problems or self._admitted:
+                await channel.send(self._problems.popleft() if self._problems else self._admitted.popitem()[1])
+            self._has_reports = trio.Event()
+            await self._has_reports.wait()

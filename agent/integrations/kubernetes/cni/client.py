@@ -11,7 +11,17 @@ import trio
 
 from agent.integrations.kubernetes.cni.channel import Channel
 from mesh.errors import MeshError, ProtocolError
-from mesh.kubernetes.cni.messages import ENROLL_S, Enroll, Enrolled, InProgress, PodRef, Problem, ToAgent, Workloads
+from mesh.kubernetes.cni.messages import (
+    ENROLL_S,
+    Admitted,
+    Enroll,
+    Enrolled,
+    InProgress,
+    PodRef,
+    Problem,
+    ToAgent,
+    Workloads,
+)
 from mesh.kubernetes.workload import NodePort, Workload
 
 _LOG = logging.getLogger("mesh.cni")
@@ -26,7 +36,7 @@ class CniClient:
 
     `enroll` returns a pod's workload once its proxy listens, or None if the pod is known to be outside the mesh. It
     raises InProgress or another MeshError otherwise. It is called concurrently, and repeatedly for the same pod.
-    `report` receives the warnings of the CNI process.
+    `report` receives the warnings of the CNI process, and `admit` the state of each pod's rules.
     """
 
     def __init__(
@@ -34,7 +44,9 @@ class CniClient:
         path: Path,
         enroll: Callable[[PodRef], Awaitable[Workload | None]],
         report: Callable[[Problem], None],
+        admit: Callable[[Admitted], None] = lambda _admitted: None,
     ) -> None:
+        self._admit = admit
         self._report = report
         self._path = path
         self._enroll = enroll
@@ -68,6 +80,8 @@ class CniClient:
                 async for request in requests:
                     if isinstance(request, Problem):
                         self._report(request)
+                    elif isinstance(request, Admitted):
+                        self._admit(request)
                     else:
                         nursery.start_soon(self._respond, channel, request)
             except ProtocolError as error:

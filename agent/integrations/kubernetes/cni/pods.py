@@ -381,6 +381,7 @@ class Pods:
         if await pod.network.set_rules(script):
             text = "the pod's nftables rules were changed or removed, and Mesh restored them"
             self._agent.report(Problem("RulesRestored", text, pod.ref))
+        self._agent.confirm_rules(pod.workload)
         if not was_in_mesh:
             _LOG.info("pod %s joined the mesh", pod.ref)
             if pod.workload.preserves_source_ip and not pod.network.can_rewrite:

@@ -66,8 +66,10 @@ class Enroller:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow the caches until cancelled. Start it before them, so that the index is complete when they are."""
         with self._workloads.following():
-            task_status.started()
-            await self._tokens.run()
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self._workloads.run)
+                task_status.started()
+                await self._tokens.run()
 
     async def lead(self) -> None:
         """Report problems, store identities, and remove the tokens and nodes of pods that are gone, until cancelled."""

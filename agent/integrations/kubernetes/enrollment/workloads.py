@@ -1,5 +1,6 @@
 """The placements of all pods, which follow the controller's caches."""
 
+import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from weakref import WeakValueDictionary
@@ -8,6 +9,8 @@ import trio
 
 from agent.integrations.kubernetes.context import Context
 from agent.integrations.kubernetes.informer import ObjectT, Pending
+from agent.integrations.kubernetes.resources.custom import CustomResources
+from mesh.kubernetes.enrollment.canaries import CANARY
 from mesh.kubernetes.enrollment.grants import PodId
 from mesh.kubernetes.enrollment.index import Change, WorkloadIndex
 from mesh.kubernetes.enrollment.placement import Placement
@@ -19,6 +22,10 @@ from mesh.kubernetes.objects import Object, Pod
 from mesh.kubernetes.outsiders.api_server import Registration, targets_of
 
 REPORT_AGAIN_S = 600.0  # `Events` drops the repetitions that come too early
+TIMER_S = 0.5  # the precision with which departures end
+CANARIES_S = 30.0  # how long unreadable Canaries may delay the controller's start
+
+_LOG = logging.getLogger("mesh.kubernetes")
 
 
 def pod_id(pod: Pod) -> PodId:
@@ -39,6 +46,27 @@ class Workloads:
         self._context = context
         self._events: WeakValueDictionary[Key | str, trio.Event] = WeakValueDictionary()
         self._is_reporting = False
+        self._canaries = CustomResources(context.kube, (CANARY,), self._canaries_changed)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Follow Flagger's Canaries and the time until cancelled. The task has started once the Canaries are known."""
+        async with trio.open_nursery() as nursery:
+            if self._context.config.canary_intentions:
+                nursery.start_soon(self._canaries.run)
+                with trio.move_on_after(CANARIES_S):
+                    await self._canaries.synced.wait()
+                if not self._canaries.synced.is_set():
+                    _LOG.warning("cannot list %s yet, so their Services are not in the mesh", CANARY.definition)
+            task_status.started()
+            while True:
+                for change in self.index.handle_timer(trio.current_time()):
+                    self._receive(change)
+                await trio.sleep(TIMER_S)
+
+    def _canaries_changed(self) -> None:
+        if (canaries := self._canaries.known().get(CANARY.name)) is not None:
+            for change in self.index.set_canaries(canaries.values()):
+                self._receive(change)
 
     @contextmanager
     def following(self) -> Iterator[None]:

@@ -56,7 +56,7 @@ class NodeRole:
                 await trio.sleep(LOG_INTERVAL_S)
             self._socket_problem = ""
 
-        client = CniClient(self._socket, partial(_enroll, pods), report)
+        client = CniClient(self._socket, partial(_enroll, pods), report, pods.registrar.admit)
 
         announced: tuple[list[Workload], tuple[NodePort, ...]] | None = None
 

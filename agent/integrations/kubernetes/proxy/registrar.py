@@ -14,6 +14,7 @@ import trio
 from agent.common.http.api_client import AgentClient, AgentError
 from agent.system.backoff import Backoff
 from mesh.errors import MeshError
+from mesh.kubernetes.cni.messages import Admitted
 from mesh.kubernetes.registration import Instance, readiness_check_id
 from mesh.model.kubernetes_services import STILL_SERVING
 
@@ -35,6 +36,8 @@ _FORMER: Final = (
     "critical",
     "The Service does not select this pod, which has its name only as an identity",
 )
+_TERMINATING: Final = "critical", STILL_SERVING
+_LEFT: Final = "critical", f"The Service no longer selects this pod. For its callers: {STILL_SERVING}"
 _Step = Callable[[], Awaitable[None]]
 
 
@@ -43,6 +46,7 @@ class _Status(msgspec.Struct, frozen=True, rename="pascal"):
     serving: bool
     available: bool
     problems: tuple[str, ...]
+    syncing: bool = False
 
 
 @dataclass
@@ -50,6 +54,7 @@ class _Progress:
     """The state of one instance in the agent, as far as this process has set it."""
 
     registered: tuple[object, str] | None = None  # the body and the token
+    registered_at: float = 0.0
     health: _Health | None = None
     unserved_since: float = math.inf
     error: str = ""
@@ -67,6 +72,7 @@ class Registrar:
         self._is_complete = False
         self._progress: dict[str, _Progress] = {}
         self._status: dict[str, _Status] = {}
+        self._admitted: dict[str, frozenset[str]] = {}  # by pod UID, in node mode
         self._changed = trio.Event()
         self._changed_at = trio.current_time()
         self._round_over = trio.Event()
@@ -77,8 +83,14 @@ class Registrar:
         if (instances, is_complete) == (self._wanted, self._is_complete):
             return
         self._wanted, self._is_complete = instances, is_complete
+        uids = {instance.uid for instance in instances.values()}
+        self._admitted = {uid: services for uid, services in self._admitted.items() if uid in uids}
         self._changed_at = trio.current_time()
         self._changed.set()
+
+    def admit(self, admitted: Admitted) -> None:
+        """Record the services that a pod's nftables rules cover."""
+        self._admitted[admitted.uid] = admitted.services
 
     def obstacles(self, uid: str = "", *, in_catalog: bool = False) -> dict[str, str]:
         """Return why each instance of a pod, or of all pods, is not served yet. Served ones are omitted.
@@ -152,8 +164,16 @@ class Registrar:
         if instance.is_former:
             return _FORMER
         if not instance.is_ready:
-            return ("critical", STILL_SERVING) if instance.is_last_resort and not obstacle else _NOT_READY
-        return None if obstacle else _READY
+            last_resort = _LEFT if instance.has_left else _TERMINATING
+            return last_resort if instance.is_last_resort and not obstacle else _NOT_READY
+        is_joining = now < progress.registered_at + UNSERVED_S and self._is_joining(instance)
+        return None if obstacle or is_joining else _READY
+
+    def _is_joining(self, instance: Instance) -> bool:
+        """Return whether a running pod's proxy or its nftables rules may still lack the ports of a new Service."""
+        admitted = self._admitted.get(instance.uid)
+        lacks_rules = admitted is not None and instance.body["Name"] not in admitted
+        return lacks_rules or self._status[instance.service_id].syncing
 
     async def _run_steps(self, steps: Iterable[tuple[str, _Step]]) -> None:
         async with trio.open_nursery() as nursery:
@@ -184,6 +204,7 @@ class Registrar:
                 await self._report(instance, _NOT_READY)  # its previous registration must not keep receiving calls
             raise
         progress.registered, progress.health = (instance.body, instance.token), None
+        progress.registered_at = trio.current_time()
         _LOG.info("registered %s", instance.service_id)
 
     async def _report(self, instance: Instance, health: _Health) -> None:

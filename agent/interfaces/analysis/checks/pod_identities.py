@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.interfaces.analysis.checks.finding import Finding, config_finding, list_names
 from mesh.authz.connections import authorize
 from mesh.kubernetes.catalog import POD_KEY
@@ -21,7 +23,7 @@ from mesh.model.catalog import Proxy, Service
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.ports import application_ports
 from mesh.model.workload_identity import SERVICE_ACCOUNT_KEY
-from mesh.model.workload_ports import workload_ports
+from mesh.model.workload_ports import original_service, workload_ports
 from mesh.names import fold, short_name
 
 _SWITCH: Final = "when no workload would get other decisions, set the chart's value accountIdentity=true"
@@ -35,9 +37,10 @@ def check_pod_identities(
     groups = _groups(proxies)
     if not groups:
         return
+    uninherited = [_without_heirs(group, sidecars) for group, sidecars in groups.items()]
     sources, ports = (
         unmatched_sources(groups, intentions),
-        uncovered_ports(groups, intentions, default_allow=default_allow),
+        uncovered_ports(uninherited, intentions, default_allow=default_allow),
     )
     for code, gaps in (("unmatched-source", sources), ("uncovered-port", ports)):
         yield from (config_finding(code, f"{one.source} => {one.destination}", one.text, one.fix) for one in gaps)
@@ -54,6 +57,16 @@ def check_pod_identities(
     if renamed:
         text = f"a rebuilt cluster would name {list_names(renamed)} by their service accounts, with the same decisions"
         yield config_finding("stored-identity", "Kubernetes", text, _SWITCH)
+
+
+def _originals(sidecars: Sequence[Proxy]) -> dict[str, str]:
+    return {proxy.destination_service_name: original_service(proxy) for proxy in sidecars}
+
+
+def _without_heirs(group: PodGroup, sidecars: Sequence[Proxy]) -> PodGroup:
+    """Return the group without the Services that inherit the intentions for its account's name."""
+    heirs = {name for name, original in _originals(sidecars).items() if name != original == group.identity}
+    return replace(group, services=tuple((name, ports) for name, ports in group.services if name not in heirs))
 
 
 def _stored_identity(group: PodGroup, differences: Sequence[tuple[str, str]]) -> Finding:
@@ -128,7 +141,9 @@ def _as_callee(group: PodGroup, sidecars: Sequence[Proxy], rules: _Rules) -> Ite
             )
         if own.all:
             calls.append(("ports that no Service lists", {name}, {group.by_account}))
-    for where, now, then in calls:
+    originals = _originals(sidecars)
+    for where, now, listing in calls:
+        then = listing | {originals.get(name, name) for name in listing}
         if now != then and _decisions(now, rules) != _decisions(then, rules):
             known, missing = (now - then, then) if now - then else (then - now, now)
             yield f"to its {where}", f"of {list_names(known)} to the destination {list_names(missing)}"

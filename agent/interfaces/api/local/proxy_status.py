@@ -18,6 +18,7 @@ class ProxyStatus(TypedDict):
     ServiceId: Annotated[str, "The ID of the sidecar's application, or the gateway's own."]
     Owner: Annotated[Owner, "`worker` for the built-in proxy, or `external` for Envoy."]
     Serving: Annotated[bool, "True if its owner serves it. A sidecar must have all of its listeners."]
+    Syncing: Annotated[bool, "True while a sidecar's latest configuration has not reached its owner."]
     Available: Annotated[bool, "True if the catalog lists it without a critical check."]
     Problems: Annotated[list[str], "The reasons why it is not served, or not fully served."]
 
@@ -44,6 +45,7 @@ class ProxyStatusApi(Endpoints):
                 "ServiceId": one.proxy.destination_service_id or one.service_id,
                 "Owner": "external" if self._host.owners.is_external(one.service_id) else "worker",
                 "Serving": self._is_serving(one),
+                "Syncing": one.kind == SIDECAR_KIND and self._host.sidecars.sync_state(one.service_id) == "syncing",
                 "Available": self._host.is_announced(one.service_id),
                 "Problems": problems.get(one.service_id, []),
             }

@@ -1,0 +1,85 @@
+"""The Services that Flagger generates for a Canary, which inherit the access rules of the Canary's original Service.
+
+Only an owner reference with the Canary's UID relates them, within one namespace. Nothing is copied: each of their ports
+lists the original among the services whose intentions decide, which agents of earlier releases understand too.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from mesh.kubernetes.enrollment.placement import Placement, Problem
+from mesh.kubernetes.objects import Service
+from mesh.kubernetes.resources.kinds import CustomKind, Resource
+from mesh.kubernetes.workload import WorkloadPort, WorkloadService
+from mesh.names import is_service_label, qualified_name
+
+CANARY: Final = CustomKind("Canary", "istio", "flagger.app", ("v1beta1",))
+_OPT_IN: Final = (
+    "The Services of a Canary do not inherit the intentions of its original Service. Write intentions for each, or set "
+    "the chart's value canaryIntentions to true."
+)
+_UNKNOWN: Final = "The Service is not in the mesh until its Canary exists and names a valid Service."
+
+CanaryId = tuple[str, str]  # the namespace and the UID
+
+
+def original_of(canary: Resource) -> str:
+    """Return the catalog name of the Service that a Canary's callers dial, or "" if no Service can have its name."""
+    parts = (canary.spec.get("service"), canary.spec.get("targetRef"))
+    name = next((str(part["name"]) for part in parts if isinstance(part, dict) and part.get("name")), "")
+    return qualified_name(name, canary.metadata.namespace) if is_service_label(name) and "_" not in name else ""
+
+
+def canary_of(service: Service) -> CanaryId | None:
+    """Return the Canary that owns a Service."""
+    for owner in service.metadata.owner_references:
+        if (owner.api_version.partition("/")[0], owner.kind) == (CANARY.group, CANARY.name):
+            return service.metadata.namespace, owner.uid
+    return None
+
+
+class Inheritance:
+    """The originals of the Services that select one pod. `canaries` has each Canary's, or is None if none inherits.
+
+    `services` lacks those with an unknown original, whose denies they could not enforce.
+    """
+
+    def __init__(self, selecting: list[Service], canaries: Mapping[CanaryId, str] | None) -> None:
+        self.services: list[Service] = []
+        self._originals: dict[str, str] = {}
+        self._problems: list[Problem] = []
+        for service in selecting:
+            name, canary = service.metadata.name, canary_of(service)
+            if canary and canaries is None:
+                self._problems.append(Problem("IntentionsNotInherited", _OPT_IN, name))
+            elif canary and canaries and canaries.get(canary):
+                self._originals[qualified_name(name, service.metadata.namespace)] = canaries[canary]
+            elif canary:
+                self._problems.append(Problem("ServiceIgnored", _UNKNOWN, name))
+                continue
+            self.services.append(service)
+
+    def apply(self, placement: Placement) -> Placement:
+        """Return the placement with each original before its generated Service, wherever that one decides."""
+        workload = placement.workload
+        if workload is None or not (self._originals or self._problems):
+            return placement
+        services = tuple(
+            replace(service, ports=tuple(self._port(service, port) for port in service.ports))
+            for service in workload.services
+        )
+        kept = {port: self._with_originals(names) for port, names in workload.kept_ports.items()}
+        problems = (*placement.problems, *sorted(self._problems))
+        return replace(placement, workload=replace(workload, services=services, kept_ports=kept), problems=problems)
+
+    def _with_originals(self, names: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(found for name in names for found in (self._originals.get(name, name), name)))
+
+    def _port(self, service: WorkloadService, port: WorkloadPort) -> WorkloadPort:
+        names = port.intentions or (service.name,)
+        if (deciding := self._with_originals(names)) == names:
+            return port
+        # The owner's policies and mTLS mode apply too. `port_owner` takes the last name if Services share the port.
+        return replace(port, intentions=(*deciding, self._originals.get(names[-1], names[-1])))

@@ -1,0 +1,50 @@
+"""Which Services inherit through a Canary. tests/agent/dataplane/test_workload_ports.py has the resulting calls."""
+
+import pytest
+
+from mesh.model.workload_ports import original_service
+from tests.agent.interfaces.analysis.pod_cluster import findings, sidecars_of
+from tests.support.sidecars.kubernetes import Cluster, canary, generated, replica, service
+
+HTTP = {"name": "http", "port": 80}
+PRIMARY = service("back-primary", HTTP)
+
+
+def cluster_with(owner, *services, canary_intentions=True):
+    cluster = Cluster(*services, replica("p"), account_identity=True, canary_intentions=canary_intentions)
+    cluster.index.set_canaries([owner])
+    return cluster
+
+
+def outcome(cluster):
+    originals = [original_service(sidecar.proxy) for sidecar in sidecars_of(cluster, "p")[1:]]
+    return originals + [problem.reason for problem in cluster.placement("p").problems]
+
+
+@pytest.mark.parametrize(
+    ("owner", "selecting", "expected"),
+    [
+        (canary(), generated(PRIMARY), "back_shop"),
+        (canary(service={"name": "api"}), generated(PRIMARY), "api_shop"),
+        (canary(), PRIMARY, "back-primary_shop"),
+        (canary(), generated(PRIMARY, api_version="checker.example/v1"), "back-primary_shop"),
+        (canary(), generated(PRIMARY, uid="another"), "ServiceIgnored"),
+        (canary(within="bank"), generated(PRIMARY), "ServiceIgnored"),
+        (canary("vault_bank"), generated(PRIMARY), "ServiceIgnored"),
+        (canary("*"), generated(PRIMARY), "ServiceIgnored"),
+    ],
+)
+def test_only_an_owner_in_the_same_namespace_passes_on_its_rules(owner, selecting, expected):
+    assert outcome(cluster_with(owner, selecting)) == [expected]
+
+
+def test_an_existing_installation_is_told_to_opt_in():
+    cluster = cluster_with(canary(), generated(PRIMARY), canary_intentions=False)
+    assert outcome(cluster) == ["back-primary_shop", "IntentionsNotInherited"]
+
+
+@pytest.mark.parametrize("default_allow", [True, False])
+def test_mesh_check_asks_for_no_copies_of_the_intentions(default_allow):
+    cluster = cluster_with(canary(), generated(PRIMARY), generated(service("back", HTTP)))
+    rules = ("web_shop", "back_shop", "allow"), ("batch_shop", "back_shop", "deny")
+    assert findings(cluster, *rules, default_allow=default_allow) == []
