@@ -124,6 +124,7 @@ nav:
       - kubernetes/sidecar-mode.md
       - kubernetes/gateways.md
       - kubernetes/monitoring.md
+      - kubernetes/canaries.md
       - kubernetes/annotations.md
       - kubernetes/migrating.md
   - Reference:

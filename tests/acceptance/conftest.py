@@ -10,7 +10,13 @@ from tests.k8s.node import IMAGE_VARIABLE
 from tests.packages.machines import ROOT
 
 PLATFORM = "kubernetes" if os.environ.get(IMAGE_VARIABLE) else "hosts"
-collect_ignore = ["on_hosts"] if PLATFORM == "kubernetes" else []
+collect_ignore = ["on_hosts" if PLATFORM == "kubernetes" else "on_kubernetes"]
+
+
+@pytest.fixture(scope="session")
+def chart():
+    """Mesh on Kubernetes, for steps that bring their own pods."""
+    pods.install()
 
 
 @pytest.fixture(scope="session", params=[PLATFORM])  # the parameter puts the platform in each test's ID

@@ -15,7 +15,7 @@ from tests.k8s.support import NODES, ROOT, SYSTEM, apply, eventually, get, insta
 GATEWAY_NAMESPACE = "istio-system"
 
 
-def _deployment(instance: Instance) -> dict:
+def deployment_of(instance: Instance) -> dict:
     labels = {"app": instance.service, "version": instance.version}
     variables = [{"name": name, "value": value} for name, value in {"PATH": PATH, **instance.environment}.items()]
     mount = {"name": "programs", "mountPath": "/programs", "readOnly": True}
@@ -32,7 +32,7 @@ def _deployment(instance: Instance) -> dict:
     return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": instance.name}, "spec": spec}
 
 
-def _service(instance: Instance) -> dict:
+def service_of(instance: Instance) -> dict:
     ports = [{"name": name, "port": port} for name, port in instance.ports.items()]
     spec = {"selector": {"app": instance.service}, "ports": ports}
     return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": instance.service}, "spec": spec}
@@ -56,12 +56,12 @@ class PodShop(Shop):
         create_namespace(namespace, mode)
 
     def deploy(self) -> None:
-        services = [_service(instance) for instance in SERVICES.values() if instance.ports]
-        apply(*map(account, SERVICES), *services, *map(_deployment, INSTANCES.values()), namespace=self.namespace)
+        services = [service_of(instance) for instance in SERVICES.values() if instance.ports]
+        apply(*map(account, SERVICES), *services, *map(deployment_of, INSTANCES.values()), namespace=self.namespace)
         rolled_out(self.namespace, *(f"deployment/{name}" for name in INSTANCES))
 
     def redeploy(self, instance):
-        apply(_deployment(instance), namespace=self.namespace)
+        apply(deployment_of(instance), namespace=self.namespace)
         rolled_out(self.namespace, f"deployment/{instance.name}")
         eventually(lambda: self._pods(instance), lambda pods: len(pods) == 1)
 
@@ -121,11 +121,18 @@ class MeshPodShop(PodShop, MeshShop):
         return {"scrape_configs": [job]}
 
 
-@contextmanager
-def shops() -> Iterator[tuple[MeshPodShop, PodShop]]:
-    """Yield the application in the mesh and its control, both ready to be deployed."""
+def install() -> None:
+    """Install Mesh, unless the cluster has it."""
+    if get("deployments", f"--namespace={SYSTEM}")["items"]:
+        return
     define(ISTIO, "gateways", "virtualservices", "destinationrules", "telemetries")
     define(ISTIO, "authorizationpolicies", "peerauthentications")
     create_namespace(GATEWAY_NAMESPACE, "none")
     install_chart("istioIngressGateway.enabled=true", "metrics.port=8506", "metrics.anonymous=true")
+
+
+@contextmanager
+def shops() -> Iterator[tuple[MeshPodShop, PodShop]]:
+    """Yield the application in the mesh and its control, both ready to be deployed."""
+    install()
     yield MeshPodShop("shop", "node"), PodShop("plain", "none")

@@ -12,7 +12,7 @@ from tests.acceptance.shop import MeshShop, Shop
 from tests.k8s.support import eventually
 
 PROMETHEUS = PROGRAMS.with_name("prometheus") / "bin/prometheus"
-_PROMETHEUS_ADDRESS = "127.0.0.1:9090"  # in the network namespace of a test host
+PROMETHEUS_ADDRESS = "127.0.0.1:9090"  # in the network namespace of a test host
 
 
 def traces(shop: Shop, service: str, since_s: float, parameters: str = "") -> list[dict]:
@@ -46,7 +46,7 @@ def prometheus(shop: MeshShop, folder: Path) -> Iterator[Callable[..., dict[tupl
     """Run Prometheus. Yield a function that returns the sums of an expression by some labels."""
 
     def read(path: str, *options: str) -> dict:
-        (response,) = shop.call_outside(*options, f"{_PROMETHEUS_ADDRESS}/api/v1/{path}")
+        (response,) = shop.call_outside(*options, f"{PROMETHEUS_ADDRESS}/api/v1/{path}")
         return json.loads(response.body)["data"] if response.status == 200 else {}
 
     def target_states() -> set[str]:
@@ -59,7 +59,7 @@ def prometheus(shop: MeshShop, folder: Path) -> Iterator[Callable[..., dict[tupl
 
     (folder / "prometheus.yml").write_text(json.dumps(shop.prometheus_config() | {"global": {"scrape_interval": "5s"}}))
     with shop.network():
-        process = subprocess.Popen([PROMETHEUS, f"--web.listen-address={_PROMETHEUS_ADDRESS}"], cwd=folder)
+        process = subprocess.Popen([PROMETHEUS, f"--web.listen-address={PROMETHEUS_ADDRESS}"], cwd=folder)
     with process:
         try:
             eventually(target_states, {"up"}.__eq__)

@@ -72,7 +72,7 @@ class Shop:
         upstreams = {"mesh/upstreams": f"ledger-{self.name}.default:9191"}
         web = idle_pod("web", service_account="web", labels={"app": "web"}, annotations=upstreams)
         # Without the manual's hook, closing the port resets the connections in its backlog. Injection adds one.
-        hook = {"lifecycle": {"preStop": {"sleep": {"seconds": 2}}}} if self.mode == "node" else {}
+        hook = {"lifecycle": {"preStop": {"sleep": {"seconds": 2}}}} if self.mode != "sidecar" else {}
         versions = [deployment(version, node, **hook) for version, node in zip(("v1", "v2"), nodes, strict=True)]
         for one in versions:
             one["spec"]["template"]["spec"]["serviceAccountName"] = "api"
@@ -142,5 +142,5 @@ class Shop:
             assert process.stdout.readline() == "started\n"
             yield
             result = json.loads(process.communicate("", timeout=PATIENCE_S)[0])
-        print(f"\n  {result}")
+        print(f"\n  {self.host}: {result}")
         assert len(result["failed"]) <= except_for, result
