@@ -81,6 +81,7 @@ nav:
           - how-to/istio-and-gateway-api.md
       - Observing:
           - how-to/troubleshooting.md
+          - how-to/incidents.md
           - how-to/web-ui.md
           - how-to/metrics.md
           - how-to/logs-and-traces.md

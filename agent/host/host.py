@@ -263,6 +263,7 @@ class Host:
             partial(self.sidecars.silent, self._config.node_name),
             self.external_traffic,
             partial(log_denials, lambda: self.sidecars.accepted),
+            lambda: self.sidecars.accepted.values(),
         )
         self.pairs = self._make_pairs(backend, time)
         self._edges = self._make_edges(polls, cluster_size)

@@ -6,7 +6,8 @@ import msgspec
 
 from mesh.model.check import CheckStatus
 from mesh.model.intention import WILDCARD
-from mesh.names import fold
+from mesh.model.scopes import MESH_WIDE, label_scope, service_scopes
+from mesh.names import fold, split_qualified_name
 
 ChangeKind = Literal["check", "instance", "node", "intention", "entry", "leader", "certificate"]
 
@@ -27,6 +28,7 @@ class Change(msgspec.Struct, frozen=True):
     node: str = ""
     service: str = ""
     entry: tuple[str, str] = ("", "")
+    scopes: tuple[str, ...] = ()  # of the entry, before and after the change
 
 
 class ServiceSince(msgspec.Struct, frozen=True):
@@ -55,5 +57,7 @@ def concerns(change: Change, service: str) -> bool:
     """Return whether the change may affect `service`. An empty `service` matches every change."""
     wanted = fold(service)
     if not wanted or change.kind in ("leader", "certificate"):
+        return True
+    if {MESH_WIDE, *service_scopes(wanted), label_scope("app", split_qualified_name(wanted)[0])} & {*change.scopes}:
         return True
     return wanted in (fold(change.service), fold(change.entry[1])) or change.entry[1] in ("global", WILDCARD)

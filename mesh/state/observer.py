@@ -12,8 +12,10 @@ from mesh.model.canary import canary_host, canary_of
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
 from mesh.model.change import Change, Journal, ServiceSince
 from mesh.model.check import Check
-from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import Intention
+from mesh.model.kubernetes_services import instance_version
+from mesh.model.scopes import scopes_of
 from mesh.model.slices import Sliced
 from mesh.model.summary import OUTPUT_LENGTH_MAX, ServiceSummary
 from mesh.names import fold, qualified_name
@@ -149,8 +151,10 @@ class Observer:
                 nodes.append(Change(now_s, "node", name, "left" if new is None else "joined", node=name))
             for _, before, after in _differences(old.services if old else {}, new.services if new else {}):
                 row = after or before
-                if row is not None and row.kind != SIDECAR_KIND and (before is None or after is None):
+                former, version = (instance_version(of.meta, of.tags) if of else None for of in (before, after))
+                if row is not None and row.kind != SIDECAR_KIND and former != version:
                     subject, text = f"{row.service_id} on {name}", "deregistered" if after is None else "registered"
+                    text += f" with version {version}" if version else ""
                     instances.append(Change(now_s, "instance", subject, text, node=name, service=row.service))
             for _, was, check in _differences(old.checks, new.checks) if old and new else ():
                 if was is not None and check is not None and was.status != check.status:
@@ -173,7 +177,8 @@ class Observer:
                 name, namespace = canary_host(row, canary)
                 service = qualified if (qualified := qualified_name(name, namespace)) in self._shown else name
                 subject, text = f"canary of {service}", canary.progress[:OUTPUT_LENGTH_MAX] if after else text
-            yield Change(now_s, "entry", subject, text, service=service, entry=(row.kind, row.name))
+            scopes = tuple(sorted(scopes_of(row) | scopes_of(before or row))) if row.kind == RESOURCE else ()
+            yield Change(now_s, "entry", subject, text, service=service, entry=(row.kind, row.name), scopes=scopes)
 
 
 def _differences(old: Mapping[KeyT, RowT], new: Mapping[KeyT, RowT]) -> Iterator[tuple[KeyT, RowT | None, RowT | None]]:

@@ -6,6 +6,11 @@ from itertools import zip_longest
 
 import msgspec
 
+# Upper bounds in milliseconds: Envoy's default histogram buckets.
+BOUNDS_MS = (
+    0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0, 30000.0, 60000.0, 300000.0,
+    600000.0, 1800000.0, 3600000.0,
+)  # fmt: skip
 FEW_FOR_MEDIAN = 20
 FEW_FOR_P99 = 100
 _Z = 1.96  # the z-score of a 95 % confidence interval
@@ -25,6 +30,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     `bytes_sent` and `bytes_received` are those of the caller's TCP connections, including open ones.
 
     `unreached` are the TCP connections that the destination's sidecar could not pass to its application.
+
+    `total_ms` is the sum of the latencies. For TCP, it is the time in which the caller's bytes had no response yet.
     """
 
     requests: int = 0
@@ -37,6 +44,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     bytes_sent: int = 0
     bytes_received: int = 0
     unreached: int = 0
+    total_ms: float = 0.0
 
     def __add__(self, other: "Counts") -> "Counts":
         return Counts(
@@ -50,6 +58,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
             self.bytes_sent + other.bytes_sent,
             self.bytes_received + other.bytes_received,
             self.unreached + other.unreached,
+            self.total_ms + other.total_ms,
         )
 
     def since(self, before: "Counts") -> "Counts":
@@ -72,6 +81,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
             max(0, self.bytes_sent - before.bytes_sent),
             max(0, self.bytes_received - before.bytes_received),
             max(0, self.unreached - before.unreached),
+            max(0.0, self.total_ms - before.total_ms),
         )
 
     @property
@@ -81,8 +91,9 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_empty(self) -> bool:
-        """True if there were no requests, denials, failures or bytes."""
-        return not (self.requests or self.denied or self.failed_at_either_end or self.bytes_sent or self.bytes_received)
+        """True if there were no requests, denials, failures, bytes or waits."""
+        has_data = self.bytes_sent or self.bytes_received or self.total_ms >= 1.0
+        return not (self.requests or self.denied or self.failed_at_either_end or has_data)
 
     @property
     def failed_at_least(self) -> float:

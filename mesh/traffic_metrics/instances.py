@@ -63,6 +63,8 @@ class InstanceMetrics(msgspec.Struct, frozen=True, kw_only=True, array_like=True
     latency_s: float = 0.0
     fastest_s: float = 0.0
     unanswered_s: float = 0.0
+    version: str = ""
+    total_ms: float = 0.0  # the sum of its latencies
 
     @property
     def failed(self) -> int:
@@ -95,9 +97,9 @@ class InstanceSum:
         )
         return tuple(rows[:INSTANCES_MAX])
 
-    def of_troubled_services(self) -> tuple[InstanceMetrics, ...]:
-        """Return the `total` without the services in which no instance has a problem."""
-        troubled = {fold(one.service) for one in self._rows.values() if one.has_problem}
+    def of_troubled_services(self, degraded: Iterable[str] = ()) -> tuple[InstanceMetrics, ...]:
+        """Return the `total` without the services in which no instance has a problem, unless they are `degraded`."""
+        troubled = {fold(one.service) for one in self._rows.values() if one.has_problem}.union(map(fold, degraded))
         self._rows = {key: one for key, one in self._rows.items() if fold(one.service) in troubled}
         return self.total()
 
@@ -110,6 +112,8 @@ def _sum(one: InstanceMetrics, other: InstanceMetrics) -> InstanceMetrics:
         one,
         succeeded=one.succeeded + other.succeeded,
         failures=failures,
+        version=one.version or other.version,
+        total_ms=one.total_ms + other.total_ms,
         ejection=one.ejection or other.ejection,
         ejected_s=max(one.ejected_s, other.ejected_s),
         latency_s=one.latency_s or other.latency_s,

@@ -94,6 +94,11 @@ class Reading(_Details, frozen=True):
         """Return the ages of the stalled requests as latencies."""
         return ((edge, Counts(latencies=one.ages)) for edge, one in self.stalled.items())
 
+    def routes_of(self, service: str) -> list[RouteCounts]:
+        """Return the routes of a service."""
+        packed = self.routes.get(service)
+        return msgspec.msgpack.decode(packed, type=list[RouteCounts]) if packed else []
+
 
 class Memory:
     """One agent's history of request counts, built by periodically polling its proxy worker processes.
@@ -109,6 +114,7 @@ class Memory:
         self._readings: deque[Reading] = deque()  # the last minute
         self._minutes: deque[tuple[int, Reading]] = deque(maxlen=MINUTES + 1)  # keyed by Unix minute
         self._last_at: dict[Edge, float] = {}  # in Unix time
+        self.unix_offset_s = 0.0  # Unix time minus monotonic time
 
     def take(self, workers: Mapping[int, Shown], now: float, unix_s: float) -> None:
         """Record the requests that the proxy worker processes have counted since the previous poll.
@@ -118,6 +124,7 @@ class Memory:
         increases are recorded, because its counts date from before the agent restarted.
         """
         began_at, self._read_at = self._read_at, now
+        self.unix_offset_s = unix_s - now
         if began_at is None:
             self._first_read_at = now
         edges: dict[Edge, Counts] = {}
@@ -167,14 +174,14 @@ class Memory:
                 total[edge] = total.get(edge, NONE_STALLED) + row.stalled
         return total
 
-    def instances(self, seconds: float) -> tuple[InstanceMetrics, ...]:
+    def instances(self, seconds: float, degraded: Iterable[str] = ()) -> tuple[InstanceMetrics, ...]:
         """Return the instances of the services that have problems, for the last `seconds` but at most a minute."""
         total = InstanceSum()
         for age, reading in enumerate(reversed(_latest(self._readings, seconds))):
             total.add(
                 replace(one, ejection="", ejected_s=0.0, unanswered_s=0.0) if age else one for one in reading.instances
             )
-        return total.of_troubled_services()
+        return total.of_troubled_services(degraded)
 
     @property
     def known(self) -> frozenset[int]:
@@ -198,9 +205,15 @@ class Memory:
     def routes(self, service: str, seconds: float) -> tuple[RouteCounts, ...]:
         """Return the routes of a service, whose name must be in lower case, for the same period as `window`."""
         chosen = self._covering(seconds)
-        rows = merge_routes(row for reading in chosen for row in _unpack(reading, service))
+        rows = merge_routes(row for reading in chosen for row in reading.routes_of(service))
         covered_s = chosen[-1].ended_at - chosen[0].began_at if chosen else 0.0
         return tuple(replace(row, rate=row.counts.requests / covered_s) for row in rows if covered_s)
+
+    def past(self) -> tuple[list[Reading], list[Reading]]:
+        """Return the polls of the last minute, and the finished minutes that began before those, both newest first."""
+        polls = self._covering(60.0)
+        minutes = [minute for _, minute in self._minutes][-2::-1]
+        return polls[::-1], [minute for minute in minutes if minute.began_at <= polls[0].began_at]
 
     def _covering(self, seconds: float) -> list[Reading]:
         return _latest(self._readings if seconds <= 60.0 else [reading for _, reading in self._minutes], seconds)
@@ -250,17 +263,12 @@ def _merge_readings(one: Reading, other: Reading) -> Reading:
     edges = dict(one.edges)
     for edge, counts in other.edges.items():
         edges[edge] = edges[edge] + counts if edge in edges else counts
-    routes = one.routes | {name: _pack(_unpack(one, name) + _unpack(other, name)) for name in other.routes}
+    routes = one.routes | {name: _pack(one.routes_of(name) + other.routes_of(name)) for name in other.routes}
     return Reading(one.began_at, other.ended_at, edges, stalled=other.stalled, routes=routes)
 
 
 def _pack(rows: Iterable[RouteCounts]) -> bytes:
     return msgspec.msgpack.encode(merge_routes(rows))
-
-
-def _unpack(reading: Reading, service: str) -> list[RouteCounts]:
-    packed = reading.routes.get(service)
-    return msgspec.msgpack.decode(packed, type=list[RouteCounts]) if packed else []
 
 
 def _limit_edges(reading: Reading) -> Reading:

@@ -1,6 +1,7 @@
 """Cluster-wide traffic reports. Each agent reports the requests that the services on its own host made."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable
 
 import msgspec
@@ -12,6 +13,7 @@ from mesh.traffic_metrics.egress import EgressKey, EgressRow, add_rows
 from mesh.traffic_metrics.instances import InstanceMetrics, InstanceSum
 from mesh.traffic_metrics.memory import Edge, ExportFailure, Memory
 from mesh.traffic_metrics.routes import RouteCounts, merge_routes
+from mesh.traffic_metrics.trends import Trend
 
 EDGES_MAX = 20_000  # per agent, busiest first; about 2 MB
 
@@ -47,6 +49,7 @@ class EdgeMetrics(msgspec.Struct, frozen=True, array_like=True):
     sent_rate: float = 0.0
     received_rate: float = 0.0
     stalled: Stalled = NONE_STALLED
+    trend: Trend = Trend()  # only for a window of one minute
 
 
 class Silent(msgspec.Struct, frozen=True, array_like=True):
@@ -74,6 +77,8 @@ class TrafficMetrics(msgspec.Struct, frozen=True):
     instances: tuple[InstanceMetrics, ...] = ()
     routes: tuple[RouteCounts, ...] | None = None  # like `egress`
     export_failures: tuple[ExportFailure, ...] = ()
+    accounts: frozenset[tuple[str, str]] = frozenset()  # Kubernetes Services, and the names under which their pods call
+    mix_ms: dict[str, float] = {}  # by service; see `trends.mix_ms`
 
 
 def build_report(memory: Memory, asked: MetricsRequest) -> TrafficMetrics:
@@ -109,6 +114,8 @@ class MetricsSum:
         self._egress: dict[EgressKey, EgressRow] | None = None
         self._egress_gaps: set[str] = set()
         self._instances = InstanceSum()
+        self._accounts: set[tuple[str, str]] = set()
+        self._mix_ms: dict[str, float] = defaultdict(float)
         self._routes: tuple[RouteCounts, ...] | None = None
 
     def add(self, report: TrafficMetrics, node: str = "") -> None:
@@ -125,6 +132,9 @@ class MetricsSum:
         for service, end in report.certificate_ends.items():
             ends[service] = min(end, ends.get(service, end))
         self._silent += report.silent
+        self._accounts |= report.accounts
+        for service, mix_ms in report.mix_ms.items():
+            self._mix_ms[service] += mix_ms
         room = EDGES_MAX - len(self._export_failures)
         self._export_failures += (replace(lost, node=node or lost.node) for lost in report.export_failures[:room])
         if report.routes is not None and (report.routes or self._routes is None):
@@ -143,6 +153,8 @@ class MetricsSum:
             tuple(sorted(self._silent, key=astuple)),
             instances=self._instances.total(),
             routes=self._routes,
+            accounts=frozenset(self._accounts),
+            mix_ms=dict(self._mix_ms),
             export_failures=tuple(self._export_failures),
         )
         if self._egress is None:
@@ -216,4 +228,5 @@ def _sum(one: EdgeMetrics, other: EdgeMetrics) -> EdgeMetrics:
         one.sent_rate + other.sent_rate,
         one.received_rate + other.received_rate,
         one.stalled + other.stalled if other.stalled.ages else one.stalled,
+        one.trend + other.trend if one.source == other.source else one.trend,
     )

@@ -14,7 +14,7 @@ from agent.cli.common.platform import require_linux
 from agent.cli.diagnosis import host_findings
 from agent.cli.diagnosis.examination import Examination
 from agent.cli.observability.traffic_view import styled
-from agent.interfaces.analysis.checks.finding import Finding, Level
+from agent.interfaces.analysis.checks.finding import SUSPECT, Finding, Level
 from agent.interfaces.analysis.traffic_metrics import Level as Style
 
 _GROUPS: Final = ("host", "agent", "cluster", "access", "certificates", "gateways", "services", "configuration")
@@ -134,7 +134,8 @@ def sort_findings(found: Iterable[Finding]) -> list[Finding]:
 
     def key(one: Finding) -> tuple[int, bool, int]:
         is_advice = one.level == "warning" and (one.group, one.name) in _ADVICE
-        return levels.index(one.level), is_advice, _GROUPS.index(one.group)
+        is_routine = one.level == "well" and one.code != SUSPECT
+        return levels.index(one.level), is_advice or is_routine, _GROUPS.index(one.group)
 
     return sorted(found, key=key)
 
@@ -175,7 +176,8 @@ def _print(found: Sequence[Finding]) -> None:
         for group in dict.fromkeys(one.group for one in found):
             click.echo(click.style(group.capitalize(), bold=True))
             for one in (one for one in found if one.group == group):
-                click.echo(styled(f"  {_MARKS[one.level]} {_line(one)}", _STYLES[one.level]))
+                mark = "•" if (one.level, one.code) == ("well", SUSPECT) else _MARKS[one.level]
+                click.echo(styled(f"  {mark} {_line(one)}", _STYLES[one.level]))
                 if one.mend:
                     click.echo(f"      → {printable(one.mend)}")
         click.echo()

@@ -153,6 +153,11 @@ def show(api: Api, traffic: Traffic, table: Table, sort: str) -> None:
         for one in traffic.services:  # a terminal is rarely wide enough for these in a column
             if one.why and fold(one.name) in shown and not any(one.why in line for line in lines):
                 click.echo(printable(f"{one.name}: {one.why}"))
+    # In a pipe, the standard output has only the table.
+    for place, suspect in enumerate(traffic.suspects):
+        click.echo(printable(f"{suspect.service}: {suspect.describe(place)}"), err=not lines)
+    if traffic.unexplained:
+        click.echo(printable(f"Note: {traffic.unexplained}"), err=True)
     if traffic.missing:
         click.echo(
             f"Note: metrics are missing from agents that timed out: {', '.join(map(printable, traffic.missing))}",

@@ -13,6 +13,7 @@ from agent.cli.common.output import printable
 from agent.interfaces.analysis.traffic_metrics import Level, Routes, Traffic, TrafficMetrics
 from mesh.model.destinations import is_label_of, split_label
 from mesh.model.duration import format_duration
+from mesh.model.tuples import unpacks_as
 from mesh.names import fold
 
 Shown = Literal["services", "edges"]
@@ -35,6 +36,7 @@ class Overview(msgspec.Struct, rename="pascal", frozen=True):
     services: tuple[State, ...]
 
 
+@unpacks_as(5)
 class Row(NamedTuple):
     """A row of a traffic table.
 
@@ -46,6 +48,7 @@ class Row(NamedTuple):
     cells: tuple[str, ...]
     level: Level
     signals: TrafficMetrics
+    suspicion: int = 0  # highest for the first suspect
 
 
 class Table(NamedTuple):
@@ -56,7 +59,7 @@ class Table(NamedTuple):
 
 
 SORTS: Final[Mapping[str, Callable[[Row], tuple[object, ...]]]] = {
-    "worst": lambda row: (-_severity(row), -row.signals.failed_at_least, -row.signals.denied, -row.signals.rate),
+    "worst": lambda row: (_urgency(row), -row.signals.failed_at_least, -row.signals.denied, -row.signals.rate),
     "rate": lambda row: (-row.signals.rate, -row.signals.sent_rate - row.signals.received_rate),
     "p99": lambda row: (-(row.signals.p99_ms or -1.0), -(row.signals.p50_ms or -1.0)),
     "name": lambda row: (),
@@ -73,13 +76,15 @@ def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, st
     called = {fold(one.name): one for one in traffic.services}
     states = {fold(one.name): one for one in overview.services}
     silent = {fold(one.service): str(one) for one in traffic.silent if fold(one.service) in called}
+    suspects = {fold(suspect.service): (rank, suspect.text) for rank, suspect in enumerate(traffic.suspects[::-1], 1)}
     rows, extra = [], _connection_headings(traffic)
     for key in called.keys() | states.keys():
         metrics, state = called.get(key), states.get(key)
         name = state.name if state else metrics.name if metrics else key
         known: TrafficMetrics = metrics or TrafficMetrics()
         failing = metrics.why if metrics else ""
-        level = "warning" if failing and known.level != "failing" else known.level
+        suspicion, symptom = suspects.get(key, (0, ""))
+        level = "warning" if (failing or symptom) and known.level != "failing" else known.level
         if state is not None and state.passing < state.instances:
             # The same thresholds as in the web UI (`ofHealth` in judge.js).
             level = "failing" if state.critical == state.instances or level == "failing" else "warning"
@@ -94,8 +99,8 @@ def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, st
         if origin := split_label(name)[1]:
             why = _counted_cause(known) or f"in the {origin}"
         why = why if state and state.why else causes.get(name, why)
-        cells = (name, *_cells(known, extra), instances, "; ".join(filter(None, (why, failing))))
-        rows.append(Row(key, (name,), cells, level, known))
+        cells = (name, *_cells(known, extra), instances, "; ".join(filter(None, (why, failing or symptom))))
+        rows.append(Row(key, (name,), cells, level, known, suspicion))
     return Table(("SERVICE", *_NUMBERS, *extra, "INSTANCES", "WHY"), tuple(rows))
 
 
@@ -144,8 +149,8 @@ def sort_rows(rows: Sequence[Row], sort: str, wanted: str = "") -> tuple[Row, ..
     return tuple(sorted(chosen, key=lambda row: (SORTS[sort](row), row.names)))
 
 
-def _severity(row: Row) -> int:
-    return ("faint", "", "warning", "failing").index(row.level)
+def _urgency(row: Row) -> tuple[int, int]:
+    return -row.suspicion, -("faint", "", "warning", "failing").index(row.level)
 
 
 def _connection_headings(traffic: Traffic) -> tuple[str, ...]:

@@ -172,6 +172,8 @@ class ListenerStats:
                 _count(target_metrics.of_imported(exchange.imported), exchange, latency_ms, bucket)
             endpoint = target_metrics.endpoint(exchange.endpoint_host)
             endpoint.requests += 1
+            if exchange.attempts == 1:
+                endpoint.total_ms += latency_ms
             has_failed = False
             if kind == 2:
                 if called is not None or exchange.flags:

@@ -94,7 +94,7 @@ class TcpAccepted(Accepted):
         "_moves", "_owes_status", "_protocol", "_relay", "_retained", "_started_at", "_taken", "_tried", "_upstream",
         "acceptor", "decision", "drain", "first_service", "flags", "has_finished", "has_given_up", "has_stalled",
         "held", "hello_random", "imported", "is_returned", "named_endpoint", "on_response", "progressed_at",
-        "server_name", "target", "termination",
+        "server_name", "target", "termination", "waited_s",
     )  # fmt: skip
 
     def __init__(
@@ -130,6 +130,7 @@ class TcpAccepted(Accepted):
         self._is_counted = False
         self._counted_in = 0  # of the relay's bytes
         self._counted_out = 0
+        self.waited_s = 0.0  # for the server, up to `progressed_at`, minus the time that has been counted
         self._taken: tuple[int, int] | None = None  # the same, for `take_progress`
         self.imported = ""  # the label of the remote service that it is counted for
         self.flags = ""
@@ -276,10 +277,13 @@ class TcpAccepted(Accepted):
         relay, own = self._relay, self.target.metrics
         if relay is None:
             return
+        waiting_s = self.reactor.time() - self.progressed_at if relay.awaits_far else 0.0
+        waited_s, self.waited_s = self.waited_s + waiting_s, -waiting_s
         for metrics in (own, own.of_imported(self.imported) if self.imported else None, self.remote_calls):
             if metrics is not None:
                 metrics.bytes_sent += relay.bytes_in - self._counted_in
                 metrics.bytes_received += relay.bytes_out - self._counted_out
+                metrics.waited_ms += 1000.0 * waited_s
         self._counted_in, self._counted_out = relay.bytes_in, relay.bytes_out
 
     def take_progress(self) -> tuple[bool, int, int]:
@@ -507,7 +511,10 @@ class TcpAccepted(Accepted):
 
     def progress(self) -> None:
         """Extend the idle deadline, because bytes have been relayed."""
-        now = self.progressed_at = self.reactor.now
+        now, relay = self.reactor.now, self._relay
+        if relay is not None and relay.awaits_far:
+            self.waited_s += now - self.progressed_at
+        self.progressed_at = now
         self.deadline = min(now + self._idle_s, self._ends_at)
 
     def eof_received(self) -> None:

@@ -11,14 +11,10 @@ from typing import Final
 
 from mesh.proxy.success import Outcome, is_error, request_outcome
 from mesh.proxy.target_report import TargetDetails
-from mesh.traffic_metrics.counts import NONE_STALLED, Counts, Stalled, trimmed
+from mesh.traffic_metrics.counts import BOUNDS_MS, NONE_STALLED, Counts, Stalled, trimmed
 from mesh.traffic_metrics.instances import CAUSES_MAX, RETRIED, SLOW_HANDSHAKE, UNREACHABLE
 
-# Upper bounds in milliseconds: Envoy's default histogram buckets.
-LATENCY_BOUNDS_MS: Final[tuple[float, ...]] = (
-    0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0, 30000.0, 60000.0, 300000.0,
-    600000.0, 1800000.0, 3600000.0,
-)  # fmt: skip
+LATENCY_BOUNDS_MS: Final[tuple[float, ...]] = BOUNDS_MS  # compiled code reads its own constants faster
 
 
 def latency_bucket(milliseconds: float) -> int:
@@ -257,12 +253,13 @@ class EndpointMetrics:
     `take` reports the attempts to the agent, with TCP connections and with the causes of failures.
     """
 
-    __slots__ = ("_failures", "_taken", "errors", "relays", "requests")
+    __slots__ = ("_failures", "_taken", "errors", "relays", "requests", "total_ms")
 
     def __init__(self) -> None:
         self.requests = 0
         self.errors = 0
         self.relays = 0  # the established TCP connections, without those that were reset
+        self.total_ms = 0.0  # of the requests with one attempt, since the last report
         self._failures: dict[str, int] = {}
         self._taken = 0
 
@@ -291,7 +288,7 @@ class TargetMetrics:
         "connect_failures", "connections", "connections_active", "connections_in_process", "connections_reused",
         "endpoints", "healthy", "identity_failures", "imported", "labels", "latency", "not_http", "number", "overflow",
         "overflowed", "pending", "relays", "relays_failed", "relays_stalled", "relays_unanswered", "requests", "resets",
-        "retries", "stalls", "total", "unserved",
+        "retries", "stalls", "total", "unserved", "waited_ms",
     )  # fmt: skip
 
     def __init__(self, labels: dict[str, str]) -> None:
@@ -320,6 +317,7 @@ class TargetMetrics:
         self.relays_unanswered = 0  # the others that ended without a byte from the target
         self.bytes_sent = 0  # by the callers of TCP connections, up to their last `count_bytes`
         self.bytes_received = 0
+        self.waited_ms = 0.0  # by those callers, for the target's next bytes
         self.unserved = 0  # requests with no endpoint, or rejected by a circuit breaker
         self.overflowed = 0  # requests and TCP connections that failed because the circuit breaker was open
         self.not_http = 0  # connections to an HTTP listener that carried another protocol
@@ -430,6 +428,7 @@ def counts_of(metrics: TargetMetrics, *, is_http: bool) -> Counts:
             overflowed=metrics.overflowed,
             bytes_sent=metrics.bytes_sent,
             bytes_received=metrics.bytes_received,
+            total_ms=metrics.waited_ms,
         )
     unsent, stalls = metrics.unserved + metrics.not_http, metrics.stalls
     return Counts(
@@ -437,6 +436,7 @@ def counts_of(metrics: TargetMetrics, *, is_http: bool) -> Counts:
         failed=metrics.classes[0] + metrics.classes[5] + unsent + metrics.calls_failed + stalls.failed,
         refused=metrics.classes[4] + metrics.calls_refused + stalls.refused,
         latencies=trimmed(metrics.latency.counts),
+        total_ms=metrics.latency.total_ms,
         overflowed=metrics.overflowed,
         not_http=metrics.not_http,
     )

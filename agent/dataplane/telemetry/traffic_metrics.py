@@ -3,6 +3,8 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from agent.dataplane.downstream.builder import Acceptor
 from agent.dataplane.downstream.detection import DetectingAcceptor
 from agent.dataplane.downstream.gateway_tls import GatewayTls
@@ -11,6 +13,7 @@ from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.downstream.transparent import PassedThrough
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics, counts_of, stalled_since
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.model.kubernetes_services import instance_version
 from mesh.proxy.balancing.load import late_s
 from mesh.proxy.stalls import STALL_S
 from mesh.proxy.success import connection_outcome
@@ -105,7 +108,10 @@ def _instances(service: str, target: PooledTarget) -> Iterator[InstanceMetrics]:
         succeeded, failures = counted[place].take() if place in counted else (0, {})
         if succeeded or failures:
             name = endpoint.id if places[place] == 1 else ""
-            yield InstanceMetrics(service=label, id=name, address=place, succeeded=succeeded, failures=failures)
+            version = instance_version(dict(endpoint.config.metadata), endpoint.config.tags) if name else ""
+            total_ms, counted[place].total_ms = counted[place].total_ms, 0.0
+            row = InstanceMetrics(service=label, id=name, address=place, succeeded=succeeded, failures=failures)
+            yield replace(row, version=version, total_ms=total_ms)
         health, gate = endpoint.health, endpoint.health.gate
         own_s, best_s = health.latency_s, fastest.get(health.peers, health.latency_s)
         if gate.cause is not None:
@@ -143,6 +149,7 @@ def _gateway_requests(
             refused=metrics.classes[4] + metrics.calls_refused + stalls.refused,
             denied=metrics.denied,
             latencies=trimmed(metrics.latency.counts),
+            total_ms=metrics.latency.total_ms,
         )
         stalled = stalled_since(stalls.asked_at.values(), now)
         yield Counted(number, "", gateway, "http", counts, open=still_open, stalled=stalled)

@@ -1,6 +1,6 @@
 """Periodic collection of the workers' traffic metrics, so that queries can cover the recent past."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import trio
 from msgspec.structs import replace
@@ -11,13 +11,26 @@ from agent.host.workers.external_traffic import PID, ExternalTraffic
 from agent.host.workers.place import Worker
 from agent.system.ticks import tick_after
 from mesh.errors import LimitExceeded, Unreachable
+from mesh.model.kubernetes_services import POD_KEY
+from mesh.model.workload_identity import NAMESPACE_KEY
+from mesh.names import fold
+from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.traffic_metrics.egress import EgressHistory
+from mesh.traffic_metrics.history import report_with_trends
 from mesh.traffic_metrics.memory import ExportFailure, Memory, Shown
-from mesh.traffic_metrics.report import MetricsRequest, Silent, TrafficMetrics, build_report
+from mesh.traffic_metrics.report import MetricsRequest, Silent, TrafficMetrics
 
 READ_S = 10.0
 WORKER_TIMEOUT_S = 2.0
 WORKER_PROTOCOL = 6  # the first protocol version that supports `Count`
+
+
+def accounts_of(sidecars: Iterable[SidecarConfig]) -> frozenset[tuple[str, str]]:
+    """Pair each Service of a pod with the name of the sidecar that makes the pod's calls."""
+    labelled = [(sidecar, dict(sidecar.service_metadata)) for sidecar in sidecars]
+    pods = [(sidecar, (meta.get(NAMESPACE_KEY), meta[POD_KEY])) for sidecar, meta in labelled if POD_KEY in meta]
+    callers = {pod: fold(sidecar.service) for sidecar, pod in pods if sidecar.outbound}
+    return frozenset((fold(sidecar.service), callers[pod]) for sidecar, pod in pods if pod in callers)
 
 
 class TrafficMetricsReader:
@@ -37,7 +50,9 @@ class TrafficMetricsReader:
         silent: Callable[[], tuple[Silent, ...]],
         external: ExternalTraffic,
         on_denied: Callable[[set[tuple[str, str]]], None] = lambda _: None,
+        sidecars: Callable[[], Iterable[SidecarConfig]] = tuple,
     ) -> None:
+        self._sidecars = sidecars
         self._on_denied = on_denied
         self._external = external
         self._supervisor = supervisor
@@ -58,13 +73,14 @@ class TrafficMetricsReader:
                 "full": self._egress.is_full,
             }
             return TrafficMetrics(egress=self._egress.rows(), egress_gaps=frozenset(filter(gaps.get, gaps)))
-        found = build_report(self._memory, asked)
+        found = report_with_trends(self._memory, asked)
         if asked.routes or not asked.window_s:
             return found
         return replace(
             found,
             certificate_ends=self._certificate_ends(),
             silent=self._silent(),
+            accounts=accounts_of(self._sidecars()),
             export_failures=self._export_failures,
         )
 

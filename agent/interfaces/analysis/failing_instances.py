@@ -53,7 +53,7 @@ class SlowInstance(TypedDict):
 def slow_instances(rows: Iterable[InstanceMetrics], authorizer: AclAuthorizer) -> Iterator[SlowInstance]:
     """Yield the slow instances that the caller may read."""
     for one in rows:
-        if (one.unanswered_s or one.latency_s) and not _is_failing(one) and _may_read(one, authorizer):
+        if (one.unanswered_s or one.latency_s) and not _is_failing(one) and may_read_instance(one, authorizer):
             waited_s = round(one.unanswered_s)
             fact = f"responds in about {1000 * one.latency_s:.0f} ms, and another in {1000 * one.fastest_s:.0f} ms"
             if waited_s:
@@ -63,7 +63,7 @@ def slow_instances(rows: Iterable[InstanceMetrics], authorizer: AclAuthorizer) -
                 "Node": _node_of(one),
                 "Address": one.address,
                 "UnansweredS": waited_s,
-                "Text": f"{_place_of(one)} {fact}",
+                "Text": f"{place_of(one)} {fact}",
             }
 
 
@@ -73,10 +73,10 @@ def failing_instances(
     """Yield the instances with a problem that the caller may read, in the order of `rows`."""
     denying = {fold(one.destination) for one in edges if one.protocol == "tcp" and one.counts.denied}
     visible = [_without_denials(one) if fold(one.service) in denying else one for one in rows]
-    visible = [one for one in visible if _may_read(one, authorizer)]
+    visible = [one for one in visible if may_read_instance(one, authorizer)]
     # A redeployed container has a new ID at its predecessor's address, and is not another instance.
-    failing = {(row.service, _place_of(row)) for row in visible if _is_failing(row)}
-    serving = {(row.service, _place_of(row)) for row in visible if row.succeeded}
+    failing = {(row.service, place_of(row)) for row in visible if _is_failing(row)}
+    serving = {(row.service, place_of(row)) for row in visible if row.succeeded}
     working = Counter(service for service, _ in serving - failing)
     for one in filter(_is_failing, visible):
         callers = [node for node in one.nodes if authorizer.allows("node", "read", node)]
@@ -122,13 +122,15 @@ def _node_of(one: InstanceMetrics) -> str:
     return node if slash and is_local(one.service) else ""
 
 
-def _may_read(one: InstanceMetrics, authorizer: AclAuthorizer) -> bool:
+def may_read_instance(one: InstanceMetrics, authorizer: AclAuthorizer) -> bool:
+    """Return whether the caller may read the instance's service and node."""
     node = _node_of(one)
     sees_node = authorizer.allows("node", "read", node) if node else authorizer.allows_all("node", "read")
     return sees_node and authorizer.allows("service", "read", split_label(one.service)[0])
 
 
-def _place_of(one: InstanceMetrics) -> str:
+def place_of(one: InstanceMetrics) -> str:
+    """Return the instance's node and address."""
     name = _node_of(one) or one.id
     return name if one.address in name else f"{name} ({one.address})" if name else one.address
 
@@ -139,4 +141,4 @@ def _describe(one: InstanceMetrics, cause: str, callers: Sequence[str]) -> str:
         facts.append(f"ejected for {format_duration(round(one.ejected_s))} ({one.ejection.replace('_', ' ')})")
     if callers:
         facts.append(f"seen from {' and '.join(callers)}")
-    return f"{_place_of(one)}: {', '.join(facts)}"
+    return f"{place_of(one)}: {', '.join(facts)}"

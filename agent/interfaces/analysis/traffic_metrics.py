@@ -1,9 +1,11 @@
 """Observed traffic as the API reports it, and the thresholds from which its failures are a problem."""
 
+from datetime import datetime
 from typing import Literal, NamedTuple
 
 import msgspec
 
+from mesh.errors import format_list
 from mesh.traffic_metrics.memory import ExportFailure
 from mesh.traffic_metrics.routes import OTHER
 
@@ -71,6 +73,7 @@ class RouteRow(TrafficMetrics, frozen=True, kw_only=True):
     method: str
     path: str
     mean_ms: float
+    extra_ms: float = 0.0
 
     @property
     def name(self) -> str:
@@ -114,6 +117,39 @@ class Silent(msgspec.Struct, rename="pascal", frozen=True):
         return f"nothing listens at {self.address} on {self.node}, where the sidecar forwards requests"
 
 
+class ChangeRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A change shortly before an incident."""
+
+    at: datetime
+    text: str
+
+
+class SuspectRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A likely cause of an incident."""
+
+    service: str
+    kind: str
+    text: str
+    since: datetime | None = None
+    load_factor: float = 1.0
+    where: str = ""
+    affected: tuple[str, ...] = ()
+    changes: tuple[ChangeRow, ...] = ()
+    doubts: tuple[str, ...] = ()
+
+    def describe(self, place: int) -> str:
+        """Return the evidence in one line. `place` is 0 for the first suspect."""
+        since = f", since about {self.since.astimezone():%H:%M}" if self.since else ""
+        facts = {
+            "also a suspect:" if place else "likely root cause:": self.text + since,
+            "only at": self.where,
+            "affects": format_list(self.affected, 5),
+            "changes:": ", ".join(f"{change.text} at {change.at.astimezone():%H:%M:%S}" for change in self.changes),
+            "note:": ", and ".join(self.doubts),
+        }
+        return "; ".join(f"{label} {fact}" for label, fact in facts.items() if fact)
+
+
 class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     """The response of /v1/mesh/traffic."""
 
@@ -125,6 +161,9 @@ class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     failing_instances: tuple[InstanceRow, ...] = ()  # and these
     slow_instances: tuple[InstanceRow, ...] = ()
     export_failures: tuple[ExportFailure, ...] = ()
+    suspects: tuple[SuspectRow, ...] = ()
+    explained_by: dict[str, list[str]] = {}
+    unexplained: str = ""
 
 
 class FailingHop(NamedTuple):

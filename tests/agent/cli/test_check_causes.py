@@ -162,10 +162,6 @@ def test_a_failed_host_precedes_the_services_that_fail_with_it(instances, level)
         assert host.mend.endswith("mesh force-leave b")
 
 
-def test_the_service_at_the_end_of_a_failing_chain_comes_first():
-    assert [one.name for one in diagnosed(edge("web", "api", 100), edge("api", "db", 60))] == ["db", "api"]
-
-
 def test_few_failed_calls_recovered_services_and_denials_are_not_failures():
     assert diagnosed(edge("web", "api", failed=4, denied=4)) == []
     found = [

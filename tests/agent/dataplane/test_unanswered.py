@@ -183,3 +183,18 @@ async def test_a_reset_is_a_failure_unless_the_session_was_over(autojump_clock, 
     await trio.sleep(1)
     (row,) = scene.world.tables.take_instances()
     assert (row.failures, row.succeeded, scene.failed()) == (failures, 0 if failures else 1, len(failures))
+
+
+async def test_the_wait_on_a_pooled_connection_counts_once_and_idle_time_does_not(autojump_clock, scene):
+    def waited_s():
+        return round(sum(row.counts.total_ms for row in scene.world.tables.counted()) / 1000)
+
+    client, app = await scene.begin()
+    for total_s in (0, 7):
+        await app.send_all(b"+PONG\r\n")
+        await trio.sleep(20)
+        assert waited_s() == total_s
+        await client.send_all(PING)
+        await trio.sleep(4)
+        assert waited_s() == total_s + 4
+        await trio.sleep(3)

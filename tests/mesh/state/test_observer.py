@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.model.catalog import Node, Service
-from mesh.model.change import Change, ServiceSince
+from mesh.model.change import Change, ServiceSince, concerns
 from mesh.model.check import Check
 from mesh.model.command import ConfigEntrySet, Deregister, EntriesApply, IntentionDelete, IntentionUpsert, Register
 from mesh.model.config_entry import ConfigEntry
@@ -162,3 +162,16 @@ def test_changes_during_the_preparation_produce_no_events_and_later_ones_do():
     assert len(list(steps)) == 1
     assert server.apply() == []
     assert server.apply(instance("a", "passing")) == [("check", "api-1 on a", "check 'http' turned passing")]
+
+
+def test_a_resource_concerns_its_present_and_former_hosts(server):
+    for host in ("shop-api", "db"):
+        server.apply(EntriesApply((entry_of(Document("DestinationRule", "rule", spec={"host": host})),)))
+    assert [concerns(server.told[-1], name) for name in ("shop-api", "db", "web")] == [True, True, False]
+
+
+def test_an_instance_with_a_new_version_is_a_change(server):
+    service = Service(service="api", service_id="api-1", meta={"version": "v2"})
+    assert server.apply(Register(Node("Host-1", "10.0.0.1"), service)) == [
+        ("instance", "api-1 on Host-1", "registered with version v2")
+    ]

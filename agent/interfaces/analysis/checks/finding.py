@@ -8,6 +8,7 @@ from mesh.model.tuples import unpacks_as
 
 Level = Literal["well", "warning", "failure", "unknown"]
 
+SUSPECT: Final = "suspect"  # the code of a likely cause of an incident
 NAMES_MAX = 5  # in one finding about the configuration
 
 # The group and level of a configuration problem, by its code. Any other code, also that of a later release, is a
@@ -38,7 +39,7 @@ class Finding(NamedTuple):
     """The result of one check.
 
     `name` is the check, or the service or resource that has the problem. The `level` "well" means OK, and `mend` is the
-    suggested fix. Only a configuration problem has a `code`, which is the same in every release.
+    suggested fix. Only a configuration problem or a suspect has a `code`, which is the same in every release.
     """
 
     group: str

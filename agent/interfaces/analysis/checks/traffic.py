@@ -12,6 +12,7 @@ import msgspec
 from agent.interfaces.analysis.checks.cluster import Analyzed, Overview, Service, list_names
 from agent.interfaces.analysis.checks.finding import Finding, Level
 from agent.interfaces.analysis.checks.pod_network import FindInstances, pod_network_cause
+from agent.interfaces.analysis.checks.suspects import with_suspects
 from agent.interfaces.analysis.failing_instances import summarize
 from agent.interfaces.analysis.traffic_metrics import (
     FAILING_SHARE,
@@ -53,6 +54,10 @@ _NOT_HTTP: Final = (
 _CAUSES: Final = {
     ("outbound", "FI"): ("fault injection aborts them", "remove the fault from the route that `{explain}` shows"),
     ("outbound", "UO"): _OVERFLOW,
+    ("inbound", "UO"): (
+        "an instance is at its limit of concurrent requests",
+        "add instances of {name}, or raise its max_inbound_requests",
+    ),
     ("outbound", "OM"): _OVERLOADED,
     ("inbound", "OM"): _OVERLOADED,
     ("outbound", "UT"): ("they time out", "speed up {name}, or raise the timeout that `{explain}` shows"),
@@ -117,13 +122,22 @@ def check_traffic(
     returns the terminating gateways of a service, and `find_instances` its rows in the catalog.
     """
     failing = _check_failing(traffic, overview, analysis, sample, find_hop, find_gateways, find_instances, find_routes)
-    found = [*failing, *_check_denied(traffic, reported_denials)]
+    found = [
+        *with_suspects(list(failing), traffic, find_routes, _down(traffic, overview)),
+        *_check_denied(traffic, reported_denials),
+    ]
     yield from found
     if traffic.missing:
         yield Finding("services", "traffic", "unknown", f"no traffic metrics from {list_names(traffic.missing)}")
     elif not found and not any(one.level == "failing" for one in traffic.services):
         calls = sum(one.requests for one in traffic.services)
         yield Finding("services", "traffic", "well", f"{format_count(calls, 'call')} in the last {traffic.window_s} s")
+
+
+def _down(traffic: Traffic, overview: Overview) -> set[str]:
+    """Return the services for whose failures other findings have the cause."""
+    unhealthy = {fold(service.name) for service in overview.services if 0 < service.instances <= service.critical}
+    return unhealthy | {fold(instance.service) for instance in traffic.silent}
 
 
 def _check_failing(
@@ -137,17 +151,14 @@ def _check_failing(
     find_routes: FindRoutes,
 ) -> Iterator[Finding]:
     known = {fold(one.name): one for one in overview.services}
-    # Other findings have the cause for these.
-    explained = {fold(one.service) for one in traffic.silent}
-    explained |= {name for name, one in known.items() if 0 < one.instances <= one.critical}
+    explained = _down(traffic, overview)
     edges: dict[str, list[EdgeRow]] = {}
     for edge in traffic.edges:
         if edge.source:  # a gateway's failures are reported for its backends, or as its status conditions
             edges.setdefault(fold(edge.destination), []).append(edge)
     counts = {name: (sum(e.failed for e in rows), sum(e.requests for e in rows)) for name, rows in edges.items()}
     failing = [name for name, (failed, total) in counts.items() if failed >= max(FAILURES_MIN, WARNING_SHARE * total)]
-    # A service that calls a failing service probably fails for that reason, so it comes later.
-    dependent = {fold(edge.source) for name in failing for edge in edges[name] if edge.failed}
+    dependent = set(map(fold, traffic.explained_by))
     reported = sorted(set(failing) - explained, key=lambda name: (name in dependent, -counts[name][0], name))
     instances: dict[str, list[InstanceRow]] = {}
     for instance in traffic.failing_instances:

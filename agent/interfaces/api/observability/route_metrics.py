@@ -21,6 +21,7 @@ class GoldenRoute(Golden):
     Method: Annotated[str, "The HTTP method, or `gRPC`"]
     Path: Annotated[str, "The path template. `/**` has the requests without a route of their own."]
     MeanMs: Annotated[float, "The mean latency in milliseconds"]
+    ExtraMs: Annotated[float, "The part of `MeanMs` beyond the normal, if the route has slowed down in a 60 s window"]
 
 
 class ServiceRoutes(TypedDict):
@@ -69,4 +70,5 @@ def _worst_first(row: RouteCounts) -> tuple[object, ...]:
 
 def _route_json(row: RouteCounts) -> GoldenRoute:
     metrics = golden_metrics(EdgeMetrics("", "", "http", row.rate, row.counts))
-    return {"Method": row.key[0], "Path": row.key[1], "MeanMs": round(row.mean_ms, 2), **metrics}
+    extra_ms = round(row.extra_ms / max(1, row.counts.requests), 2)
+    return {"Method": row.key[0], "Path": row.key[1], "MeanMs": round(row.mean_ms, 2), "ExtraMs": extra_ms, **metrics}

@@ -22,6 +22,7 @@ from agent.interfaces.analysis.failing_instances import (
     slow_instances,
     summarize,
 )
+from agent.interfaces.analysis.suspects import SuspectService, describe_suspect, describe_unexplained
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.json_forms import rfc3339
 from agent.interfaces.api.query_descriptions import NUMBER
@@ -42,6 +43,7 @@ from mesh.traffic_metrics.report import (
     with_relayed_denials,
     without_denied_failures,
 )
+from mesh.traffic_metrics.suspects import rank
 
 WINDOW_S_DEFAULT = 60
 WINDOW_S_MIN = 10
@@ -136,6 +138,9 @@ class Traffic(TypedDict):
     ]
     SlowInstances: Annotated[list[SlowInstance], "The instances that are much slower than another, without failing"]
     ExportFailures: Annotated[list[LostTelemetry], "The spans and access logs that built-in proxies cannot deliver"]
+    Suspects: Annotated[list[SuspectService], "Up to three causes of an incident, likeliest first; for a 60 s window"]
+    ExplainedBy: Annotated[dict[str, list[str]], "The upstreams that explain each service's failures or extra latency"]
+    Unexplained: Annotated[str, "A description of an incident that has no suspect"]
 
 
 class Minute(TypedDict):
@@ -227,6 +232,9 @@ class TrafficMetricsApi(Endpoints):
         texts: dict[str, list[str]] = {}
         for one in failing:
             texts.setdefault(one["Service"], []).append(one["Text"])
+        ranking = rank(edges if window_s == WINDOW_S_DEFAULT else (), metrics.accounts, metrics.mix_ms)
+        changes = (await self._journal()).changes if ranking.suspects else ()
+        is_complete = not gathered.missing and all(edge.trend.recent is not None for edge in edges)
         json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
             "WindowS": window_s,
@@ -254,6 +262,13 @@ class TrafficMetricsApi(Endpoints):
             ],
             "FailingInstances": [one for one in failing if not service or is_label_of(one["Service"], service)],
             "SlowInstances": [one for one in slow if not service or is_label_of(one["Service"], service)],
+            "Suspects": [
+                describe_suspect(suspect, metrics.instances, changes, authorizer, is_complete=is_complete)
+                for suspect in ranking.suspects
+                if not service or any(is_label_of(name, service) for name in (suspect.service, *suspect.affected))
+            ],
+            "ExplainedBy": ranking.explained,
+            "Unexplained": describe_unexplained(ranking),
         }
         return json_response(json_form)
 

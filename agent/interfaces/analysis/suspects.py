@@ -1,0 +1,131 @@
+"""The suspects of an incident with their evidence, in the words that all commands and the web UI show."""
+
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Annotated, Final, TypedDict
+
+from agent.interfaces.analysis.failing_instances import NAMED_MAX, may_read_instance, place_of
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.changes import may_see
+from mesh.errors import format_list
+from mesh.model.change import Change, concerns
+from mesh.model.destinations import is_local
+from mesh.names import fold
+from mesh.traffic_metrics import trends
+from mesh.traffic_metrics.instances import InstanceMetrics
+from mesh.traffic_metrics.suspects import Doubt, Kind, Ranking, Suspect
+
+CHANGES_BEFORE_S: Final = 300.0
+CHANGES_AFTER_S: Final = 70.0  # an onset may be the start of a minute
+AFFECTED_MAX: Final = 100
+_LOAD_FACTOR_MIN: Final = 2.0
+_WORSE: Final = 3.0  # the factor by which an instance differs from the others
+_DOUBTS: Final[dict[Doubt, str]] = {
+    "queue": "its requests may only be queueing for a slow upstream",
+    "upstreams": "its upstreams are slow only for it, so it may lack CPU or network capacity",
+    "shared-account": "it shares a service account with other Services, so Mesh cannot tell their calls apart",
+}
+
+
+class SuspectChange(TypedDict):
+    """A deployment or a configuration change."""
+
+    At: Annotated[str, "The time of the change"]
+    Text: Annotated[str, "The object and its change"]
+
+
+class SuspectService(TypedDict):
+    """A service with extra latency or failures that its own calls do not explain."""
+
+    Service: str
+    Kind: Annotated[Kind, "The symptom. `silent` is a TCP service that keeps callers waiting."]
+    Text: Annotated[str, "The symptom in words, compared with the normal"]
+    Since: Annotated[str | None, "The onset, up to a minute early; null if it is unknown"]
+    LoadFactor: Annotated[float, "The request rate divided by the normal one"]
+    Where: Annotated[str, "The version or the instances with the problem, if others do not have it"]
+    Path: Annotated[list[str], "The services from an entry to the suspect"]
+    Affected: Annotated[list[str], "Up to 100 direct and indirect callers that see the problem, nearest first"]
+    Changes: Annotated[list[SuspectChange], "Its last three changes in the five minutes up to the onset, newest first"]
+    Doubts: Annotated[list[str], "The reasons why the cause may be elsewhere"]
+
+
+def describe_suspect(
+    suspect: Suspect,
+    instances: Sequence[InstanceMetrics],
+    changes: Sequence[Change],
+    authorizer: AclAuthorizer,
+    *,
+    is_complete: bool,
+) -> SuspectService:
+    """Return a suspect with the evidence that the caller may read. `is_complete` means that all agents reported."""
+    own = [row for row in instances if fold(row.service) == fold(suspect.service)]
+    gaps = {
+        "your token may not read all of its upstreams": not authorizer.allows_all("service", "read"),
+        "some agents reported no metrics, or are too old to report what is normal": not is_complete,
+        "its own calls are counted in another cluster": not is_local(suspect.service),
+    }
+    load = f", at {suspect.load_factor:.0f} times its normal load" if suspect.load_factor >= _LOAD_FACTOR_MIN else ""
+    return {
+        "Service": suspect.service,
+        "Kind": suspect.kind,
+        "Text": _symptom(suspect) + load,
+        "Since": _time(suspect.since_s) if suspect.since_s else None,
+        "LoadFactor": round(suspect.load_factor, 1),
+        "Where": _where(suspect, own) if all(may_read_instance(row, authorizer) for row in own) else "",
+        "Path": list(suspect.path),
+        "Affected": list(suspect.affected[:AFFECTED_MAX]),
+        "Changes": list(_changes(suspect, changes, authorizer))[:NAMED_MAX],
+        "Doubts": [*(_DOUBTS[doubt] for doubt in suspect.doubts), *filter(gaps.get, gaps)],
+    }
+
+
+def describe_unexplained(ranking: Ranking) -> str:
+    """Return the statement that Mesh cannot tell the cause, or ""."""
+    names = format_list(ranking.unexplained, NAMED_MAX)
+    return names and f"calls to {names} have degraded, but Mesh cannot tell the cause: no service stands out"
+
+
+def _symptom(suspect: Suspect) -> str:
+    now, normal = suspect.now, suspect.normal
+    if suspect.kind == "failing":
+        usual = f" (normally {trends.failed_share(normal):.0%})" if normal.requests else ""
+        return f"{trends.failed_share(now):.0%} of calls fail or hang{usual}"
+    if suspect.kind == "rejecting":
+        outcome = "were denied" if 2 * now.denied >= now.refused else "got a 4xx response"
+        return f"{max(now.refused, now.denied)} calls {outcome} in the last minute, and their callers fail"
+    if suspect.kind == "silent":
+        waited = _duration(now.total_ms)
+        return f"it is {'slow or ' * bool(now.bytes_received)}silent: connections waited {waited} in the last minute"
+    mean, usual = (_duration(trends.mean_ms(counts)) for counts in trends.comparable(now, normal))
+    return f"calls are slow, {mean} on average (normally {usual})"
+
+
+def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
+    def badness(row: InstanceMetrics) -> float:
+        return (row.total_ms if suspect.kind == "slow" else row.failed) / (row.succeeded + row.failed)
+
+    used = [row for row in instances if row.succeeded or row.failed]
+    limit = max(map(badness, used), default=0.0) / _WORSE
+    bad, good = [row for row in used if badness(row) >= limit], [row for row in used if badness(row) < limit]
+    places, versions = {place_of(row) for row in bad}, {row.version for row in bad}
+    names = format_list(sorted(places), NAMED_MAX)
+    if good and len(versions) == 1 and versions.isdisjoint(("", *(row.version for row in good))):
+        return f"version {bad[0].version} on {names}"
+    return names if {place_of(row) for row in good} - places else ""
+
+
+def _changes(suspect: Suspect, changes: Sequence[Change], authorizer: AclAuthorizer) -> Iterator[SuspectChange]:
+    for change in reversed(changes):
+        is_near = -CHANGES_BEFORE_S <= change.at_s - suspect.since_s <= CHANGES_AFTER_S
+        is_deliberate = change.kind in ("instance", "entry", "intention")
+        if is_near and is_deliberate and concerns(change, suspect.service) and may_see(authorizer, change):
+            yield {"At": _time(change.at_s), "Text": f"{change.subject} {change.text}"}
+
+
+def _time(unix_s: float) -> str:
+    return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _duration(milliseconds: float) -> str:
+    rounded = float(f"{milliseconds:.2g}")
+    return f"{rounded / 1000:g} s" if rounded >= 1000 else f"{rounded:g} ms"

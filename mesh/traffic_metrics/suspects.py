@@ -1,0 +1,338 @@
+"""The ranking of the services behind an incident, for `mesh check`, `mesh traffic` and the web UI.
+
+A service is a suspect for the extra time and failures in the calls to it, minus those in its own calls. The subtraction
+uses totals, so it needs no traces, and holds for any number of calls per request. It has these corrections:
+
+- A caller that lacks CPU or network makes its upstreams look slow. That time goes back to the caller.
+- A slow upstream explains its caller's timeouts, and perhaps a queue in its caller.
+- More calls of a route that was always slow are no slowdown.
+- A suspect must stand out from the delay that unrelated services have at the same time.
+- TCP's silence and 4xx responses are often harmless, so they count only if a caller has degraded.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from statistics import median_low
+from typing import Final, Literal
+
+import msgspec
+
+from mesh.names import fold
+from mesh.traffic_metrics import trends
+from mesh.traffic_metrics.counts import NOTHING, Counts
+from mesh.traffic_metrics.report import EdgeMetrics
+from mesh.traffic_metrics.symptoms import CALLS_MIN, Symptoms
+from mesh.traffic_metrics.trends import WINDOW_S, Period
+
+SUSPECTS_MAX: Final = 3
+_CANDIDATES_MAX: Final = 20  # each costs a walk through the graph
+_OWN_SHARE_MIN: Final = 0.3  # of a service's extra time; less may be the calls that were in flight at a poll
+_PART_MIN: Final = 0.2  # of a service's symptoms, for an upstream to count as a reason
+_FAILURE_MS: Final = 5000.0  # the delay that weighs as much as one failure
+_TIMEOUT_MS_MIN: Final = 100.0  # the delay in an upstream that can explain one failure
+_STANDS_OUT: Final = 6.0  # times the delay of unrelated services
+_SIMILAR: Final = 3.0  # the factor within which two delays may have the same cause
+_MANY: Final = 3  # services; so many rarely degrade together by chance
+
+Kind = Literal["failing", "slow", "silent", "rejecting"]
+Doubt = Literal["queue", "upstreams", "shared-account"]
+
+
+class Suspect(msgspec.Struct, frozen=True, kw_only=True):
+    """A likely cause. `now` and `normal` are the calls of those callers that see the problem.
+
+    `path` leads from an entry to the suspect. `affected` has the direct and indirect callers, nearest first.
+    """
+
+    service: str
+    kind: Kind
+    now: Counts
+    normal: Counts
+    load_factor: float
+    since_s: float
+    path: tuple[str, ...]
+    affected: tuple[str, ...]
+    doubts: tuple[Doubt, ...]
+
+
+class Ranking(msgspec.Struct, frozen=True, kw_only=True):
+    """The suspects, the likeliest first.
+
+    `explained` maps services to the upstreams that explain their problem, even a brief or a permanent one.
+    `unexplained` has the services with a lasting problem if there is no suspect.
+    """
+
+    suspects: tuple[Suspect, ...]
+    explained: dict[str, list[str]]
+    unexplained: tuple[str, ...]
+
+
+class _Service:
+    """A node of the graph. Its `reasons` are those of its own calls that explain its symptoms."""
+
+    def __init__(self) -> None:
+        self.name = ""
+        self.inbound: list[Symptoms] = []
+        self.outbound: list[Symptoms] = []
+        self.reasons: list[Symptoms] = []
+        self.returned: list[Symptoms] = []  # its own calls whose delay is its own fault
+        self.doubts: list[Doubt] = []
+        self.own_failed = 0.0
+        self.mix_ms = 0.0
+
+    @property
+    def has_new_mix(self) -> bool:
+        return 2 * self.mix_ms > self.extra_ms
+
+    @property
+    def extra_ms(self) -> float:
+        return sum(edge.extra_ms for edge in self.inbound)
+
+    @property
+    def own_share(self) -> float:
+        """The part of its extra time that its own calls do not explain."""
+        if not self.extra_ms or any(edge.is_tcp and edge.can_block_caller for edge in self.outbound):
+            return 0.0  # any number of requests can wait for one connection
+        upstream_ms = sum(edge.extra_ms for edge in self.outbound if edge.is_slow or not edge.is_tcp)
+        own_ms = self.extra_ms - upstream_ms
+        # Whatever is normal for an upstream, and even if that is unknown, the wait for it is not this service's time.
+        served = sum((edge.counts for edge in self.inbound if not edge.is_tcp), NOTHING)
+        calls, mean_ms = sum(served.latencies), trends.mean_ms(served)
+        for edge in self.outbound:
+            if not edge.is_tcp and edge not in self.returned and (wait_ms := trends.mean_ms(edge.counts)) < mean_ms:
+                own_ms = min(own_ms, calls * mean_ms - min(calls, edge.calls) * wait_ms)
+        return max(0.0, own_ms / self.extra_ms)
+
+    @property
+    def normal_ms(self) -> float:
+        return trends.mean_ms(sum((edge.normal.counts for edge in self.inbound if not edge.is_tcp), NOTHING))
+
+    @property
+    def is_slow(self) -> bool:
+        return any(edge.is_slow for edge in self.inbound)
+
+    @property
+    def has_degraded(self) -> bool:
+        """True if its callers have a lasting problem."""
+        return any(
+            (edge.failed or (edge.is_slow and not edge.is_tcp and not self.has_new_mix)) and edge.lasts()
+            for edge in self.inbound
+        )
+
+    def keeps(self, edge: Symptoms, delay_ms: float) -> bool:
+        """Return whether it keeps failing or delaying an inbound edge's calls by itself."""
+        return edge.lasts(delay_ms=delay_ms, upstreams=[call for call in self.outbound if call.is_slow or call.failed])
+
+
+def rank(
+    edges: Iterable[EdgeMetrics], accounts: Iterable[tuple[str, str]] = (), mix_ms: Mapping[str, float] = {}
+) -> Ranking:
+    """Rank the causes in the last minute's `edges`. The other arguments are as in `TrafficMetrics`."""
+    compared = list(_compare([edge for edge in edges if fold(edge.source) != fold(edge.destination)]))
+    if not any(edge.is_slow or edge.counts.failed >= CALLS_MIN or edge.failed for edge in compared):
+        return Ranking(suspects=(), explained={}, unexplained=())
+    return _Graph(compared, accounts, mix_ms).rank()
+
+
+def _compare(edges: Sequence[EdgeMetrics]) -> Iterator[Symptoms]:
+    """Compare each edge with its normal. A caller with too short a past gets that of all the service's callers."""
+    new = {edge.destination for edge in edges if edge.trend.normal.counts.requests < CALLS_MIN}
+    shared: dict[str, Period] = defaultdict(Period)
+    for edge in edges:
+        if edge.destination in new and edge.trend.normal.counts.latencies:
+            shared[edge.destination] += edge.trend.normal
+    for edge in edges:
+        is_new = edge.protocol == "http" and edge.trend.normal.counts.requests < CALLS_MIN
+        if not edge.counts.is_empty or edge.stalled.ages:
+            yield Symptoms(edge, shared[edge.destination] if is_new else edge.trend.normal)
+
+
+class _Graph:
+    def __init__(self, edges: list[Symptoms], accounts: Iterable[tuple[str, str]], mix_ms: Mapping[str, float]) -> None:
+        self._edges = edges
+        self._services: dict[str, _Service] = defaultdict(_Service)
+        for edge in edges:
+            caller, callee = self._services[edge.source], self._services[edge.destination]
+            caller.name, callee.name = caller.name or edge.edge.source, edge.edge.destination
+            caller.outbound.append(edge)
+            callee.inbound.append(edge)
+        self._join(accounts)
+        for edge in edges:
+            if trends.has_long_calls(edge.normal.counts):  # streams hide a delay that is visible further down
+                below_ms = sum(call.extra_ms for call in self._services[edge.destination].outbound if call.is_slow)
+                edge.extra_ms = max(edge.extra_ms, min(edge.counts.total_ms, below_ms))
+        self._shares = {name: service.own_share for name, service in self._services.items()}
+        self._with_routes = {service for name, service in self._services.items() if name in mix_ms}
+        for name, service in self._services.items():
+            service.mix_ms = mix_ms.get(name, 0.0)
+            service.returned = self._delayed_by(service) if service.is_slow else []
+        self._victims: dict[Symptoms, list[_Service]] = defaultdict(list)
+        for service in self._services.values():
+            for edge in service.returned:
+                edge.extra_ms, edge.is_slow = 0.0, False
+        for service in self._services.values():
+            _explain(service)
+            for edge in service.reasons:
+                self._victims[edge].append(service)
+
+    def _join(self, accounts: Iterable[tuple[str, str]]) -> None:
+        """Give Services the calls of their accounts. Within one account, a callee is normally the faster of two."""
+        members: dict[str, dict[str, float]] = defaultdict(dict)
+        for name, account in sorted(accounts):
+            if name in self._services and account in self._services and self._services[name].inbound:
+                members[account][name] = self._services[name].normal_ms
+        for account, normals in members.items():
+            calls, self._services[account].outbound = self._services[account].outbound, []
+            for name, normal_ms in normals.items():
+                self._services[name].outbound += [e for e in calls if normals.get(e.destination, -1.0) < normal_ms]
+                if len(normals) > 1 and any(edge.destination in normals for edge in calls):
+                    self._services[name].doubts.append("shared-account")
+
+    def _delayed_by(self, caller: _Service) -> list[Symptoms]:
+        """Return a caller's slow calls if most of them have a similar delay, or if other callers have none."""
+        calls = [edge for edge in caller.outbound if not edge.is_tcp and edge.normal.counts.latencies]
+        slow = [edge for edge in calls if edge.is_slow and self._shares[edge.destination] >= _OWN_SHARE_MIN]
+        others = {edge: self._delay_of_others(edge) for edge in slow}
+        slow = [edge for edge in slow if _SIMILAR * (others[edge] or 0.0) < edge.delay_ms]
+        is_slow_itself = caller.own_share >= _PART_MIN
+        typical_ms = median_low([edge.delay_ms for edge in slow] or [0.0])
+        similar = [edge for edge in slow if edge.delay_ms <= _SIMILAR * typical_ms]
+        if len(similar) >= max(_MANY - is_slow_itself, len(calls) / 2):
+            return similar
+        return [edge for edge in slow if is_slow_itself and others[edge] is not None]
+
+    def _delay_of_others(self, edge: Symptoms) -> float | None:
+        others = [other for other in self._services[edge.destination].inbound if other is not edge and not other.is_tcp]
+        calls = sum(other.calls for other in others)
+        return sum(other.extra_ms for other in others) / calls if calls >= CALLS_MIN else None
+
+    def rank(self) -> Ranking:
+        services = self._services.values()
+        found = {service: evidence for service in services if (evidence := self._evidence(service))}
+        scores = {service: self._harm(service, edges) for service, (_, edges) in found.items()}
+        worst = sorted(found, key=lambda service: (-scores[service], service.name))[:_CANDIDATES_MAX]
+        ranked = [service for service in worst if self._stands_out(service, *found[service])]
+        for service in tuple(ranked):
+            for victim in self._affected(service, [edge for edge in found[service][1] if edge.can_block_caller]):
+                if victim in ranked and not victim.own_failed and ranked.index(victim) < ranked.index(service):
+                    victim.doubts.append("queue")
+                    ranked.remove(service)
+                    ranked.insert(ranked.index(victim), service)
+        return Ranking(
+            suspects=tuple(self._suspect(service, *found[service]) for service in ranked[:SUSPECTS_MAX]),
+            explained={
+                service.name: sorted({edge.edge.destination for edge in service.reasons})
+                for service in services
+                if service.reasons and not service.own_failed
+            },
+            unexplained=() if ranked else tuple(sorted(s.name for s in services if self._is_unexplained(s))),
+        )
+
+    def _is_unexplained(self, service: _Service) -> bool:
+        return service.has_degraded and not any(self._services[e.destination].has_new_mix for e in service.reasons)
+
+    def _evidence(self, service: _Service) -> tuple[Kind, list[Symptoms]] | None:
+        """Return a service's own lasting problem, and the edges that show it."""
+        failing = [edge for edge in service.inbound if edge.failed and service.keeps(edge, math.inf)]
+        if failing and service.own_failed:
+            return "failing", failing
+        harmful = [edge for edge in service.inbound if any(victim.has_degraded for victim in self._victims[edge])]
+        share = service.own_share
+        if share >= _OWN_SHARE_MIN:
+            slow = [edge for edge in service.inbound if edge.is_slow]
+            slow = [edge for edge in slow if service.keeps(edge, _PART_MIN * share * edge.delay_ms)]
+            if silent := [edge for edge in slow if edge.is_tcp and edge in harmful]:
+                return "silent", silent
+            if 2 * service.mix_ms > share * service.extra_ms:  # unless a caller's usual routes suffer from it
+                slow = [edge for edge in slow if edge in harmful and self._with_routes & {*self._victims[edge]}]
+            if slow := [edge for edge in slow if not edge.is_tcp and share * edge.delay_ms >= _bar_ms(service, edge)]:
+                return "slow", slow
+        rejecting = [edge for edge in harmful if edge.rejected > edge.failed and not edge.is_slow]
+        return ("rejecting", rejecting) if rejecting else None
+
+    def _harm(self, service: _Service, edges: list[Symptoms]) -> float:
+        victims = {victim for edge in edges for victim in self._victims[edge] if not victim.own_failed}
+        failed = max(service.own_failed, sum(edge.failed for victim in victims for edge in victim.inbound))
+        return service.own_share * sum(edge.extra_ms for edge in edges) + _FAILURE_MS * failed
+
+    def _stands_out(self, service: _Service, kind: Kind, slow: list[Symptoms]) -> bool:
+        """Return whether a service's delay is far above what a third of the unrelated edges have."""
+        is_mute = kind == "silent" and any(not p.counts.bytes_received for e in slow for p in e.edge.trend.recent or ())
+        if kind in ("failing", "rejecting") or (is_mute and any(edge.can_block_caller for edge in slow)):
+            return True
+        related = {*service.inbound, *service.returned}
+        delays = sorted(
+            edge.delay_ms * self._shares[edge.destination]
+            for edge in self._edges
+            if edge not in related and not edge.is_tcp and not self._services[edge.destination].has_new_mix
+        )
+        above = [call for edge in slow if edge.is_tcp for victim in self._victims[edge] for call in victim.inbound]
+        calls = max(sum(edge.calls for edge in edges) for edges in (slow, above, service.returned))
+        bar_ms = calls * _STANDS_OUT * delays[2 * (len(delays) - 1) // 3] if len(delays) >= _MANY else 0.0
+        is_steady = any(service.keeps(edge, bar_ms / sum(call.calls for call in slow)) for edge in slow)
+        return is_steady and service.own_share * sum(edge.extra_ms for edge in slow) >= bar_ms
+
+    def _affected(self, suspect: _Service, edges: list[Symptoms]) -> dict[_Service, _Service]:
+        """Map each affected caller to its next hop toward the suspect, nearest first."""
+        toward: dict[_Service, _Service] = {}
+        queue = [(suspect, edges)]
+        for callee, calls in queue:
+            for edge in sorted(calls, key=lambda edge: edge.calls):
+                for caller in self._victims[edge] or [self._services[edge.source]]:
+                    if caller.name and caller is not suspect and caller not in toward:
+                        toward[caller] = callee
+                        if self._victims[edge]:
+                            queue.append((caller, [call for call in caller.inbound if call.is_slow or call.failed]))
+        return toward
+
+    def _suspect(self, service: _Service, kind: Kind, edges: list[Symptoms]) -> Suspect:
+        toward = self._affected(service, edges)
+        entries = [caller for caller in toward if not any(edge.source for edge in caller.inbound)]
+        path = [[service, *toward, *entries][-1]]
+        while path[-1] is not service:
+            path.append(toward[path[-1]])
+        if service.returned:
+            service.doubts.append("upstreams")
+        calls = [edge.edge for edge in service.inbound if not edge.is_tcp]
+        normal_rate = sum(edge.trend.normal.counts.requests / edge.trend.normal.seconds for edge in calls)
+        dated = [call for caller in toward for call in caller.inbound] if kind == "rejecting" else edges
+        return Suspect(
+            service=service.name,
+            kind=kind,
+            now=sum((edge.counts for edge in edges), NOTHING),
+            normal=sum((edge.normal.counts for edge in edges), NOTHING),
+            load_factor=sum(edge.counts.requests for edge in calls) / WINDOW_S / normal_rate if normal_rate else 1.0,
+            since_s=median_low([edge.edge.trend.since_s for edge in dated if edge.edge.trend.since_s] or [0.0]),
+            path=tuple(hop.name for hop in path),
+            affected=tuple(caller.name for caller in toward),
+            doubts=tuple(dict.fromkeys(service.doubts)),
+        )
+
+
+def _bar_ms(service: _Service, edge: Symptoms) -> float:
+    """Return the delay from which a service is slow. Its own time must double, and is taken as half of a caller's."""
+    normal_ms = trends.mean_ms(trends.comparable(edge.counts, edge.normal.counts)[1])
+    return max(trends.EXTRA_MS_MIN, normal_ms / 2 if service.outbound else normal_ms)
+
+
+def _explain(service: _Service) -> None:
+    """Set a service's `reasons` and `own_failed`. Permanent failures explain only permanent failures."""
+    extra_ms, new = service.extra_ms, sum(edge.failed for edge in service.inbound)
+    slow = [e for e in service.outbound if e.can_block_caller or (e.is_slow and e.extra_ms >= _PART_MIN * extra_ms)]
+    service.reasons = slow if service.is_slow else []
+    failed, calls = new or sum(e.counts.failed for e in service.inbound), sum(e.calls for e in service.inbound)
+    if not new and failed < max(CALLS_MIN, trends.FAILED_SHARE_MIN * calls):
+        return
+    parts = {e: e.failed + e.rejected if new else e.counts.failed + e.counts.denied for e in service.outbound}
+    for edge, part in parts.items():
+        # Callers eject a failing service, which then makes fewer calls than it fails.
+        fails_as_often = part >= _PART_MIN * failed and part / edge.calls >= failed / calls
+        times_out = edge in slow and (service.is_slow or edge.is_tcp) and edge.extra_ms >= _TIMEOUT_MS_MIN * failed
+        if fails_as_often or times_out or (edge.is_tcp and (edge.can_block_caller or 2 * part >= edge.calls)):
+            parts[edge] = failed
+    if 2 * sum(parts.values()) < failed:
+        service.own_failed = max(0.0, new - sum(parts.values()))
+    else:
+        least = _PART_MIN * min(failed, max(parts.values()))
+        service.reasons = [edge for edge, part in parts.items() if part >= least or edge in service.reasons]

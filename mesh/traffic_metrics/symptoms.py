@@ -1,0 +1,100 @@
+"""The extra time and failures on one edge of the service graph, and whether they are more than chance."""
+
+import math
+from collections.abc import Sequence
+from itertools import accumulate
+from typing import Final
+
+from msgspec.structs import replace
+
+from mesh.names import fold
+from mesh.traffic_metrics import trends
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.report import EdgeMetrics
+from mesh.traffic_metrics.trends import WINDOW_S, Period
+
+CALLS_MIN: Final = 3
+LASTING_POLLS: Final = 4  # of the last five; a restart or a pause for garbage collection is shorter
+_Z_MIN: Final = 3.0  # standard deviations
+_Z_MIN_IF_DRASTIC: Final = 2.0
+_DRASTIC_FACTOR: Final = 4.0
+
+
+class Symptoms:
+    """An edge's last minute, compared with `normal`. `extra_ms`, `failed` and `rejected` are totals beyond that."""
+
+    def __init__(self, edge: EdgeMetrics, normal: Period) -> None:
+        self.edge, self.normal = edge, normal
+        self.source, self.destination = fold(edge.source), fold(edge.destination)
+        self.is_tcp = edge.protocol != "http"
+        counts, usual, hanging = edge.counts, normal.counts, sum(edge.stalled.ages)
+        if hanging:
+            total_ms = counts.total_ms + trends.estimate_ms(edge.stalled.ages)
+            counts = replace(counts, failed=max(counts.failed, hanging), total_ms=total_ms)
+        self.counts, now = counts, Period(counts=counts)
+        self.calls = max(1, counts.requests, counts.failed, counts.denied)
+        self.failed = self._excess(counts.failed, usual.failed) if trends.fails_more(now, normal) else 0.0
+        if 2 * hanging >= self.calls:  # callers that wait make no further calls
+            self.failed = counts.failed
+        self.rejected = self._excess(max(counts.refused, counts.denied), max(usual.refused, usual.denied))
+        self.extra_ms = trends.extra_ms(now, normal)
+        self.is_slow = self.extra_ms > 0 and trends.is_slower(now, normal)
+        if self.is_tcp:  # a blocking read, as from a queue, is normally unanswered for most of the time
+            self.is_slow = self.is_slow and usual.total_ms / normal.seconds < 500.0 * max(1, edge.open)
+        elif self.is_slow:
+            self.is_slow = _has_shifted(*trends.comparable(counts, usual))
+
+    @property
+    def delay_ms(self) -> float:
+        """The extra time of the average call."""
+        return self.extra_ms / self.calls
+
+    @property
+    def can_block_caller(self) -> bool:
+        """True if the extra time can keep a thread or a pooled connection busy, so that the caller's requests queue."""
+        return self.is_slow and self.extra_ms >= 1000.0 * WINDOW_S / 2
+
+    def lasts(self, *, delay_ms: float = 0.0, upstreams: Sequence["Symptoms"] = ()) -> bool:
+        """Return whether failures or a delay have lasted, and are not over. Those of `upstreams` do not count.
+
+        A rarely used edge needs them in each poll that has calls.
+        """
+        if self.edge.trend.recent is None:
+            return True
+        polls = {}
+        for age, poll in enumerate(self.edge.trend.recent):
+            below = [(edge, own) for edge in upstreams for own in (edge.edge.trend.recent or ())[age : age + 1]]
+            failed = poll.counts.failed - sum(own.counts.failed for edge, own in below if edge.failed)
+            own_ms = trends.extra_ms(poll, self.normal) - sum(trends.extra_ms(own, edge.normal) for edge, own in below)
+            calls = self.calls * poll.seconds / WINDOW_S if self.is_tcp else poll.counts.requests
+            is_slow = trends.is_slower(poll, self.normal) and own_ms >= delay_ms * calls
+            if not poll.counts.is_empty:
+                polls[age] = is_slow or (min(failed, self.failed) > 0 and trends.fails_more(poll, self.normal))
+        results = list(polls.values())
+        is_constant = bool(polls) and all(results) and max(polls) - min(polls) + 1 >= LASTING_POLLS
+        return is_constant or (sum(results[: LASTING_POLLS + 1]) >= LASTING_POLLS and any(results[:2]))
+
+    def _excess(self, count: int, usual: int) -> float:
+        total = max(self.normal.counts.requests, usual)
+        if count < CALLS_MIN or (usual and _z_score(count, self.calls, usual, total) < _Z_MIN):
+            return 0.0
+        return count - self.calls * usual / max(1, total)
+
+
+def _has_shifted(now: Counts, normal: Counts) -> bool:
+    """Return whether significantly more calls exceed some bucket's bound. A single outlier moves only the mean."""
+    calls, usual = sum(now.latencies), sum(normal.latencies)
+    is_drastic = trends.mean_ms(now) >= _DRASTIC_FACTOR * trends.mean_ms(normal)
+    return any(
+        _z_score(calls - faster, calls, sum(normal.latencies[bucket + 1 :]), usual)
+        >= (_Z_MIN_IF_DRASTIC if is_drastic else _Z_MIN)
+        for bucket, faster in enumerate(accumulate(now.latencies))
+        if calls - faster >= min(calls, CALLS_MIN)
+    )
+
+
+def _z_score(count: int, total: int, usual: int, usual_total: int) -> float:
+    """Return the statistic of the two-proportion z-test."""
+    pooled = (count + usual) / (total + usual_total)
+    variance = pooled * (1 - pooled) * (1 / total + 1 / usual_total)
+    return (count / total - usual / usual_total) / math.sqrt(variance) if variance > 0 else 0.0

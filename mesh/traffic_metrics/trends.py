@@ -1,0 +1,154 @@
+"""What is normal for an edge or a route, and since when its calls have differed from that.
+
+The normal is the sum of those minutes of the last hour that resemble its best third. So neither earlier incidents nor
+the present one count, until they fill two thirds of the history. Agents compute this only for a query.
+"""
+
+from collections.abc import Iterable, Sequence
+from itertools import pairwise, zip_longest
+from typing import Final
+
+import msgspec
+
+from mesh.traffic_metrics.counts import BOUNDS_MS, NOTHING, Counts
+
+WINDOW_S: Final = 60.0  # the period that is compared with the normal
+EXTRA_MS_MIN: Final = 50.0  # for each call
+SLOW_FACTOR: Final = 1.5
+FAILED_SHARE_MIN: Final = 0.01
+_WAIT_FACTOR: Final = 4.0  # for TCP, whose calls cannot be counted
+_WAIT_MS_PER_S_MIN: Final = 50.0
+_NORMAL_SPREAD: Final = 1.5
+_SHORT_BUCKETS: Final = BOUNDS_MS.index(5000.0) + 1
+_MIDDLES_MS: Final = tuple((low + high) / 2 for low, high in pairwise((0.0, *BOUNDS_MS, BOUNDS_MS[-1])))
+
+
+class Period(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The calls of some seconds."""
+
+    counts: Counts = NOTHING
+    seconds: float = WINDOW_S
+
+    def __add__(self, other: "Period") -> "Period":
+        """Add the calls that another host made at the same time."""
+        return Period(counts=self.counts + other.counts, seconds=max(self.seconds, other.seconds))
+
+
+class Trend(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """The past of an edge. `since_s` is the Unix time at which it degraded, or 0.
+
+    `recent` has the polls of the window, newest first. It is empty if all were normal, and None if they are unknown.
+    """
+
+    normal: Period = Period()
+    recent: tuple[Period, ...] | None = None
+    since_s: float = 0.0
+
+    def __add__(self, other: "Trend") -> "Trend":
+        if self.recent is None or other.recent is None:
+            return other if self.recent is None else self
+        recent = tuple(a + b for a, b in zip_longest(self.recent, other.recent, fillvalue=Period(seconds=0.0)))
+        since_s = min(self.since_s, other.since_s) or max(self.since_s, other.since_s)
+        return Trend(normal=self.normal + other.normal, recent=recent, since_s=since_s)
+
+
+def estimate_ms(latencies: Sequence[int]) -> float:
+    """Estimate the sum of a histogram."""
+    return sum(count * middle for count, middle in zip(latencies, _MIDDLES_MS, strict=False))
+
+
+def mean_ms(counts: Counts) -> float:
+    """Return the mean latency. It is an estimate for older workers, which report no sum."""
+    return (counts.total_ms or estimate_ms(counts.latencies)) / max(1, sum(counts.latencies))
+
+
+def failed_share(counts: Counts) -> float:
+    """Return the error rate."""
+    return counts.failed / max(1, counts.requests, counts.failed)
+
+
+def has_long_calls(counts: Counts) -> bool:
+    """Return whether a call took over five seconds."""
+    return any(counts.latencies[_SHORT_BUCKETS:])
+
+
+def comparable(now: Counts, normal: Counts) -> tuple[Counts, Counts]:
+    """Return the latencies of both without long polls and streams, if such calls are normal."""
+    if not has_long_calls(normal):
+        return now, normal
+    return Counts(latencies=now.latencies[:_SHORT_BUCKETS]), Counts(latencies=normal.latencies[:_SHORT_BUCKETS])
+
+
+def extra_ms(now: Period, normal: Period) -> float:
+    """Return the time that callers have waited beyond the normal, or 0 if there is no normal."""
+    if normal.counts.bytes_received:  # TCP, where the bytes that callers send stand for the load
+        scale = max(now.seconds / normal.seconds, now.counts.bytes_sent / max(1, normal.counts.bytes_sent))
+        return max(0.0, now.counts.total_ms - scale * normal.counts.total_ms)
+    calls, usual = comparable(now.counts, normal.counts)
+    return max(0.0, mean_ms(calls) - mean_ms(usual)) * sum(calls.latencies) if any(usual.latencies) else 0.0
+
+
+def is_slower(now: Period, normal: Period) -> bool:
+    """Return whether the extra time is large enough to matter."""
+    extra = extra_ms(now, normal)
+    if normal.counts.bytes_received:
+        return extra > max(_WAIT_MS_PER_S_MIN * now.seconds, now.counts.total_ms * (1 - 1 / _WAIT_FACTOR))
+    calls, usual = comparable(now.counts, normal.counts)
+    return extra > sum(calls.latencies) * max(EXTRA_MS_MIN, (SLOW_FACTOR - 1) * mean_ms(usual))
+
+
+def fails_more(now: Period, normal: Period) -> bool:
+    """Return whether the error rate has doubled, or the success rate has halved."""
+    usual = failed_share(normal.counts)
+    return failed_share(now.counts) >= min(2 * usual, (1 + usual) / 2) + FAILED_SHARE_MIN
+
+
+def is_degraded(now: Period, normal: Period) -> bool:
+    """Return whether calls are slower or fail more than normally."""
+    return fails_more(now, normal) or is_slower(now, normal)
+
+
+def normal_minutes(minutes: Sequence[Period]) -> Sequence[Period]:
+    """Select the normal minutes. Errors are considered first, because failed calls can be very fast."""
+    if not minutes:
+        return ()
+    for measure, slack in ((lambda minute: minute.counts.failed_at_least, 3 * FAILED_SHARE_MIN), (_pace_ms, 10.0)):
+        values = [measure(minute) for minute in minutes]
+        limit = _NORMAL_SPREAD * sorted(values)[(len(values) - 1) // 3] + slack
+        minutes = [minute for minute, value in zip(minutes, values, strict=True) if value <= limit]
+    return minutes
+
+
+def total(minutes: Sequence[Period]) -> Period:
+    """Add up periods that do not overlap."""
+    counts = sum((minute.counts for minute in minutes), NOTHING)
+    return Period(counts=counts, seconds=sum(minute.seconds for minute in minutes) or WINDOW_S)
+
+
+def _pace_ms(period: Period) -> float:
+    return mean_ms(period.counts) if period.counts.latencies else period.counts.total_ms / period.seconds
+
+
+def onset(past: Iterable[tuple[float, Period]], normal: Period) -> float:
+    """Return the start of the latest degraded run of `past`, which has start times and is newest first, or else 0."""
+    since_s = healthy_s = 0.0
+    for began_s, period in past:
+        if is_degraded(period, normal):
+            since_s, healthy_s = began_s, 0.0
+        elif not period.counts.is_empty and (healthy_s := healthy_s + period.seconds) > WINDOW_S / 4:
+            break
+    return since_s
+
+
+def mix_ms(routes: Iterable[tuple[Period, Period]], normal: Period) -> float:
+    """Return the extra time of a service that comes from more calls of its slow routes, or from new routes.
+
+    `routes` has each route's calls and normal, and `normal` is that of the whole service.
+    """
+    calls, slowdown_ms = NOTHING, 0.0
+    for now, usual in routes:
+        calls += now.counts
+        slowdown_ms += 0.0 if has_long_calls(usual.counts) else extra_ms(now, usual)
+    # Unlike `extra_ms`, this has the long calls, which may be new to one caller although they are normal for another.
+    with_long_ms = calls.total_ms - calls.requests * mean_ms(normal.counts) if normal.counts.requests else 0.0
+    return max(0.0, max(with_long_ms, extra_ms(Period(counts=calls), normal)) - slowdown_ms)

@@ -1,0 +1,101 @@
+"""The suspects of simulated incidents, from the API to `mesh check` and `mesh traffic`."""
+
+import msgspec
+import pytest
+
+from agent.cli.diagnosis.check import is_failure, sort_findings
+from agent.cli.observability import traffic_view
+from agent.common.http.params import Params
+from agent.common.http.request import ApiRequest
+from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.analysis.checks.cluster import Overview, Service
+from agent.interfaces.analysis.checks.traffic import check_traffic
+from agent.interfaces.analysis.traffic_metrics import Traffic
+from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
+from agent.system.runtime import Runtime
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
+from mesh.model.acl import Rule
+from mesh.model.change import Change, Journal
+from tests.sim.incidents import Application, inject
+
+
+def incident(fault, seconds=60):
+    app = Application(3, size=6)
+    app.run(120)
+    culprit = inject(app, fault)
+    app.run(seconds)
+    return app, culprit.name
+
+
+async def traffic_of(app, changes=(), rights=ALLOW_ALL, missing=()):
+    async def gather(request):
+        return EdgesGathered((), (), missing, signals=app.metrics(request))
+
+    async def journal():
+        return Journal(1, changes)
+
+    request = ApiRequest("GET", "/v1/mesh/traffic", Params(""))
+    request.rights = rights
+    response = await TrafficMetricsApi("dc1", gather, journal, Runtime()).routes()[0].handler(request)
+    return msgspec.json.decode(response.body, type=Traffic)
+
+
+async def findings_of(app):
+    overview = Overview(tuple(Service(service.name, 0, 3, "") for service in app.services))
+    return sort_findings(check_traffic(await traffic_of(app), overview, (), lambda _: ()))
+
+
+async def test_slowness_alone_comes_first_and_fails_no_check():
+    app, name = incident("slow instance")
+    (finding,) = await findings_of(app)
+    assert (finding.name, is_failure(finding, (), strict=True)) == (name, False)
+    assert finding.text.startswith("likely root cause: calls are slow")
+    table = traffic_view.services_table(await traffic_of(app), traffic_view.Overview(()))
+    assert traffic_view.sort_rows(table.rows, "worst")[0].key == name
+
+
+async def test_a_slow_service_precedes_the_callers_that_time_out():
+    app, name = incident("slow", seconds=0)
+    app.gateway.timeout_s = 0.9
+    app.run(60)
+    cause, effect = (await findings_of(app))[:2]
+    assert (cause.name, cause.level, effect.name) == (name, "failure", "s0")
+    assert effect.mend.startswith(f"start with {name}")
+
+
+@pytest.mark.parametrize("seconds", [20, 60, 600])
+async def test_the_end_of_a_failing_chain_comes_first_however_long_it_has_failed(seconds):
+    app, name = incident("failing", seconds)
+    assert (await findings_of(app))[0].name == name
+
+
+@pytest.mark.parametrize("kind", ["slow", "failing"])
+@pytest.mark.parametrize(
+    ("part", "where"),
+    [("", ""), (" version", "version v2 on n2 (10.0.0.2:21000)"), (" instance", "n0 (10.0.0.0:21000)")],
+)
+async def test_a_bad_version_or_instance_is_named(kind, part, where):
+    assert (await traffic_of(incident(kind + part)[0])).suspects[0].where == where
+
+
+async def test_only_the_suspects_changes_near_the_onset_are_listed():
+    app, name = incident("slow")
+    changes = (
+        Change(app.epoch_s - 600, "instance", "old", "registered", service=name),
+        Change(app.epoch_s + 110, "instance", "other", "registered", service="other"),
+        Change(app.epoch_s + 115, "instance", "new", "registered", service=name),
+    )
+    (suspect,) = (await traffic_of(app, changes, missing=("n9",))).suspects
+    assert [change.text for change in suspect.changes] == ["new registered"]
+    assert "some agents reported no metrics" in suspect.doubts[0]
+
+
+async def test_a_token_learns_nothing_about_services_and_nodes_that_it_cannot_read():
+    app, name = incident("slow version")
+    changes = (Change(app.epoch_s + 115, "instance", "new", "registered", service=name, node="n2"),)
+    services = Rule("service", "", True, "read")
+    (suspect,) = (await traffic_of(app, changes, AclAuthorizer([services]))).suspects
+    assert (suspect.service, suspect.where, suspect.changes) == (name, "", ())
+    traffic = await traffic_of(app, changes, AclAuthorizer([services, Rule("service", name, False, "deny")]))
+    assert name not in repr(traffic)
+    assert "your token" in traffic.suspects[0].doubts[-1]

@@ -1,0 +1,132 @@
+"""The ranking names the cause of simulated faults, and nothing in quiet periods."""
+
+import pytest
+
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest
+from mesh.traffic_metrics.suspects import rank
+from mesh.traffic_metrics.trends import Period, Trend
+from tests.sim.incidents import FAULTS, Application, disturb, histogram, inject
+
+QUIET = ("load", "deployments", "noise", "polls", "streams")
+
+
+def first_and_culprit(seed, fault, with_timeouts):
+    app = Application(seed)
+    app.run(100)
+    culprit = inject(app, fault, with_timeouts=with_timeouts)
+    app.run(70)
+    return [suspect.service for suspect in app.ranking().suspects[:1]], [culprit.name]
+
+
+def quiet_polls(seed, kinds, count):
+    app = Application(seed)
+    for _ in range(count):
+        disturb(app, kinds)
+        yield app.ranking().suspects
+
+
+@pytest.mark.parametrize("with_timeouts", [False, True])
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_fault_is_named_first(fault, with_timeouts):
+    first, culprit = first_and_culprit(2 * FAULTS.index(fault) + with_timeouts, fault, with_timeouts)
+    assert first == culprit
+
+
+@pytest.mark.parametrize("kind", QUIET)
+def test_a_harmless_event_has_no_suspect(kind):
+    assert not any(quiet_polls(0, [kind], 30))
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_mistakes_are_rare_in_many_applications():
+    results = [first_and_culprit(seed, FAULTS[seed % len(FAULTS)], seed % 2) for seed in range(5000, 5520)]
+    assert sum(first != culprit for first, culprit in results) <= 0.02 * len(results)
+    polls = [bool(suspects) for seed in range(5000, 5010) for suspects in quiet_polls(seed, QUIET, 180)]
+    assert sum(polls) <= 0.01 * len(polls)
+
+
+def test_an_incident_keeps_its_onset_and_ends_with_its_fault():
+    app = Application(1, size=5)
+    app.run(300)
+    for seconds in (300, 60):
+        culprit, began_s = inject(app, "slow"), app.epoch_s + app.now
+        app.run(seconds)
+        (suspect,) = app.ranking().suspects
+        assert (suspect.path[0], suspect.path[-1]) == ("gateway", culprit.name)
+        assert suspect.since_s == pytest.approx(began_s, abs=70)
+        culprit.fault = None
+        app.run(40)
+        assert not app.ranking().suspects
+        app.run(120)
+
+
+def test_only_the_route_that_slowed_down_has_extra_time():
+    app = Application(1, size=5)
+    app.run(120)
+    culprit = inject(app, "slow route")
+    app.run(60)
+    routes = app.metrics(MetricsRequest(service=culprit.name, routes=True)).routes
+    assert [route.key[1] for route in routes if route.extra_ms] == ["/search"]
+
+
+def calls(milliseconds, **outcomes):
+    return Counts(100, latencies=histogram([milliseconds / 1000] * 100), total_ms=100.0 * milliseconds, **outcomes)
+
+
+def edge(pair, normal_ms=10, now_ms=10, normally_failed=0, **outcomes):
+    trend = Trend(normal=Period(counts=calls(normal_ms, failed=normally_failed))) if normal_ms else Trend()
+    return EdgeMetrics(*pair.split(">"), "http", 0.0, calls(now_ms, **outcomes), trend=trend)
+
+
+def tcp(normal_ms, *, responses=100):
+    trend = Trend(normal=Period(counts=Counts(bytes_sent=100, bytes_received=responses, total_ms=normal_ms)))
+    return EdgeMetrics("web", "db", "tcp", 0.0, Counts(bytes_sent=1, total_ms=60_000.0), open=1, trend=trend)
+
+
+GRAPHS = {
+    "background errors": ([edge(">web", failed=100), edge("web>ads", failed=1)], ["web"]),
+    "permanent errors": ([edge(">web", failed=60), edge("web>ads", normally_failed=50, failed=50)], ["web"]),
+    "older agents": ([edge(">web", 0, failed=100), edge("web>api", 0, failed=60)], ["api"]),
+    "a timeout": ([edge(">web", 20, 2000, failed=100), edge("web>api", 10, 3000)], ["api"]),
+    "a starved caller": ([edge(">web", 50, 400), *(edge(f"web>{name}", 10, 120) for name in "abc")], ["web"]),
+    "a queue": ([edge(">web", 20, 4500), edge("web>api", 10, 1000)], ["api", "web"]),
+    "a call to itself": ([edge(">web", 20, 900), edge("web>web", 10, 890)], ["web"]),
+    "harmful 404s": ([edge(">web", failed=100), edge("web>api", refused=100)], ["api"]),
+    "harmless 404s": ([edge(">web"), edge("web>api", refused=100)], []),
+    "a silent database": ([edge(">web", 20, 4000), tcp(100)], ["db"]),
+    "harmless silence": ([edge(">web"), tcp(100)], []),
+    "a blocking read": ([edge(">web", 20, 4000), tcp(55_000)], ["web"]),
+    "a one-way protocol": ([edge(">web", 20, 4000), tcp(100, responses=0)], ["web"]),
+    "many faults": ([edge(f">{name}", failed=90 - 10 * n) for n, name in enumerate("abcde")], ["a", "b", "c"]),
+}
+
+
+@pytest.mark.parametrize("name", GRAPHS)
+def test_the_suspects_of_a_graph(name):
+    edges, expected = GRAPHS[name]
+    assert [suspect.service for suspect in rank(edges).suspects] == expected
+
+
+@pytest.mark.parametrize(
+    "edges",
+    [
+        [edge(">web", 20, 900), edge("web>new", 0, 880)],
+        [edge("web>api", failed=50), edge("api>web", failed=50)],
+        [edge(f">{name}", 10, 200) for name in ("web", "a", "b", "c", "d")],
+    ],
+    ids=["an upstream without a normal", "a cycle", "everything is slow"],
+)
+def test_the_ranking_admits_that_it_cannot_tell(edges):
+    ranking = rank(edges)
+    assert not ranking.suspects
+    assert "web" in ranking.unexplained
+
+
+@pytest.mark.parametrize("accounts", [("sa1", "sa2", "sa3"), ("default",) * 3, ("web",) * 3])
+def test_services_are_joined_with_their_accounts(accounts):
+    edges = [edge(">web", 30, 930), edge(f"{accounts[0]}>api", 20, 920), edge(f"{accounts[1]}>db", 10, 910)]
+    (suspect,) = rank(edges, zip(("web", "api", "db"), accounts, strict=True)).suspects
+    assert (suspect.service, suspect.path[0], {*suspect.affected}) == ("db", "web", {"api", "web"})
+    assert ("shared-account" in suspect.doubts) == (accounts[0] == accounts[1])
