@@ -4,12 +4,15 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.authz.connections import authorize
+from mesh.model.catalog import Service
 from mesh.model.intention import WILDCARD, Intention, wildcard_for
 from mesh.model.neighbours import IMPLIED_KEY
 from mesh.model.pairs import SUCCEEDED, Pair, PairRow
 from mesh.model.users import is_user_name
+from mesh.model.workload_ports import original_service
 from mesh.names import fold
 
 State = Literal[
@@ -44,6 +47,22 @@ class IntentionIndex:
         keys = ((one, other) for one in (source, wildcard_for(source), WILDCARD) for other in (destination, WILDCARD))
         matching = filter(None, map(self.rules.get, keys))
         return authorize(matching, source=source, destination=destination, default_allow=True).intention
+
+
+def as_calls_to_originals(
+    rows: Iterable[PairRow], index: IntentionIndex, instances: Iterable[Service]
+) -> list[PairRow]:
+    """Attribute the calls to a Canary's Services to their original, unless an intention of their own matches them."""
+    proxies = filter(None, (instance.proxy for instance in instances))
+    names = ((proxy.destination_service_name, original_service(proxy)) for proxy in proxies)
+    originals = {name: original for name, original in names if name != original}
+
+    def attributed(pair: Pair) -> Pair:
+        own_keys = (pair.source, pair.destination), (WILDCARD, pair.destination)
+        inherits = pair.destination in originals and index.rules.keys().isdisjoint(own_keys)
+        return replace(pair, destination=originals[pair.destination]) if inherits else pair
+
+    return [(attributed(pair), seen) for pair, seen in rows]
 
 
 def is_restriction(rule: Intention | None) -> bool:

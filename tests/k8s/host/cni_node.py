@@ -198,6 +198,7 @@ class Daemon:
     def __init__(self, node, folder, flags):
         folder.mkdir()
         self.folder, self.meshed, self.problems, self.listeners = folder, {}, [], {}
+        self.admitted = []
         self.slow_responses = 0  # this many of the next requests find the enrollment in progress
         self._link = self._thread = None
         folders = {"host-run": "host", "bin": "bin", "conf": "net.d", "proc": "proc", "pod-logs": "pods"}
@@ -227,7 +228,7 @@ class Daemon:
 
         async def run():
             self._token, self._scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
-            self._client = CniClient(self.folder / "cni.sock", self._enroll, self.problems.append)
+            self._client = CniClient(self.folder / "cni.sock", self._enroll, self.problems.append, self.admitted.append)
             started.set()
             with self._scope:
                 await self._client.run()

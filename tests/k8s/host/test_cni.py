@@ -333,7 +333,8 @@ def test_the_rules_follow_the_services(shared):
     assert other.reaches(pod.v4, 9000, [application]) is None
     daemon.assign(pod.workload((API, WorkloadService("admin_shop", 20002, (WorkloadPort("", 80, 9000),)))))
     wait_until(lambda: len(daemon.proxy(pod)) == 3)
-    assert wait_until(lambda: other.reaches(pod.v4, 9000, [application, *daemon.proxy(pod)])) == 20002
+    wait_until(lambda: any("admin_shop" in message.services for message in daemon.admitted if message.uid == pod.uid))
+    assert other.reaches(pod.v4, 9000, [application, *daemon.proxy(pod)]) == 20002
 
 
 def test_a_sidecars_rules_need_no_services(shared):

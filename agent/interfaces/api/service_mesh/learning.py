@@ -33,7 +33,7 @@ from mesh.acl.owners import name_of
 from mesh.agent_levels import LEVEL_0_6, OlderAgents
 from mesh.authz.coverage import describe_gaps
 from mesh.authz.expectations import parse_expectation
-from mesh.authz.suggestion import IntentionIndex, ReviewedPair, State, review, unused
+from mesh.authz.suggestion import IntentionIndex, ReviewedPair, State, as_calls_to_originals, review, unused
 from mesh.errors import InvalidRequest, MeshError
 from mesh.model.catalog import Service
 from mesh.model.config_entry import CLUSTER_DEFAULTS
@@ -329,7 +329,7 @@ def _compare(
     withdrawn: set[Pair],
 ) -> ObservedPairs:
     index, registered = IntentionIndex(intentions), set(map(name_of, instances))
-    selected = _selected(instances, scopes)
+    rows, selected = as_calls_to_originals(rows, index, instances), _selected(instances, scopes)
     unobserved = registered - {name_of(one) for one in instances if one.proxy} - {row[0].observer for row in rows}
 
     def is_shown(name: str) -> bool:

@@ -2,6 +2,9 @@
 
 import pytest
 
+from mesh.authz.suggestion import IntentionIndex, as_calls_to_originals, unused
+from mesh.model.intention import Intention
+from mesh.model.pairs import Pair
 from mesh.model.workload_ports import original_service
 from tests.agent.interfaces.analysis.pod_cluster import findings, sidecars_of
 from tests.support.sidecars.kubernetes import Cluster, canary, generated, replica, service
@@ -48,3 +51,10 @@ def test_mesh_check_asks_for_no_copies_of_the_intentions(default_allow):
     cluster = cluster_with(canary(), generated(PRIMARY), generated(service("back", HTTP)))
     rules = ("web_shop", "back_shop", "allow"), ("batch_shop", "back_shop", "deny")
     assert findings(cluster, *rules, default_allow=default_allow) == []
+
+
+def test_an_inherited_intention_is_not_reported_as_unused():
+    sidecars = sidecars_of(cluster_with(canary(), generated(PRIMARY)), "p")
+    index = IntentionIndex([Intention("web", "back_shop", "allow"), Intention("tester", "back-primary_shop", "allow")])
+    rows = [(Pair(source=source, destination="back-primary_shop"), None) for source in ("web", "tester")]
+    assert unused(as_calls_to_originals(rows, index, sidecars), index) == []
