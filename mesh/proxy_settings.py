@@ -239,6 +239,10 @@ class ProxySettings:
         _FLAG, False, "Calls [avoid instances](../how-to/load-balancing.md#default-ejection) that fail, hang or are "
         "slow", since=LEVEL_0_5, restricts=False, in_new_clusters=True,
     )
+    throttle_retries = Setting(
+        _FLAG, False, "Retries [stop while they do not help](../how-to/overload.md#retry-budgets)",
+        since=LEVEL_0_8, restricts=False, in_new_clusters=True,
+    )
     local_connect_timeout_ms = Setting(
         _COUNT, 5000, "The timeout for connecting to the application",
         since=LEVEL_0_1, restricts=False, proxies="sidecars",
@@ -276,6 +280,10 @@ class ProxySettings:
     max_inbound_connections = Setting(
         _COUNT, None, "Concurrent connections to a sidecar, or to one port of a gateway",
         since=LEVEL_0_1, restricts=True, shown_default="[by protocol](#defaults)",
+    )
+    max_inbound_requests = Setting(
+        number(), 0, "[Concurrent requests](../how-to/overload.md) to each port of an instance, or 0 for no limit",
+        since=LEVEL_0_8, restricts=True, proxies="sidecars", shown_default="none",
     )
     max_request_headers_kb = Setting(
         _HEAD_KIB, 60, "The size of a request's headers in KiB, on new connections. Set it on both sidecars. With a "

@@ -256,6 +256,10 @@ def _policies(config: TargetConfig) -> Iterator[str]:
         yield f"retries {config.retry.retries}"
     if config.retry_budget is not None:
         yield f"retry budget ({config.retry_budget.kind})"
+    if config.throttles_retries:
+        yield "retry throttling"
+    if config.inbound_requests_max:
+        yield f"request limit {config.inbound_requests_max}"
     if config.subset:
         yield "subset " + ",".join(f"{key}={value}" for key, value in config.subset)
     if config.tls is not None:

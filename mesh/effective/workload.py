@@ -70,6 +70,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
     span_tags: tuple[tuple[str, str], ...] = ()
     log_outputs: tuple[LogOutput, ...] = ()  # a direction that has any is off in `logs_inbound` or `logs_outbound`
     trace_collector: Collector | None = None
+    requests_max: int | None = None
 
     @property
     def collectors(self) -> tuple[Collector, ...]:
@@ -218,6 +219,7 @@ def workload_config(
         mesh_only=_first(selected, lambda one: one.mesh_only) or policies.mesh_only or _mesh_only(entries),
         egress=optional(lambda one: None if one.calls is None else in_namespace(one.calls, namespace)),
         connections_max=optional(lambda one: one.connections_max),
+        requests_max=optional(lambda one: one.requests_max).value,
         namespace=namespace,
         warnings=tuple(warnings),
         ext_authz=providers,

@@ -10,7 +10,7 @@ from mesh.envoy.resources import Json
 from mesh.proxy.failover import PENALTY_S_MAX, PENALTY_S_MIN
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.mesh_gateway import HOP_FAILURE_ACCRUAL
-from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation
+from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation, RetryBudget
 
 _SAME_IN_ENVOY: Final = (
     "consecutive_5xx", "enforcing_consecutive_5xx", "consecutive_gateway_failure",
@@ -154,10 +154,12 @@ def _as_outlier_detection(failure_accrual: Probation) -> OutlierDetection:
 def circuit_breakers(builder: Builder, target: TargetConfig, *, has_retry_policy: bool) -> Json:
     """Return the cluster's limits. Without a policy, only failed connections are retried, and no limit applies."""
     limits, budget = target.limits, target.retry_budget
+    if target.throttles_retries and has_retry_policy:
+        budget = RetryBudget()  # it grows with the load, but no budget of Envoy's depends on outcomes
     thresholds: Json = {
         "max_connections": min(limits.connections_max, UINT32_MAX),
         "max_pending_requests": min(limits.pending_requests_max, UINT32_MAX),
-        "max_requests": min(limits.requests_max, UINT32_MAX),
+        "max_requests": min(target.inbound_requests_max or limits.requests_max, UINT32_MAX),
         "max_retries": min(limits.retries_max if has_retry_policy else limits.requests_max, UINT32_MAX),
     }
     if budget is not None:

@@ -25,7 +25,7 @@ from mesh.filters.faults.envoy import FAULT_FILTER
 from mesh.filters.order import Stage, in_order
 from mesh.filters.paths.envoy import path_filters
 from mesh.filters.rate_limit.envoy import RATE_LIMIT, ROUTE_LIMIT_FILTER, http_rate_limit
-from mesh.proxy.app_unreachable import UNREACHED
+from mesh.proxy.app_unreachable import FULL, UNREACHED
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S
 from mesh.proxy.pool import AGE_MAX_S
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, NO_LIMIT
@@ -109,9 +109,7 @@ def connection_manager(
         fields["common_http_protocol_options"]["max_connection_duration"] = duration(AGE_MAX_S)
         fields["http1_safe_max_connection_duration"] = True  # `Connection: close`, so that no request is lost
     if config.router.to_application:  # see `mesh.proxy.app_unreachable`
-        mark = added_header(UNREACHED.decode(), builder.sidecar.spiffe_id)
-        mapper = {"filter": {"response_flag_filter": {"flags": ["UF"]}}, "headers_to_add": [mark]}
-        fields["local_reply_config"] = {"mappers": [mapper]}
+        fields["local_reply_config"] = {"mappers": [_marker(builder, "UF", ""), _marker(builder, "UO", FULL)]}
     elif logs_destination(builder, config):
         fields["local_reply_config"] = {"mappers": [UNSERVED_MAPPER]}
         fields["http_filters"].insert(-1, UNSERVED_FILTER)
@@ -123,6 +121,11 @@ def connection_manager(
         fields[EARLY_MUTATIONS] = [*early, *fields.get(EARLY_MUTATIONS, ())]
     message = "filters.network.http_connection_manager.v3.HttpConnectionManager"
     return extension(CONNECTION_MANAGER, message, fields)
+
+
+def _marker(builder: Builder, flag: str, suffix: str) -> Json:
+    mark = added_header(UNREACHED.decode(), builder.sidecar.spiffe_id + suffix)
+    return {"filter": {"response_flag_filter": {"flags": [flag]}}, "headers_to_add": [mark]}
 
 
 def _routing_stages(builder: Builder, config: ListenerConfig) -> dict[Stage, list[Json]]:

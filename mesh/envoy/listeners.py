@@ -80,4 +80,6 @@ def report_detection(builder: Builder, config: ListenerConfig) -> None:
         instead = "it serves only HTTP for a service with HTTP routes or policies; declare the service's protocol"
     else:
         instead = "it relays TCP, without metrics or load balancing per request; declare the protocol of HTTP services"
+        if config.router.target.inbound_requests_max:
+            builder.approximate("a limit on concurrent requests under `auto`", "it has no effect; declare the protocol")
     builder.approximate("protocol detection", instead)

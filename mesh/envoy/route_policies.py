@@ -11,7 +11,7 @@ from mesh.filters.cors.envoy import cors_settings
 from mesh.filters.faults.envoy import fault_settings
 from mesh.filters.rate_limit.envoy import rate_limit_settings
 from mesh.model.match import NamedMatch, StringMatch
-from mesh.proxy.app_unreachable import UNREACHED
+from mesh.proxy.app_unreachable import FULL, UNREACHED
 from mesh.proxy.failover import ATTEMPTS_PER_LEVEL, spare_attempts
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S
 from mesh.proxy.retry import RETRY_AFTER_MAX_S, SAFE_RETRIES, resent_methods
@@ -87,7 +87,8 @@ def _retry_policy(builder: Builder, given: RetryPolicy | None, targets: Sequence
     headers = list(policy.headers) if "retriable-headers" in conditions else []
     if not {"connect-failure", "reset-before-request", "reset"}.isdisjoint(conditions):
         identities = dict.fromkeys(one for target in targets for one in target.expected_spiffe_ids)
-        headers += (NamedMatch(UNREACHED.decode(), StringMatch("exact", one)) for one in identities)
+        marks = (identity + suffix for identity in identities for suffix in ("", FULL))
+        headers += (NamedMatch(UNREACHED.decode(), StringMatch("exact", mark)) for mark in marks)
         conditions += ["retriable-headers"] if identities else []
     fields: Json = {
         "retry_on": ",".join(dict.fromkeys(conditions)),

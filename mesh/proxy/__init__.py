@@ -6,12 +6,12 @@ New connections        detection, unusual_requests, permissive, port_selection, 
 Request headers        verbatim, forwarded, edge_hosts, client_cert, client_cert_header, trace_context
 Routing                route_matching, route_index, conditions, match_budget, rewrite
 HTTP exchanges         exchange_states, http_exchange, interfaces, replies, grpc_call, grpc_status
-Retries and hedging    attempts, retry, retry_budget, app_unreachable, sidecar_errors
+Retries and hedging    attempts, retry, retry_budget, retry_throttle, app_unreachable, sidecar_errors
 TCP and tunnels        relay, relay_framing, relay_drain, relay_guard
 Load balancing         balancing, hashing, failover
 Ejection               ejection, gate, comparison, ejection_board, outlier, failure_accrual
 Connection pools       endpoint_pool, pool, keep_alive, accept_guard, handshake_pacer, connection_auth, liveness
-Limits                 capacity, breaker, rate_limit, client_connections, client_requests, host_counts
+Limits                 capacity, breaker, request_limit, rate_limit, client_connections, client_requests, host_counts
 Restarts               hold_queue, hold_report
 Logs and metrics       success, access_log, tap, stalls, handshake_failures, metric_overrides, istio_metrics
 OTLP exports           collector, otlp_queue, protobuf

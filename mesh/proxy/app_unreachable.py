@@ -14,6 +14,9 @@ a rejection lets it send those bytes elsewhere: a connection that ends without a
 An application with a full listen queue is busy. Only the caller knows whether the call can move, so the destination
 returns it after the default connect timeout, with `BUSY` or `RELAY_BUSY`. The caller then tries another instance, or
 the same one again. Older sidecars ignore the addition. A call that its caller cannot repeat waits at the destination.
+
+A sidecar at its limit of concurrent requests ends the marker with `FULL`. The caller moves the request once, and does
+not eject the instance, because the others are probably as busy. Older sidecars see an ordinary 503.
 """
 
 from typing import Final
@@ -22,6 +25,7 @@ from mesh.http.head import Headers, ResponseHead
 
 UNREACHED: Final = b"mesh-unreached"
 LOST: Final = " lost"
+FULL: Final = " full"
 BUSY: Final = (b"mesh-busy", b"1")  # counts only beside a valid marker
 
 RELAY_ACCEPTED: Final = b"\x01"  # the application's bytes follow

@@ -23,7 +23,7 @@ from mesh.errors import ProtocolError
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.http.receive_response import IN_HTTP2
 from mesh.http2.receiver import IN_HTTP1
-from mesh.proxy.app_unreachable import BUSY, LOST, UNREACHED
+from mesh.proxy.app_unreachable import BUSY, FULL, LOST, UNREACHED
 from mesh.proxy.exchange_states import ATTEMPT_SUCCESSORS, AWAITING_STATUS, BACKING_OFF, CONNECTING, IDLE, SENT
 from mesh.proxy.grpc_status import ends_with_status, is_grpc
 from mesh.proxy.interfaces import Attempt, Channel, Clock, Timer
@@ -52,7 +52,9 @@ from mesh.proxy.retry import (
     resent_methods,
     retry_verdict,
 )
+from mesh.proxy.retry_throttle import RetryThrottle
 from mesh.proxy.sidecar_config import BUSY_WAIT_S
+from mesh.proxy.success import request_outcome
 
 # How long gRPC response headers are held back, in case trailers with a retriable status follow immediately. The wait
 # must be short, because a caller may need the headers before it does what makes the server continue.
@@ -232,6 +234,10 @@ class UpstreamAttempt(Attempt):
                 if not self._moves_on(head, is_lost=mark.endswith(LOST), ended=ended):
                     self._win(head, body, ended=ended, trailers=trailers)
                 return
+            if mark.endswith(FULL) and target.is_peer(mark.removesuffix(FULL)):
+                if not self._leaves_full(head, ended=ended):
+                    self._win(head, body, ended=ended, trailers=trailers)
+                return
         if target.watched and not parent.is_truncated:
             is_open = not ended and self is parent and parent.request_ended
             self.outcome_bytes = _outcome_bytes(head, len(body)) if is_open else 0
@@ -262,6 +268,21 @@ class UpstreamAttempt(Attempt):
         wanted = rules.after_failure(kind) or rules.after_response(head)
         return retries.replaces(self, kind, head, wanted=wanted, reusable=ended and parent.request_ended)
 
+    def _leaves_full(self, head: ResponseHead, *, ended: bool) -> bool:
+        """Handle an instance at its limit of requests. Return whether another attempt replaces this one."""
+        parent = self.parent
+        retries, reusable = parent.further_tries(), ended and parent.request_ended
+        was_full = getattr(parent.target, "was_full", None)
+        has_peer = was_full is not None and was_full(self, head)
+        may_move = (parent.replayable or parent.borrowed_bytes > 0) and not (retries.has_left_full or self.pinned)
+        if not (has_peer and may_move and parent.rules.retries):
+            return retries.replaces(self, "overflow", head, wanted=False, reusable=reusable)
+        retries.has_left_full = True
+        parent.tried += (self.endpoint,)
+        self.leave_channel(reusable=reusable)
+        self.acquire()
+        return True
+
     def _repeats_after_busy(self, head: ResponseHead, *, ended: bool) -> bool:
         """Send the request again, elsewhere if possible, and return whether it was. This does not count as a retry."""
         parent = self.parent
@@ -286,10 +307,15 @@ class UpstreamAttempt(Attempt):
             with_status = head.with_headers(head.headers + trailers)
             if parent.target.watched:
                 parent.target.trailed(self, head, trailers)
-        if parent.rules.after_response(with_status) and parent.further_tries().replaces(
-            self, None, with_status, wanted=True, reusable=ended and parent.request_ended
-        ):
-            return
+        if parent.rules.after_response(with_status):
+            reusable = ended and parent.request_ended
+            if parent.further_tries().replaces(self, None, with_status, wanted=True, reusable=reusable):
+                return
+        elif parent.throttle is not None:
+            grpc_status = with_status.header(b"grpc-status") if parent.request.http2 else None
+            if request_outcome(head.status, grpc_status) != "failure":
+                is_retry = parent.retry_state is not None and parent.retry_state._admitted and not self.hedged
+                parent.throttle.succeeded(is_retry=is_retry)
         if with_status is not head:
             parent.trailers = trailers  # so that they are not reported again
         self._win(head, body, ended=ended, trailers=trailers)
@@ -390,7 +416,8 @@ class UpstreamRequest(UpstreamAttempt):
 
     __slots__ = (
         "attempts", "borrowed_bytes", "far", "half_closed", "hosts_tried", "is_truncated", "replayable", "request",
-        "request_ended", "response_head", "retry_state", "spare_attempts", "trailers", "tried", "upstream_failure",
+        "request_ended", "response_head", "retry_state", "spare_attempts", "throttle", "trailers", "tried",
+        "upstream_failure",
     )  # fmt: skip
 
     def __init__(self, request: RequestHead) -> None:
@@ -403,6 +430,7 @@ class UpstreamRequest(UpstreamAttempt):
         self.borrowed_bytes = 0  # of a larger body, which is retained only in case that it reaches no application
         self.attempts = 0
         self.spare_attempts = 0  # failed connections that do not count as retries; the target sets it
+        self.throttle: RetryThrottle | None = None  # likewise, if the request has a retry policy
         self.hosts_tried: tuple[str, ...] = ()  # the `address:port` of each attempt's endpoint
         self.tried: tuple[object, ...] = ()  # endpoints that retries must skip
         self.far: Channel | None = None  # the last attempt's channel, kept after it ends
@@ -495,7 +523,9 @@ def _always() -> bool:
 class RetryAttempts:
     """The budget of one request, and its hedged attempts. Only a request that needs this state creates it."""
 
-    __slots__ = ("_admitted", "_exchange", "_hedges", "_unsent", "is_delivered", "is_resent", "retries")
+    __slots__ = (
+        "_admitted", "_exchange", "_hedges", "_unsent", "has_left_full", "is_delivered", "is_resent", "retries",
+    )  # fmt: skip
 
     def __init__(self, exchange: UpstreamRequest) -> None:
         self._exchange = exchange
@@ -505,6 +535,7 @@ class RetryAttempts:
         self.retries = 0
         self.is_delivered = False  # an earlier attempt may have reached an application
         self.is_resent = False
+        self.has_left_full = False  # it has moved from an instance at its limit of requests
 
     def take_resend(self) -> bool:
         """Use the request's one resend. Return False if this proxy or the calling one has already used it."""
@@ -577,7 +608,7 @@ class RetryAttempts:
             return "no"
         # An unsent request added no load, so its retry bypasses the budget. Otherwise a dead host would exhaust the
         # budget and fail requests that other hosts could serve.
-        admitted = _always if kind in NOT_SENT else self._admit
+        admitted = _always if kind in _UNDELIVERED else self._admit
         counted = self.retries - min(self._unsent, exchange.spare_attempts)
         has_body = exchange.replayable or (exchange.borrowed_bytes > 0 and kind in _UNDELIVERED)
         verdict = retry_verdict(exchange.rules, retries=counted, replayable=has_body, admitted=admitted)

@@ -175,6 +175,10 @@ class Row:
             total += words[at + column * COUNTS]
         return total
 
+    def total(self, count: int) -> int:
+        """Return the sum of one counter over all workers, including any that this one has not noticed yet."""
+        return sum(self._cells[count::COUNTS])
+
     def cells(self) -> memoryview:
         """Return the words of all columns, for a row with another use. A worker that leaves clears a few of them."""
         return self._cells

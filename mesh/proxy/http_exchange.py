@@ -22,7 +22,7 @@ from mesh.filters.error_pages.filter import public_reply, sidecar_reply
 from mesh.http.fields import response_has_body
 from mesh.http.h1 import ClientConnection
 from mesh.http.head import Headers, RequestHead, ResponseHead
-from mesh.proxy.app_unreachable import as_lost, take_mark
+from mesh.proxy.app_unreachable import FULL, as_lost, take_mark
 from mesh.proxy.attempts import AttemptTarget, UpstreamRequest
 from mesh.proxy.capacity import Capacity
 from mesh.proxy.exchange_states import (
@@ -50,6 +50,7 @@ from mesh.proxy.replies import (
     DENIED,
     OUTDATED_DETAILS,
     REQUEST_IDLE,
+    REQUEST_LIMIT,
     RESPONSE_IDLE,
     REVOKED_DETAILS,
     TERMINATED,
@@ -98,6 +99,7 @@ class Target(AttemptTarget, Protocol):
 
     The optional method `caller_left(attempt)` records that the caller has stopped waiting for an attempt in flight.
     The optional `can_move(attempt)` returns whether another endpoint is likely to serve the attempt.
+    The optional `was_full(attempt, head)` does so too, and records that the endpoint was at its limit of requests.
     """
 
     @property
@@ -759,7 +761,9 @@ class Exchange(UpstreamRequest):
         mark = self.dispatcher.unreached if reply.unreached else ()
         if self.retry_state is not None and self.retry_state.is_delivered:
             mark = as_lost(mark)
-        if not mark and reply.status >= 400:
+        if reply is REQUEST_LIMIT:
+            mark = with_source(self.dispatcher.unreached, FULL.strip())
+        elif not mark and reply.status >= 400:
             mark = self._mark_for_gateway(APPLICATION if reply.details in KEPT_DETAILS else source_of_reply(reply))
         if is_grpc(self.request):
             head = grpc_response(reply.status, body, reply.headers + mark, reply.grpc_status)

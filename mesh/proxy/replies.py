@@ -51,6 +51,9 @@ def _reset(flags: str, reason: str, *, status: int = 503, headers: Headers = (),
 
 NO_HEALTHY_UPSTREAM = Reply(503, b"no healthy upstream", "UH", (), "no_healthy_upstream")
 OVERFLOW = _reset("UO", "overflow", headers=((b"x-envoy-overloaded", b"true"),))
+REQUEST_LIMIT = Reply(
+    503, b"the instance is at its limit of concurrent requests", "UO", OVERFLOW.headers, "inbound_request_limit"
+)
 DENIED = Reply(403, b"RBAC: access denied", "", (), "rbac_access_denied_matched_policy[none]")
 
 

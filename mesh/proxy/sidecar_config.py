@@ -20,6 +20,7 @@ from mesh.agent_levels import (
     HARMLESS_0_8,
     LEVEL_0_4,
     LEVEL_0_6,
+    LEVEL_0_8,
     STORED_AS_DENIAL,
     FailsClosed,
     Restricts,
@@ -76,6 +77,7 @@ _AS_TCP = FailsClosed(since=LEVEL_0_4, how="it relays TCP, and denies the calls 
 _ALLOWED_ADDRESSES = Restricts(since=LEVEL_0_4, inputs=("terminating-gateway:Services.AllowedAddresses",))
 _REVOCATION = Restricts(since=LEVEL_0_6, inputs=())  # never rejected; `mesh service revoke` names the older agents
 _HEAD_LIMIT = Restricts(since=LEVEL_0_4, inputs=("service-defaults:MaxRequestHeadersKB",), is_older=True)
+_REQUEST_LIMIT = Restricts(since=LEVEL_0_8, inputs=("resource:spec.inboundConnectionPool.http.http2MaxRequests",))
 _EXTENSIONS = Restricts(  # a CUSTOM policy is stored as a denial
     since=LEVEL_0_4,
     inputs=tuple(f"{kind}-defaults:EnvoyExtensions.Name={CONSUL_EXTENSION}" for kind in ("proxy", "service")),
@@ -230,6 +232,8 @@ class TargetConfig(msgspec.Struct, frozen=True):
     neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()  # as in `InboundListener`
     # Nobody has set `connect_timeout_s`, so a call that cannot move waits for up to BUSY_WAIT_S.
     waits_if_busy: Annotated[bool, HARMLESS_0_7] = False
+    throttles_retries: Annotated[bool, ProxySettings.throttle_retries] = False  # nobody has set a retry budget
+    inbound_requests_max: Annotated[int, _REQUEST_LIMIT] = 0  # the `requests_max` of an application's listener
 
 
 def is_exposed(target: TargetConfig) -> bool:
@@ -284,6 +288,7 @@ class InboundListener(msgspec.Struct, frozen=True):
     # The addresses at which the application sees callers, each with its service; see `mesh.proxy.neighbour_sources`.
     neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()
     waits_if_busy: Annotated[bool, HARMLESS_0_7] = False  # as in `TargetConfig`
+    requests_max: Annotated[int, _REQUEST_LIMIT] = 0  # unless 0; see `mesh.proxy.request_limit`
 
     @property
     def ports(self) -> tuple["InboundListener", ...]:

@@ -169,6 +169,10 @@ def _port_listener(
     idle_s, connections_max = seconds(settings.local_idle_timeout_ms), LISTENER_CONNECTIONS_MAX
     if detects or settings.protocol.lower() == AUTO:  # no limit that nobody set
         idle_s, connections_max = idle_s or 0.0, NO_LIMIT
+    if (requests_max := inputs.workload.requests_max) is None:
+        requests_max = settings.max_inbound_requests
+    if requests_max and port.default and protocol != "http" and not detects:
+        warnings.append(f"the limit on concurrent requests has no effect, because the protocol of {service} is tcp")
     return InboundListener(
         bind_address=bind[0],
         bind_port=bind[1],
@@ -194,6 +198,7 @@ def _port_listener(
         preserves_source_ip=_preserves_source_ip(proxy, warnings),
         neighbour_sources=(*_neighbour_sources(inputs, settings, local_address), *_workload_sources(inputs, proxy)),
         connections_max=inputs.workload.connections_max.value or settings.max_inbound_connections or connections_max,
+        requests_max=requests_max,
         **_rate_limits(inputs.service_defaults, warnings),
     )
 

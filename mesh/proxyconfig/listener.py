@@ -339,7 +339,8 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
         connect_timeout_s=listener.connect_timeout_s,
         waits_if_busy=listener.waits_if_busy,
         request_timeout_s=listener.request_timeout_s,
-        limits=NO_LIMITS,  # the listener's own connection limit bounds the load on the application
+        limits=NO_LIMITS,
+        inbound_requests_max=listener.requests_max,
         plain=True,
         http2="always" if listener.local_http2 else "never",
         preserves_source_ip=listener.preserves_source_ip or bool(listener.neighbour_sources),

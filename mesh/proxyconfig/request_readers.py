@@ -53,7 +53,8 @@ def is_open_ingress(host: VirtualHost) -> bool:
 def acts_on_each_request(routes: RouteTable, target: TargetConfig) -> bool:
     """Return whether routes or settings are configured that requests inside an upgraded connection would miss."""
     has_timeout = bool(target.request_timeout_s) and not target.until_head
-    return has_timeout or bool(routes.hosts or target.retry or target.load_balancing.hash_policies)
+    has_limit = has_timeout or target.inbound_requests_max > 0
+    return has_limit or bool(routes.hosts or target.retry or target.load_balancing.hash_policies)
 
 
 def policies_read_paths(rules: Iterable[SourceRule]) -> bool:

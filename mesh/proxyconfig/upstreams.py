@@ -111,6 +111,7 @@ class CallerContext:
     cut_off_node: str | None = None  # the caller's node, while it reaches no server
     knows_calls: bool = False  # `egress` has all intentions whose source is the caller
     loopback_node: str = ""  # the caller's node, unless the caller has a network namespace of its own
+    throttles_retries: bool = False  # the proxy's setting
 
 
 def outbound_listener(
@@ -323,6 +324,7 @@ class UpstreamRender:
         has_limits, timeout_s = self._has_consul_defaults(port), here.response_timeout_s
         if timeout_s is None:
             timeout_s = REQUEST_TIMEOUT_S if has_limits else 0.0
+        has_own_budget = policy.retry_budget or policy.limits.retries_max or here.no_default_limits
         return TargetConfig(
             name=at_port.name,
             port_name="" if port.is_default else port.name,
@@ -347,6 +349,7 @@ class UpstreamRender:
             has_own_balancer=policy.outlier is None and has_own_balancer(self._chain, target, at_port.numbers),
             retry=policy.retry,
             retry_budget=policy.retry_budget,
+            throttles_retries=here.throttles_retries and not has_own_budget,
             pool=policy.pool,
             http2="always" if needs_http2(protocol) else "upgrade" if policy.http2 and not detects else "never",
             detects=detects,

@@ -67,6 +67,7 @@ class Workload(msgspec.Struct, frozen=True):
     log_rules: tuple[telemetry.LogRule, ...] = ()
     istio_metrics: bool = False
     trace_provider: str | None = None
+    requests_max: int | None = None  # inbound
 
     def or_else(self, other: "Workload") -> "Workload":
         """Return these settings, with the other's values for those that are not specified."""
@@ -235,6 +236,7 @@ def workload_of(document: Document) -> Workload:
     require_targets(spec)
     inbound, outbound = telemetry.logging_of(spec, "SERVER"), telemetry.logging_of(spec, "CLIENT")
     mode = spec.table("outboundTrafficPolicy").text("mode")
+    http = spec.table("inboundConnectionPool").table("http")
     return Workload(
         mtls=_MODES.get(spec.table("mtls").text("mode")),
         mtls_at=_modes_at(spec),
@@ -246,6 +248,7 @@ def workload_of(document: Document) -> Workload:
         mesh_only=mode == "REGISTRY_ONLY" if mode else None,
         calls=egress_scope(spec, document.namespace),
         connections_max=limit(spec.table("inboundConnectionPool").table("tcp"), "maxConnections") or None,
+        requests_max=http.integer("http2MaxRequests") if "http2MaxRequests" in http else None,
         trace_sampling=telemetry.trace_sampling(spec),
         spans_disabled=telemetry.spans_disabled(spec),
         services=(caller_of(document),) if caller_of(document) else target_services(spec),

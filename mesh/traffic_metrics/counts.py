@@ -32,6 +32,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     `unreached` are the TCP connections that the destination's sidecar could not pass to its application.
 
     `total_ms` is the sum of the latencies. For TCP, it is the time in which the caller's bytes had no response yet.
+    `retries` are in addition to `requests`, and `retries_denied` are those that a retry budget prevented. `limited`
+    are the attempts that an instance rejected at its limit of concurrent requests.
     """
 
     requests: int = 0
@@ -45,6 +47,9 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     bytes_received: int = 0
     unreached: int = 0
     total_ms: float = 0.0
+    retries: int = 0
+    retries_denied: int = 0
+    limited: int = 0
 
     def __add__(self, other: "Counts") -> "Counts":
         return Counts(
@@ -59,6 +64,9 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
             self.bytes_received + other.bytes_received,
             self.unreached + other.unreached,
             self.total_ms + other.total_ms,
+            self.retries + other.retries,
+            self.retries_denied + other.retries_denied,
+            self.limited + other.limited,
         )
 
     def since(self, before: "Counts") -> "Counts":
@@ -82,6 +90,9 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
             max(0, self.bytes_received - before.bytes_received),
             max(0, self.unreached - before.unreached),
             max(0.0, self.total_ms - before.total_ms),
+            max(0, self.retries - before.retries),
+            max(0, self.retries_denied - before.retries_denied),
+            max(0, self.limited - before.limited),
         )
 
     @property

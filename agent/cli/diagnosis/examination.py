@@ -32,6 +32,7 @@ from agent.interfaces.analysis.checks.detection import Defaults, suggest_detecti
 from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.outdated import Outdated, check_outdated
+from agent.interfaces.analysis.checks.overload import check_overload
 from agent.interfaces.analysis.checks.telemetry import check_exports
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, Traffic
 from mesh.kubernetes.outsiders.finding import FINDINGS_KEY
@@ -330,6 +331,7 @@ def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator
         for finding in of_traffic:
             known.add(fold(finding.name))
             yield finding
+        yield from check_overload(metrics)
         # The longer window keeps the finding open between the calls of a quiet site.
         yield from workloads.check_missing_instances((*metrics.edges, *recent), known, queries.terminating_gateways)
         defaults = [

@@ -286,9 +286,10 @@ class TargetMetrics:
     __slots__ = (
         "abandoned", "active", "bytes_received", "bytes_sent", "calls_failed", "calls_refused", "classes",
         "connect_failures", "connections", "connections_active", "connections_in_process", "connections_reused",
-        "endpoints", "healthy", "identity_failures", "imported", "labels", "latency", "not_http", "number", "overflow",
-        "overflowed", "pending", "relays", "relays_failed", "relays_stalled", "relays_unanswered", "requests", "resets",
-        "retries", "stalls", "total", "unserved", "waited_ms",
+        "endpoints", "healthy", "identity_failures", "imported", "labels", "latency", "limited", "not_http", "number",
+        "overflow", "overflowed", "pending", "relays", "relays_failed", "relays_stalled", "relays_unanswered",
+        "requests", "resets", "retries", "retries_admitted", "retries_denied", "stalls", "total", "unserved",
+        "waited_ms",
     )  # fmt: skip
 
     def __init__(self, labels: dict[str, str]) -> None:
@@ -311,6 +312,9 @@ class TargetMetrics:
         self.overflow = 0
         self.pending = 0
         self.retries = 0
+        self.retries_admitted = 0  # by the budget, which calls that reached no application bypass
+        self.retries_denied = 0
+        self.limited = 0  # attempts that an instance rejected at its limit of concurrent requests
         self.relays = 0  # TCP connections that were routed here
         self.relays_failed = 0
         self.relays_stalled = 0  # the part of those that waited in vain for the target's first byte
@@ -439,4 +443,7 @@ def counts_of(metrics: TargetMetrics, *, is_http: bool) -> Counts:
         total_ms=metrics.latency.total_ms,
         overflowed=metrics.overflowed,
         not_http=metrics.not_http,
+        retries=metrics.retries_admitted,
+        retries_denied=metrics.retries_denied,
+        limited=metrics.limited,
     )

@@ -121,6 +121,11 @@ class HttpChannel(Dialed, Channel, PooledConnection):
             self.resume_reading()
         self.set_deadline(self.reactor.now + (idle_s or self.endpoint.target.idle_timeout_s))
 
+    def abandon(self, seconds: float) -> None:
+        """Notify the server that the caller has left. The channel closes when the server reacts, or after `seconds`."""
+        self.rest(seconds)
+        self.shutdown_write()
+
     def has_ended(self) -> bool:
         """Return whether the idle channel is unusable. This reads once, in case the peer has just closed it."""
         self.read_if_ready()
@@ -215,7 +220,8 @@ class HttpChannel(Dialed, Channel, PooledConnection):
 
     def _report_expiry(self) -> None:
         if self.attempt is None:
-            self.owner.channel_expired(self.reactor.now - self.idle_since)
+            if not self._codec.must_close:
+                self.owner.channel_expired(self.reactor.now - self.idle_since)
         elif self.reused and self._request_bytes >= 0:
             self.owner.channel_expired(self._used_at - self.idle_since)
 

@@ -251,4 +251,6 @@ class PooledEndpoint(ChannelOwner, PoolDriver):
     def channel_closed(self, channel: HttpChannel) -> None:
         """Remove a closed channel from the pool."""
         self.target.metrics.connections_active -= 1
+        if self.target.request_limit is not None:
+            self.target.request_limit.release(channel)
         self.pool.closed(channel)

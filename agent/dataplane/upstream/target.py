@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.io.connection import Connection
@@ -21,6 +22,7 @@ from agent.dataplane.upstream.target_base import TargetBase
 from mesh.filters.session_persistence.filter import endpoint_token
 from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.proxy.attempts import UpstreamAttempt
 from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer, select
 from mesh.proxy.balancing.load import STREAK
 from mesh.proxy.breaker import Breaker
@@ -42,10 +44,12 @@ from mesh.proxy.replies import (
     CONNECT_FAILED,
     CONNECT_TIMED_OUT,
     OVERFLOW,
+    REQUEST_LIMIT,
     ends_with_status,
     is_grpc,
     no_endpoints,
 )
+from mesh.proxy.request_limit import ABANDONED_S, RequestLimit
 from mesh.proxy.retry import (
     SAFE_RULES,
     STREAM_REFUSED,
@@ -56,7 +60,8 @@ from mesh.proxy.retry import (
     resent_methods,
 )
 from mesh.proxy.retry_budget import make_budget
-from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
+from mesh.proxy.retry_throttle import RetryThrottle
+from mesh.proxy.sidecar_config import NO_LIMIT, EndpointConfig, TargetConfig
 from mesh.traffic.policy import LoadBalancing
 
 _NEVER = float("inf")
@@ -84,8 +89,8 @@ def _may_probe(exchange: Exchange) -> bool:
 class PooledTarget(TargetBase, ExchangeTarget):
     """The endpoints of one target. `update` replaces them without affecting requests in flight.
 
-    `watched` means that outcomes are reported to the ejector or the balancer. `retry` holds the rules
-    for routes that have none of their own.
+    `watched` means that outcomes are reported to the ejector, the balancer or the request limit. `retry` holds the
+    rules for routes that have none of their own.
     """
 
     watched: bool = False  # as `name`
@@ -98,6 +103,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         super().__init__(reactor, metrics, names, Breaker(self.config.limits, row=row), rng, row)
         self.identity: object | None = None  # the identity for which `transport` was created
         self.retry: RetryRules = SAFE_RULES
+        self._throttle: RetryThrottle | None = None
         self.request_hash: RequestHash | None = None
         self.hashes_source_ip = False  # the only hash policy that applies to TCP connections
         self.fails_over = False  # some endpoints are in other clusters
@@ -164,8 +170,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         self._resends_safe_only = self.keeps_version or config.detects
         self.multiplexes = not (config.plain or config.pool.no_multiplexing)
         self.idle_timeout_s = config.pool.idle_timeout_s or self._default_idle_timeout_s
-        if (config.limits, config.retry_budget) != (before.limits, before.retry_budget):
-            self.breaker.set_limits(config.limits, make_budget(config.retry_budget, config.limits.retries_max, now=now))
+        self._update_limits(before, config)
         if config.retry != before.retry:
             self.retry = SAFE_RULES if config.retry is None else compile_retry(config.retry)
         balancing = config.load_balancing
@@ -178,6 +183,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
             members != self._members
             or balancing != before.load_balancing
             or locality != self._locality
+            or config.inbound_requests_max != before.inbound_requests_max
             or config.spans_clusters != self.fails_over
             or (config.avoids_unhealthy, config.has_own_balancer) != (before.avoids_unhealthy, before.has_own_balancer)
             or (config.outlier, config.probation) != (before.outlier, before.probation)
@@ -201,6 +207,17 @@ class PooledTarget(TargetBase, ExchangeTarget):
             self._bindings.by_host = config.dynamic is not None
         self.close_outdated()
         self.look_around()
+
+    def _update_limits(self, before: TargetConfig, config: TargetConfig) -> None:
+        limits, policy, throttles = config.limits, config.retry_budget, config.throttles_retries
+        if (limits, policy, throttles) != (before.limits, before.retry_budget, before.throttles_retries):
+            self._throttle = RetryThrottle() if throttles else None
+            budget = make_budget(policy, limits.retries_max, now=self.reactor.now)
+            self.breaker.set_limits(limits, budget if self._throttle is None else self._throttle)
+        if config.inbound_requests_max and self.request_limit is None:
+            self.request_limit = RequestLimit(self.rows("requests"))
+        if self.request_limit is not None:  # it outlasts its setting, because requests in flight have places
+            self.request_limit.requests_max = config.inbound_requests_max or NO_LIMIT
 
     def close_outdated(self) -> None:
         """Retire the connections that were opened under an earlier transport."""
@@ -254,7 +271,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
         ejector.configure(target, [[one.health for one in level] for level in self.balancer.levels], now)
         for endpoint in recovered:
             endpoint.health.check_passed(now)
-        self.watched = ejector.suspends or target.outlier is not None or target.probation is not None or ewma
+        ejects = ejector.suspends or target.outlier is not None or target.probation is not None
+        self.watched = ejects or ewma or self.request_limit is not None
         self.health_changed()
 
     def close(self) -> None:
@@ -328,6 +346,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
 
     def responded(self, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
         """Record a response's latency and, unless that depends on its body or trailers, its outcome."""
+        self._free_place(attempt)
         endpoint = attempt.endpoint
         if isinstance(endpoint, PooledEndpoint):
             self._observe_latency(endpoint, attempt, head, sent_at)
@@ -349,6 +368,16 @@ class PooledTarget(TargetBase, ExchangeTarget):
             self._observe_latency(endpoint, attempt, head, sent_at)
             probe, attempt.probe = attempt.probe, False
             endpoint.health.undelivered(attempt, self.reactor.now, probe=probe)
+
+    def was_full(self, attempt: UpstreamAttempt, head: ResponseHead) -> bool:
+        """Record a rejection by a request limit, which counts like a 429. Return whether a peer can take the call."""
+        self.metrics.limited += 1
+        endpoint, tried = attempt.endpoint, (*attempt.parent.tried, attempt.endpoint)
+        assert isinstance(endpoint, PooledEndpoint)
+        self._observe_latency(endpoint, attempt, head, attempt.sent_at)
+        health, level = endpoint.health, endpoint.priority
+        health.served(attempt, self.reactor.now, probe=False, pinned=attempt.pinned, is_good=True, rejects=True)
+        return any(peer.priority == level and peer.health.is_serving and peer not in tried for peer in self.endpoints)
 
     def _observe_latency(self, endpoint: PooledEndpoint, attempt: Attempt, head: ResponseHead, sent_at: float) -> None:
         if endpoint.ewma is not None:
@@ -390,6 +419,12 @@ class PooledTarget(TargetBase, ExchangeTarget):
         endpoint = attempt.endpoint
         if isinstance(endpoint, PooledEndpoint):
             endpoint.health.ended(attempt, self.reactor.now, probe=False)
+        if self.request_limit is not None:
+            self.reactor.call_at(self.reactor.now + ABANDONED_S, partial(self._free_place, attempt))
+
+    def _free_place(self, attempt: Attempt) -> None:
+        if self.request_limit is not None:
+            self.request_limit.release(attempt)
 
     # ---- attempts
 
@@ -454,8 +489,18 @@ class PooledTarget(TargetBase, ExchangeTarget):
             breaker.pending_overflow += 1
             attempt.refused(OVERFLOW)
             return
+        limit = self.request_limit
+        if limit is not None and exchange.hosts_tried:
+            limit.add(attempt)  # the application may have received the request, so the caller must not move it
+        elif limit is not None and not limit.admit(attempt):
+            breaker.pending_overflow += 1
+            attempt.refused(REQUEST_LIMIT)
+            return
         self.metrics.requests += 1
         if not exchange.hosts_tried:
+            if self._throttle is not None and exchange.plan.retry is not SAFE_RULES:
+                exchange.throttle = self._throttle
+                self._throttle.request_began(now, breaker.requests + breaker.retries)
             if breaker.deposit is not None:
                 breaker.deposit(now)
             if bound is not None or attempt.binds:
@@ -579,6 +624,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
 
     def release(self, attempt: Attempt, channel: Channel, *, reusable: bool) -> None:
         """Take back a channel that the attempt no longer uses."""
+        limit = self.request_limit
+        is_unanswered = limit is not None and limit.release(attempt)
         if isinstance(channel, HttpChannel):
             owner = channel.owner
             owner.vacate(attempt)
@@ -588,7 +635,11 @@ class PooledTarget(TargetBase, ExchangeTarget):
             elif reusable:
                 owner.channel_free(channel, reusable=True)
             elif not channel.closed and not channel.closing:
-                owner.channel_deserted(channel)
+                if limit is not None and is_unanswered and channel.codec.is_request_sent and not channel.saw_eof:
+                    limit.add(channel)
+                    channel.abandon(ABANDONED_S)
+                else:
+                    owner.channel_deserted(channel)
         elif isinstance(channel, MultiplexedStream):
             endpoint = channel.channel.endpoint
             assert isinstance(endpoint, PooledEndpoint)
@@ -606,6 +657,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
 
     def give_up(self, attempt: Attempt) -> None:
         """Cancel the attempt's wait for a channel."""
+        self._free_place(attempt)
         endpoint = attempt.endpoint
         if isinstance(endpoint, PooledEndpoint):
             endpoint.forget(attempt)
@@ -620,7 +672,12 @@ class PooledTarget(TargetBase, ExchangeTarget):
 
     def take_retry(self) -> bool:
         """Return whether the circuit breaker admits another retry."""
-        return self.breaker.take_retry(self.reactor.now)
+        is_admitted = self.breaker.take_retry(self.reactor.now)
+        if is_admitted:
+            self.metrics.retries_admitted += 1
+        else:
+            self.metrics.retries_denied += 1
+        return is_admitted
 
     def retry_ended(self) -> None:
         """Release an admitted retry."""

@@ -1,6 +1,7 @@
 """The part of a target that its endpoints and their connections use."""
 
 import random
+from collections.abc import Callable
 
 from agent.dataplane.io.namespaces import Namespace
 from agent.dataplane.io.reactor import Reactor
@@ -11,9 +12,10 @@ from agent.dataplane.upstream.transport import Transport
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.proxy.breaker import Breaker
 from mesh.proxy.ejection import Ejector, Owner
-from mesh.proxy.host_counts import Row
+from mesh.proxy.host_counts import Row, no_rows
 from mesh.proxy.liveness import DEFAULT_KEEPALIVE
 from mesh.proxy.pool import IDLE_TIMEOUT_S
+from mesh.proxy.request_limit import RequestLimit
 from mesh.traffic.policy import PoolPolicy
 
 
@@ -37,6 +39,8 @@ class TargetBase(Owner):
         self.name = metrics.labels["envoy_cluster_name"]
         self.names = names
         self.breaker = breaker
+        self.request_limit: RequestLimit | None = None  # of a sidecar's application
+        self.rows: Callable[[str], Row | None] = no_rows  # by name, the counts that the host's workers share
         self.home: Namespace | None = None  # of its sidecar's application
         self.namespace: Namespace | None = None  # of its connections, unless that is the worker's
         self.transport: Transport

@@ -271,7 +271,10 @@ class EntryCounter:
         _count_request(tally, entry)
         tally.retried += max(0, attempts - 1)
         if destination := _destination(target, common):
-            _count_request(traffic.edge(source, destination, http=True), entry)
+            edge = traffic.edge(source, destination, http=True)
+            _count_request(edge, entry)
+            if not common.response_flags.upstream_connection_failure:
+                edge.metrics.retries_admitted += max(0, attempts - 1)
 
     def _outbound_connection(self, entry: Entry, source: str, target: TargetConfig) -> None:
         """Count a connection when it is established or when it fails. At its end, note if it got no response."""

@@ -38,6 +38,9 @@ class TrafficMetrics(msgspec.Struct, rename="pascal", frozen=True, kw_only=True)
     received_rate: float = 0.0
     stalled: int = 0
     stalled_s: int = 0
+    retries: int = 0
+    retries_denied: int = 0
+    limited: int = 0
 
     @property
     def is_idle(self) -> bool:

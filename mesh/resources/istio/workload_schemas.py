@@ -13,7 +13,11 @@ OUTBOUND_POLICY = Fields(
     required=("mode",),
 )
 _LISTENER = "a sidecar's listeners are set in its service registration; remove this field"
-_BY_TARGET = "only `tcp.maxConnections` is supported here; set this for the callers in a DestinationRule"
+_BY_TARGET = "only `maxConnections` and `http2MaxRequests` apply here; set this for the callers in a DestinationRule"
+_OTHER_HTTP = (
+    "http1MaxPendingRequests", "maxRequestsPerConnection", "maxRetries", "idleTimeout", "h2UpgradePolicy",
+    "useClientProtocol", "maxConcurrentStreams", "http2KeepAlive",
+)  # fmt: skip
 SIDECAR = Fields(
     {
         "workloadSelector": Fields({"labels": LABELS}, essential=("*",)),
@@ -42,7 +46,7 @@ SIDECAR = Fields(
                         ),
                     }
                 ),
-                "http": Unsupported(_BY_TARGET),
+                "http": Fields({"http2MaxRequests": WHOLE, **dict.fromkeys(_OTHER_HTTP, Unsupported(_BY_TARGET))}),
             }
         ),
     },

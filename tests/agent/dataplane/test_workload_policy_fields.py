@@ -270,6 +270,12 @@ SIDECAR_ROWS = [
         inbound_limit,
         True,
     ),
+    Row(
+        "inboundConnectionPool.http.http2MaxRequests",
+        {"inboundConnectionPool": {"http": {"http2MaxRequests": 1}}},
+        inbound_limit,
+        True,
+    ),
 ]
 ROOT_SIDECARS = [
     (egress("./*", "istio-system/*"), {"cart"}),

@@ -4,6 +4,7 @@ import random
 
 from mesh.proxy.host_counts import ROWS, WORDS, HostCounts
 from mesh.proxy.rate_limit import TokenBucket
+from mesh.proxy.request_limit import RequestLimit
 from mesh.traffic.policy import RateLimit
 
 
@@ -26,6 +27,16 @@ class Host:
         counts = HostCounts(self.words, column, Turns(), lambda: self.now)
         counts.others = others
         return counts
+
+
+def test_a_request_limit_covers_a_new_worker_and_forgets_one_that_has_exited():
+    host = Host()
+    old_worker = host.worker(0)
+    old, new = RequestLimit(old_worker.row("api")), RequestLimit(host.worker(1, 0).row("api"))
+    old.requests_max = new.requests_max = 2
+    assert [new.admit("a"), old.admit("b"), old.admit("c"), new.admit("d")] == [True, True, False, False]
+    old_worker.release_column(1)
+    assert [old.admit("e"), old.admit("f")] == [True, False]
 
 
 def test_each_worker_sees_the_others_requests_in_flight():

@@ -65,6 +65,9 @@ class Golden(TypedDict):
     NotHttp: Annotated[
         int, "The part of `Failed` that were connections with another protocol, although the service's protocol is HTTP"
     ]
+    Retries: Annotated[int, "The number of retries, in addition to `Requests`"]
+    RetriesDenied: Annotated[int, "The number of retries that a retry budget prevented"]
+    Limited: Annotated[int, "The number of attempts that an instance rejected at its limit of concurrent requests"]
     ClientErrors: Annotated[int, "The number of client errors, excluding denials"]
     Denied: Annotated[int, "The number denied by intentions"]
     FailedAtLeast: Annotated[float, "A lower bound on the error rate (95 % confidence), used for ranking"]
@@ -382,6 +385,9 @@ def golden_metrics(edge: EdgeMetrics) -> Golden:
         "Failed": counts.failed,
         "Overflowed": counts.overflowed,
         "NotHttp": counts.not_http,
+        "Retries": counts.retries,
+        "RetriesDenied": counts.retries_denied,
+        "Limited": counts.limited,
         "ClientErrors": max(0, counts.refused - counts.denied),
         "Denied": counts.denied,
         "FailedAtLeast": round(counts.failed_at_least, 4),

@@ -1,0 +1,49 @@
+"""The limit on the requests that an application's port works on concurrently, over all callers and workers.
+
+A request has a place until its response begins, so open streams do not count. Many applications keep working after
+the caller has left. Such a request therefore keeps its place, or callers' timeouts would let the application's queue
+grow without a limit.
+"""
+
+from typing import Final
+
+from mesh.proxy.host_counts import REQUESTS, Row
+
+ABANDONED_S: Final = 30.0  # for which a request keeps its place after its caller has left
+
+
+class RequestLimit:
+    """The places of one worker. `row` has the counts of the host's other workers."""
+
+    __slots__ = ("_holders", "_row", "requests_max")
+
+    def __init__(self, row: Row | None) -> None:
+        self.requests_max = 0
+        self._row = row
+        self._holders: set[object] = set()
+
+    def admit(self, holder: object) -> bool:
+        """Give the holder a place and return True, unless all are taken."""
+        self.add(holder)  # before the others are read, so that two workers do not both take the last place
+        taken = len(self._holders) if self._row is None else self._row.total(REQUESTS)
+        if taken <= self.requests_max:
+            return True
+        self.release(holder)
+        return False
+
+    def add(self, holder: object) -> None:
+        """Give the holder a place, even beyond the limit."""
+        self._holders.add(holder)
+        self._publish()
+
+    def release(self, holder: object) -> bool:
+        """Free the holder's place, and return whether it had one."""
+        if holder not in self._holders:
+            return False
+        self._holders.remove(holder)
+        self._publish()
+        return True
+
+    def _publish(self) -> None:
+        if self._row is not None:
+            self._row.tell(0, 0, len(self._holders), 0)
