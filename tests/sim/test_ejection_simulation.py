@@ -361,3 +361,17 @@ def test_a_call_does_not_spend_its_attempts_on_probes():
     world = World([*(Instance("app_down") for _ in range(4)), Instance()], workers=1).open_loop(1.0)
     world.run(10.0)
     assert bad_share(world.run(60.0)[:-1]) == 0.0
+
+
+@pytest.mark.parametrize("pauses_s", [(0.8,), (0.2, 0.5)])
+def test_a_pause_of_the_last_instance_is_no_overload_that_brings_back_a_broken_one(pauses_s):
+    for seed in range(10):
+        world = World(2, seed, workers=1).open_loop()
+        world.suffer("reset", seconds=1.5, warm_s=2)
+        healthy = world.instances[1]
+        for pause_s in pauses_s:
+            healthy.fault, healthy.ends_at = "hang", world.now + pause_s
+            world.run(pause_s)
+            healthy.fault = ""
+            world.run(0.004)
+        assert share(world.run(5)) < 0.05

@@ -30,8 +30,8 @@ class Load:
     """The load and the latency of one endpoint."""
 
     __slots__ = (
-        "_late_s", "_samples", "_usual_at", "last_s", "missed_at", "misses", "overloaded_until", "pace", "strained_at",
-        "usual_s", "waiting", "yields",
+        "_has_grown", "_late_began_at", "_late_s", "_samples", "_usual_at", "last_s", "missed_at", "misses",
+        "overloaded_until", "pace", "strained_at", "usual_s", "waiting", "yields",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -45,6 +45,8 @@ class Load:
         self.last_s = 0.0
         self.usual_s = 0.0
         self._late_s = 0.0  # the latency at that time, or at the start of the run
+        self._late_began_at = 0.0  # of that call
+        self._has_grown = False  # in this run; once may be two pauses in a row
         self._samples = 0
         self._usual_at = 0.0
 
@@ -61,9 +63,9 @@ class Load:
         if took_s > usual_s + LATE_MARGIN_S and took_s > FACTOR * usual_s:
             self.pace = max(0, self.pace) + 1
             if self.pace == 1:
-                self._late_s = took_s
+                self._late_s, self._late_began_at, self._has_grown = took_s, now - took_s, False
             elif self.pace >= STREAK and self.waiting and took_s > self._late_s + _QUEUE_GROWTH_S:
-                self._late_s, self.overloaded_until = took_s, max(self.overloaded_until, now + _DRAIN_S)
+                self._observe_growth(took_s, now)
         elif FACTOR * took_s < usual_s:
             self.pace = min(0, self.pace) - 1
         else:
@@ -76,6 +78,13 @@ class Load:
             self.relearn()
         elif self.pace > 0 or self.pace < -LONG_STREAK:
             self.strained_at = now
+
+    def _observe_growth(self, took_s: float, now: float) -> None:
+        """Detect a growing queue, in which later calls keep waiting longer. In a pause, the earlier calls do."""
+        if now - took_s > self._late_began_at:
+            if self._has_grown:
+                self.overloaded_until = max(self.overloaded_until, now + _DRAIN_S)
+            self._late_s, self._late_began_at, self._has_grown = took_s, now - took_s, True
 
     def relearn(self) -> None:
         """Take the latency of the next responses as the usual one."""
