@@ -441,6 +441,8 @@ class Tables:
             namespace = Namespace(name, self._namespaces, is_plain_only=item.sidecar.mtls_on_host) if name else None
             rows = no_rows if _is_workload_port(item) else partial(self._row, item.row_key)  # callers choose these
             acceptor = self._builder.build(config, self._tracer, rows, namespace)
+            if isinstance(item.listener, InboundListener):  # a service's name and a workload's address lead to one port
+                acceptor.target.rows = partial(self._row, f"application {item.sidecar.workload_slot or name}")
         log, outputs = self._log_of(item.sidecar, config.stats.access_log), config.stats.log_outputs
         if outputs:
             log = combined_log([(self._log_of(item.sidecar, output.log), output.filters) for output in outputs])
@@ -563,7 +565,7 @@ class Tables:
                 self._reactor.refresh()
                 acceptor.enforce_policy()
 
-    def _row(self, key: AcceptorKey, name: str) -> Row | None:
+    def _row(self, key: AcceptorKey | str, name: str) -> Row | None:
         if self._host_counts is None:
             return None
         row = self._host_counts.row(f"{key} {name}")

@@ -175,6 +175,10 @@ class Row:
             total += words[at + column * COUNTS]
         return total
 
+    def add(self, count: int, change: int) -> None:
+        """Change one of this worker's counts, which several of its listeners may share."""
+        self._words[self._own + count] += change
+
     def total(self, count: int) -> int:
         """Return the sum of one counter over all workers, including any that this one has not noticed yet."""
         return sum(self._cells[count::COUNTS])

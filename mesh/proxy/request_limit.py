@@ -13,7 +13,7 @@ ABANDONED_S: Final = 30.0  # for which a request keeps its place after its calle
 
 
 class RequestLimit:
-    """The places of one worker. `row` has the counts of the host's other workers."""
+    """The places of one listener in one worker. `row` counts those of all listeners and workers for the port."""
 
     __slots__ = ("_holders", "_row", "requests_max")
 
@@ -21,6 +21,12 @@ class RequestLimit:
         self.requests_max = 0
         self._row = row
         self._holders: set[object] = set()
+
+    def move_to(self, row: Row | None) -> None:
+        """Count in the row of the application's current address."""
+        self._publish(-len(self._holders))
+        self._row = row
+        self._publish(len(self._holders))
 
     def admit(self, holder: object) -> bool:
         """Give the holder a place and return True, unless all are taken."""
@@ -33,17 +39,18 @@ class RequestLimit:
 
     def add(self, holder: object) -> None:
         """Give the holder a place, even beyond the limit."""
-        self._holders.add(holder)
-        self._publish()
+        if holder not in self._holders:
+            self._holders.add(holder)
+            self._publish(1)
 
     def release(self, holder: object) -> bool:
         """Free the holder's place, and return whether it had one."""
         if holder not in self._holders:
             return False
         self._holders.remove(holder)
-        self._publish()
+        self._publish(-1)
         return True
 
-    def _publish(self) -> None:
+    def _publish(self, change: int) -> None:
         if self._row is not None:
-            self._row.tell(0, 0, len(self._holders), 0)
+            self._row.add(REQUESTS, change)

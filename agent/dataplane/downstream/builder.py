@@ -91,7 +91,7 @@ class AcceptorBuilder:
             row = None if is_application else rows(f"target {target.name}")  # the application has no circuit breaker
             pooled = PooledTarget(reactor, self._rng, metrics, self._names, row)
             pooled.home, pooled.keeps_version, pooled.is_local = namespace, detects, is_application
-            pooled.local_calls, pooled.rows = self._local_calls, rows
+            pooled.local_calls = self._local_calls
             return pooled
 
         default = new_target(config.router.target)

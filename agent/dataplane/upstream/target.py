@@ -215,9 +215,10 @@ class PooledTarget(TargetBase, ExchangeTarget):
             budget = make_budget(policy, limits.retries_max, now=self.reactor.now)
             self.breaker.set_limits(limits, budget if self._throttle is None else self._throttle)
         if config.inbound_requests_max and self.request_limit is None:
-            self.request_limit = RequestLimit(self.rows("requests"))
+            self.request_limit = RequestLimit(None)
         if self.request_limit is not None:  # it outlasts its setting, because requests in flight have places
             self.request_limit.requests_max = config.inbound_requests_max or NO_LIMIT
+            self.request_limit.move_to(self.rows(f"{config.endpoints[0].address} {config.endpoints[0].port}"))
 
     def close_outdated(self) -> None:
         """Retire the connections that were opened under an earlier transport."""

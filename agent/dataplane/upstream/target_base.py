@@ -40,7 +40,7 @@ class TargetBase(Owner):
         self.names = names
         self.breaker = breaker
         self.request_limit: RequestLimit | None = None  # of a sidecar's application
-        self.rows: Callable[[str], Row | None] = no_rows  # by name, the counts that the host's workers share
+        self.rows: Callable[[str], Row | None] = no_rows  # the counts that all listeners of that application share
         self.home: Namespace | None = None  # of its sidecar's application
         self.namespace: Namespace | None = None  # of its connections, unless that is the worker's
         self.transport: Transport

@@ -39,6 +39,17 @@ def test_a_request_limit_covers_a_new_worker_and_forgets_one_that_has_exited():
     assert [old.admit("e"), old.admit("f")] == [True, False]
 
 
+def test_the_listeners_of_one_port_share_a_request_limit():
+    worker = Host().worker(0)
+    by_name, by_address = RequestLimit(worker.row("api")), RequestLimit(worker.row("api"))
+    by_name.requests_max = by_address.requests_max = 1
+    assert [by_name.admit("a"), by_address.admit("b"), by_address.admit("c")] == [True, False, False]
+    by_name.release("a")
+    assert by_address.admit("d")
+    by_address.move_to(worker.row("another port"))
+    assert [by_name.admit("e"), by_address.admit("f")] == [True, False]
+
+
 def test_each_worker_sees_the_others_requests_in_flight():
     host = Host()
     first, second, third = (host.worker(column, *{0, 1, 2} - {column}) for column in range(3))
