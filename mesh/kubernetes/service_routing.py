@@ -3,6 +3,7 @@
 `mesh.proxyconfig.service_routing` applies them.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 from mesh.kubernetes.controller_config import ControllerConfig
@@ -19,6 +20,12 @@ def node_locality(node: Object | None, config: ControllerConfig) -> str:
     labels = node.metadata.labels if node else {}
     region, zone = labels.get("topology.kubernetes.io/region", ""), labels.get("topology.kubernetes.io/zone", "")
     return f"{region or config.datacenter}/{zone}" if zone else region
+
+
+def pod_locality(labels: Mapping[str, str], of_node: str) -> str:
+    """Return a pod's locality. Istio's labels, whose value is `region.zone.subzone`, override that of its node."""
+    own = labels.get("topology.istio.io/locality") or labels.get("istio-locality", "")
+    return "/".join(own.split(".")[:2]) or of_node
 
 
 def location_meta(node_name: str, locality: str, config: ControllerConfig) -> dict[str, str]:

@@ -78,6 +78,7 @@ _ALLOWED_ADDRESSES = Restricts(since=LEVEL_0_4, inputs=("terminating-gateway:Ser
 _REVOCATION = Restricts(since=LEVEL_0_6, inputs=())  # never rejected; `mesh service revoke` names the older agents
 _HEAD_LIMIT = Restricts(since=LEVEL_0_4, inputs=("service-defaults:MaxRequestHeadersKB",), is_older=True)
 _REQUEST_LIMIT = Restricts(since=LEVEL_0_8, inputs=("resource:spec.inboundConnectionPool.http.http2MaxRequests",))
+_MESH_MTLS = Restricts(since=LEVEL_0_8, inputs=("resource:spec.meshMTLS.minProtocolVersion=TLSV1_3",), is_older=True)
 _EXTENSIONS = Restricts(  # a CUSTOM policy is stored as a denial
     since=LEVEL_0_4,
     inputs=tuple(f"{kind}-defaults:EnvoyExtensions.Name={CONSUL_EXTENSION}" for kind in ("proxy", "service")),
@@ -547,7 +548,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     inbound_redirect_port: int = 0  # receives redirected connections for all sidecars on the address of `inbound`
     remote_bundles: tuple[TrustBundle, ...] = ()
     # The versions and cipher suites of mTLS from other proxies.
-    incoming_tls: Annotated[TlsOptions, _tls_limits("Incoming")] = TlsOptions()
+    incoming_tls: Annotated[TlsOptions, _tls_limits("Incoming"), _MESH_MTLS] = TlsOptions()
     outgoing_tls: Annotated[TlsOptions, _tls_limits("Outgoing")] = TlsOptions()  # and to them
     ext_authz: Annotated[tuple[ExtAuthzProvider, ...], _EXTENSIONS] = ()  # the providers that its policies name
     filter_targets: Annotated[tuple[TargetConfig, ...], HARMLESS_0_4] = ()  # the services that its HTTP filters call

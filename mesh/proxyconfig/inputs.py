@@ -193,6 +193,7 @@ class SidecarInputs:
             pod_network=pod_network(self.service),
             own_host=self.own_host,
             knows_calls=self.knows_calls,
+            default_retry=self.config.policies.default_retry,
             cut_off_node=self.host.node if self.host.is_cut_off else None,
             loopback_node="" if self.service.proxy_settings.network_namespace else self.host.node,
         )

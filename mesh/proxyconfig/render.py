@@ -89,7 +89,9 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
     assert proxy is not None, "only proxies are rendered"
     settings = ProxySettings(proxy.config, warnings)
     logs, logged_sides = sidecar_access_log(facts, former, warnings)
-    tls = mesh_tls_of(MeshEntry.of(facts.config.entries.get(MESH_ENTRY)))
+    tls = mesh_tls_of(
+        MeshEntry.of(facts.config.entries.get(MESH_ENTRY)), requires_tls_1_3=facts.config.policies.requires_tls_1_3
+    )
     warnings += (f"the mesh config entry is not applied as written: {one}" for one in tls.errors)
     revoked = revocations_of(facts.roots.roots)
     holder = holder_of(facts.host.datacenter, facts.host.node, proxy.destination_service_name)

@@ -41,6 +41,7 @@ from mesh.proxy.sidecar_config import (
     SidecarProtocol,
     TargetConfig,
 )
+from mesh.proxyconfig.distribution import distributed
 from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_id, endpoint_of, ip_address, matching_instances
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
@@ -54,8 +55,8 @@ from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import is_http_like, may_carry_http
 from mesh.traffic.external_hosts import is_external
 from mesh.traffic.neutral import TargetPolicy
-from mesh.traffic.policy import Limits, LoadBalancing
-from mesh.traffic.ports import Port, TlsPolicy
+from mesh.traffic.policy import Limits, LoadBalancing, RetryPolicy
+from mesh.traffic.ports import Port, TlsPolicy, policy_at
 from mesh.traffic.route import Forward, RouteTable, Rule, WeightedTarget
 from mesh.traffic.service_resources import parse_target
 
@@ -112,6 +113,7 @@ class CallerContext:
     knows_calls: bool = False  # `egress` has all intentions whose source is the caller
     loopback_node: str = ""  # the caller's node, unless the caller has a network namespace of its own
     throttles_retries: bool = False  # the proxy's setting
+    default_retry: RetryPolicy | None = None  # from the mesh-wide settings
 
 
 def outbound_listener(
@@ -243,6 +245,9 @@ class UpstreamRender:
         `own` is the target's external host if the listener is for that host.
         """
         target, here, group = self.whole_target(at_port, protocol, own), self._here, at_port.target.instances[0]
+        policy = policy_at(self._chain.policies.get(fold(at_port.target.name), TargetPolicy()), at_port.numbers)
+        if isinstance(policy, TlsPolicy):
+            target = distributed(target, policy.distribution, here.locality, self._warnings)
         if not here.kubernetes_node or group.elsewhere or group.query is not None:
             return target
         rows = self._known.instances.get(group.label, ())
@@ -347,7 +352,7 @@ class UpstreamRender:
             probation=policy.probation,
             avoids_unhealthy=policy.outlier is None,
             has_own_balancer=policy.outlier is None and has_own_balancer(self._chain, target, at_port.numbers),
-            retry=policy.retry,
+            retry=policy.retry or here.default_retry,
             retry_budget=policy.retry_budget,
             throttles_retries=here.throttles_retries and not has_own_budget,
             pool=policy.pool,

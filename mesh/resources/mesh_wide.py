@@ -31,11 +31,13 @@ from mesh.resources.istio.service_entry import Endpoint, ExternalPort, endpoint_
 from mesh.resources.istio.sidecar import EgressScope, egress_scope, includes_service
 from mesh.resources.istio.target_refs import require_targets, target_services
 from mesh.resources.istio.telemetry_metrics import has_default_provider, metric_overrides
+from mesh.resources.istio.virtual_service import retry_policy
 from mesh.resources.names import ROOT_NAMESPACE, Labels
 from mesh.resources.schema import validate_schema
 from mesh.resources.token_providers import REQUEST_AUTHENTICATION, Authentication, authentication_of
 from mesh.resources.validity import SECURITY_KINDS, check_peer_authentication, check_selector, may_allow_more
 from mesh.traffic.fields import Table
+from mesh.traffic.policy import RetryPolicy
 from mesh.traffic.sources import Source, Sourced
 
 MtlsMode = Literal["strict", "permissive"]
@@ -98,6 +100,8 @@ class WorkloadPolicies(msgspec.Struct, frozen=True, dict=True):
     log_providers: LogProviders = LogProviders()
     istio_metrics: bool = False
     tracing: MeshTracing = MeshTracing()
+    default_retry: RetryPolicy | None = None
+    requires_tls_1_3: bool = False
 
     def policies_for(self, service: str, labels: Mapping[str, str]) -> list[AccessPolicy]:
         """Return the authorization policies that select an instance, in their order."""
@@ -137,6 +141,7 @@ def workload_policies(documents: Iterable[Document]) -> WorkloadPolicies:
         access_log, log_format = (log, None) if "accessLogFile" in mesh.table else (None, log)
         if "outboundTrafficPolicy" in mesh.table:
             mesh_only = Sourced(mesh.table.table("outboundTrafficPolicy").text("mode") == "REGISTRY_ONLY", mesh.origin)
+    settings = next((mesh.table for mesh in of_kind.get(MESH_CONFIG, ())), Table(None, MESH_CONFIG))
     about_workloads = [one for kind in ("PeerAuthentication", "Telemetry", "Sidecar") for one in of_kind.get(kind, ())]
     return WorkloadPolicies(
         tuple(_workloads(about_workloads)),
@@ -151,7 +156,15 @@ def workload_policies(documents: Iterable[Document]) -> WorkloadPolicies:
         log_providers=next((log_providers(mesh.table) for mesh in of_kind.get(MESH_CONFIG, ())), LogProviders()),
         istio_metrics=any(has_default_provider(mesh.table) for mesh in of_kind.get(MESH_CONFIG, [])[:1]),
         tracing=next((mesh_tracing(mesh.table) for mesh in of_kind.get(MESH_CONFIG, ())), MeshTracing()),
+        default_retry=_stored_retry(settings),
+        requires_tls_1_3=settings.table("meshMTLS").text("minProtocolVersion") == "TLSV1_3",
     )
+
+
+def default_retry(settings: Table) -> RetryPolicy | None:
+    """Return the retry policy of a MeshConfig. Raises ConfigError."""
+    key = "defaultHttpRetryPolicy"
+    return retry_policy(settings.table(key), attempts=0) if key in settings else None
 
 
 def mesh_access_log(settings: Table) -> AccessLogConfig:
@@ -203,6 +216,12 @@ def _closed_if_invalid(document: Document) -> Document:
 
 
 # A stored resource that this version cannot compile is skipped.
+
+
+def _stored_retry(settings: Table) -> RetryPolicy | None:
+    with suppress(ConfigError):
+        return default_retry(settings)
+    return None
 
 
 def _external_ports(documents: Iterable[Document], workloads: Iterable[Document]) -> Iterator[ExternalPort]:

@@ -26,10 +26,15 @@ class MeshTls(NamedTuple):
     notices: list[str]
 
 
-def mesh_tls_of(body: MeshEntry) -> MeshTls:
-    """Read the settings. In a stored entry whose limits leave no way to connect, TLS 1.3 is allowed."""
+def mesh_tls_of(body: MeshEntry, *, requires_tls_1_3: bool = False) -> MeshTls:
+    """Read the settings. In a stored entry whose limits leave no way to connect, TLS 1.3 is allowed.
+
+    `requires_tls_1_3` is from Istio's mesh-wide settings, and applies to incoming connections.
+    """
     errors, notices = list[str](), list[str]()
     incoming = _options(body.tls.incoming.checked(), "TLS.Incoming", errors, notices)
+    if requires_tls_1_3:
+        incoming = replace(incoming, min_version="1.3")
     outgoing = _options(body.tls.outgoing.checked(), "TLS.Outgoing", errors, notices)
     suites = set(_SUITES.values()).intersection(*filter(None, (incoming.cipher_suites, outgoing.cipher_suites)))
     needs_latest = not suites or "1.3" in (incoming.min_version, outgoing.min_version)

@@ -3,11 +3,12 @@
 Defaults are Envoy's unless noted.
 """
 
+from itertools import product
 from typing import Annotated, Literal
 
 import msgspec
 
-from mesh.agent_levels import HARMLESS_0_4
+from mesh.agent_levels import HARMLESS_0_4, LEVEL_0_8, Restricts
 from mesh.filters.rate_limit import RateLimit as RateLimit
 from mesh.model.match import NamedMatch
 
@@ -18,6 +19,15 @@ RetryCondition = Literal[
 ]  # fmt: skip
 
 BalancerKind = Literal["round_robin", "random", "least_request", "peak_ewma", "ring_hash", "maglev"]
+
+_DISTRIBUTE = Restricts(  # it keeps calls out of the localities that it omits
+    since=LEVEL_0_8,
+    inputs=tuple(
+        f"resource:{owner}.trafficPolicy.{port}loadBalancer.localityLbSetting.distribute"
+        for owner, port in product(("spec", "spec.subsets", "full_spec"), ("", "portLevelSettings."))
+    ),
+    is_older=True,
+)
 
 
 class Timeouts(msgspec.Struct, frozen=True):
@@ -179,7 +189,7 @@ class LoadBalancing(msgspec.Struct, frozen=True):
     panic_threshold: float = 50.0
     overprovisioning: float = 1.4
     locality: Literal["ignore", "prefer", "weighted"] = "ignore"
-    locality_weights: tuple[tuple[str, int], ...] = ()
+    locality_weights: Annotated[tuple[tuple[str, int], ...], _DISTRIBUTE] = ()
     ewma_decay_s: float = 10.0
     ewma_initial_s: float = 0.03
 

@@ -163,7 +163,20 @@ def _merge_ports(ports: list[ServicePort]) -> Port:
     )
 
 
-class TlsPolicy(TargetPolicy, frozen=True):
+# For each area of callers, the percentage of their requests that each area gets.
+Distribution = tuple[tuple[str, tuple[tuple[str, int], ...]], ...]
+
+
+def is_within(locality: str, area: str) -> bool:
+    """Return whether a locality is in an area, which is a region, a `region/zone`, or "" for everywhere."""
+    return not area or f"{locality}/".startswith(f"{area}/")
+
+
+class _Distributed(TargetPolicy, frozen=True, kw_only=True):
+    distribution: Distribution = ()
+
+
+class TlsPolicy(_Distributed, frozen=True):
     """A target's policy with the settings that only a DestinationRule has.
 
     The author of a service-traffic entry may not use certificates. `failover_regions` pairs a caller's region with the

@@ -1,8 +1,16 @@
 """Fault injection: a route delays or fails some of its requests."""
 
+from typing import Annotated
+
 import msgspec
 
+from mesh.agent_levels import LEVEL_0_8, Restricts
 from mesh.filters.checks import Location, check_not_negative, check_percent, check_status
+
+# An older agent would drop the whole VirtualService.
+_GRPC_STATUS = Restricts(
+    since=LEVEL_0_8, inputs=tuple(f"resource:{spec}.http.fault.abort.grpcStatus" for spec in ("spec", "full_spec"))
+)
 
 
 class Delay(msgspec.Struct, frozen=True):
@@ -26,12 +34,15 @@ class Abort(msgspec.Struct, frozen=True):
 
     status: int
     percent: float = 100.0
+    grpc_status: Annotated[int | None, _GRPC_STATUS] = None  # for gRPC calls, instead of the one that `status` maps to
 
     def describe(self) -> str:
         """Describe the abort for `mesh explain`."""
-        return f"abort {self.status} for {self.percent:g}%"
+        status = self.status if self.grpc_status is None else f"with gRPC status {self.grpc_status}"
+        return f"abort {status} for {self.percent:g}%"
 
     def check(self, place: Location) -> None:
         """Raise InvalidRoute for an invalid field. `place` is the rule."""
         check_status(self.status, place.inside("abort"))
+        place.inside("abort").require_value(0 <= (self.grpc_status or 0) <= 16, self.grpc_status, "is no gRPC status")
         check_percent(self.percent, place.inside("abort, percent"))

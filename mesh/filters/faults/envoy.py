@@ -15,5 +15,6 @@ def fault_settings(delay: Delay | None, abort: Abort | None) -> Json:
     if delay is not None and delay.delay_s:
         faults["delay"] = {"fixed_delay": duration(delay.delay_s), "percentage": fraction(delay.percent)}
     if abort is not None:
-        faults["abort"] = {"http_status": abort.status, "percentage": fraction(abort.percent)}
+        status = {"http_status": abort.status} if abort.grpc_status is None else {"grpc_status": abort.grpc_status}
+        faults["abort"] = {**status, "percentage": fraction(abort.percent)}
     return {FAULT_FILTER: typed_config("filters.http.fault.v3.HTTPFault", faults)} if faults else {}

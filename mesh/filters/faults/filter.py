@@ -22,8 +22,9 @@ def abort_status(abort: Abort | None, rng: random.Random) -> int:
     return abort.status if abort is not None and is_sampled(abort.percent, rng) else 0
 
 
-def _abort_reply(status: int) -> Reply:
-    return Reply(status, FAULT_ABORT_BODY, "FI", (), FAULT_ABORT_DETAILS)
+def _abort_reply(abort: Abort) -> Reply:
+    code = b"" if abort.grpc_status is None else b"%d" % abort.grpc_status
+    return Reply(abort.status, FAULT_ABORT_BODY, "FI", (), FAULT_ABORT_DETAILS, grpc_status=code)
 
 
 class FaultFilter(HttpFilter):
@@ -35,12 +36,12 @@ class FaultFilter(HttpFilter):
         self._rng = rng
 
     def on_request(self, call: Call) -> bool:
-        if call.reply is None and (status := abort_status(self._abort, self._rng)):
-            call.reply = _abort_reply(status)
+        if call.reply is None and self._abort is not None and abort_status(self._abort, self._rng):
+            call.reply = _abort_reply(self._abort)
         call.delay_s = delay_s(self._delay, self._rng)
         return True
 
     def explain(self, call: Call) -> bool:
         if self._abort is not None and self._abort.percent:
-            call.chances += ((_abort_reply(self._abort.status), self._abort.percent),)
+            call.chances += ((_abort_reply(self._abort), self._abort.percent),)
         return True

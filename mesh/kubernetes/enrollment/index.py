@@ -15,7 +15,7 @@ from mesh.kubernetes.objects import Metadata, Object, Pod, Service
 from mesh.kubernetes.outsiders.api_server import ApiCalls
 from mesh.kubernetes.outsiders.open_ports import with_open_ports
 from mesh.kubernetes.resources.kinds import Resource
-from mesh.kubernetes.service_routing import node_locality
+from mesh.kubernetes.service_routing import node_locality, pod_locality
 from mesh.names import qualified_name, short_name
 
 GroupT = TypeVar("GroupT", bound=Hashable)
@@ -106,7 +106,7 @@ class WorkloadIndex:
             is_account_taken=Key(name, service_account(pod)) in self._services,
             records=self.records,
             is_service=lambda service: Key(name, short_name(service, name)) in self._services,
-            locality=self._localities.get(pod.spec.node_name, ""),
+            locality=pod_locality(pod.metadata.labels, self._localities.get(pod.spec.node_name, "")),
         )
         placement = with_departures(inheritance.apply(placement), departures)
         return with_open_ports(placement, self._services, self._api_calls, self._config)

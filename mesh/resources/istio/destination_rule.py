@@ -1,7 +1,9 @@
 """Translation of a DestinationRule to subset filters and target policies."""
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import pairwise
 
 from msgspec.structs import asdict
 
@@ -22,10 +24,10 @@ from mesh.traffic.policy import (
     RetryBudget,
     SlowStart,
 )
-from mesh.traffic.ports import PortLevelPolicy, TlsPolicy
+from mesh.traffic.ports import Distribution, PortLevelPolicy, TlsPolicy, is_within
 
 _BALANCERS: dict[str, BalancerKind] = {"ROUND_ROBIN": "round_robin", "RANDOM": "random"}  # else least_request
-
+_AREA = re.compile(r"\*|[^/*]+(/[^/*]+)?(/\*)?")
 
 LINUX_KEEPALIVE_S = 7200.0  # the kernel's default idle time before the first probe
 _NO_TIMEOUT_S = 365 * 86400.0
@@ -133,20 +135,49 @@ def limit(settings: Table, name: str) -> int:
 
 def _with_tls(policy: Table, *, selects_callers: bool) -> TargetPolicy:
     tls = client_tls(policy.table("tls"), selects_callers=selects_callers)
-    regions = _failover_regions(policy.table("loadBalancer").table("localityLbSetting"))
-    if tls is None and not regions:
+    locality = policy.table("loadBalancer").table("localityLbSetting")
+    regions, distribution = _failover_regions(locality), _distribution(locality)
+    if "enabled" in locality and not locality.flag("enabled"):
+        regions, distribution = (), ()
+    if tls is None and not regions and not distribution:
         return _policy(policy)
-    return TlsPolicy(**asdict(_policy(policy)), tls=tls, failover_regions=regions)
+    return TlsPolicy(**asdict(_policy(policy)), tls=tls, failover_regions=regions, distribution=distribution)
+
+
+def _distribution(locality: Table) -> Distribution:
+    """Return the rules of `distribute`. Raises ConfigError."""
+    rules, where = locality.tables("distribute"), f"{locality.where}.distribute"
+    if rules and locality.tables("failover"):
+        raise InvalidField(where, "specify `distribute` or `failover`, not both")
+    shares = []
+    for destinations in (rule.table("to") for rule in rules):
+        percentages = [destinations.integer(name) for name in destinations.plain()]
+        if sum(percentages) != 100:
+            raise InvalidField(destinations.where, f"the weights add up to {sum(percentages)}, not to 100")
+        shares.append(tuple(zip(_areas(destinations.plain(), destinations.where), percentages, strict=True)))
+    return tuple(zip(_areas((rule.text("from") for rule in rules), where), shares, strict=True))
+
+
+def _areas(patterns: Iterable[str], where: str) -> list[str]:
+    """Return the localities without their wildcards. Raises ConfigError if one is invalid, or if two overlap."""
+    areas = []
+    for pattern in patterns:
+        if not _AREA.fullmatch(pattern):
+            raise InvalidField(where, f"{pattern!r} must be *, REGION/* or REGION/ZONE/*; subzones are not supported")
+        areas.append(pattern.rstrip("/*"))
+    for wider, narrower in pairwise(sorted(areas, key=lambda area: area.split("/"))):
+        if is_within(narrower, wider):
+            raise InvalidField(where, f"the localities {wider or '*'!r} and {narrower or '*'!r} overlap")
+    return areas
 
 
 def _failover_regions(locality: Table) -> tuple[tuple[str, str], ...]:
-    """Return the pairs of `failover`, unless locality load balancing is turned off. Raises ConfigError."""
+    """Return the pairs of `failover`. Raises ConfigError."""
     for one in locality.tables("failover"):
         source, destination = one.text("from"), one.text("to")
         if source == destination or not (source and destination) or {"/", "*"} & {*source, *destination}:
             raise InvalidField(one.where, "`from` and `to` must be two different regions, without zones or wildcards")
-    is_off = "enabled" in locality and not locality.flag("enabled")
-    return () if is_off else tuple((one.text("from"), one.text("to")) for one in locality.tables("failover"))
+    return tuple((one.text("from"), one.text("to")) for one in locality.tables("failover"))
 
 
 def _policy(policy: Table) -> TargetPolicy:
@@ -211,7 +242,7 @@ def _load_balancing(policy: Table) -> LoadBalancing | None:
         maglev_table_size=by_hash.table("maglev").integer("tableSize") or standard.maglev_table_size,
         slow_start=_slow_start(balancer),
         panic_threshold=policy.table("outlierDetection").number("minHealthPercent"),
-        locality="prefer" if prefers_local else "ignore",
+        locality="prefer" if prefers_local and not locality.tables("distribute") else "ignore",
     )
 
 

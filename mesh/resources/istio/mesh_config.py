@@ -16,7 +16,7 @@ from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
 from mesh.resources.istio.collectors import ENVOY_OTEL_ALS, OPENTELEMETRY, PROXY_TRACING, collector_of, mesh_tracing
 from mesh.resources.istio.log_providers import provider_log
-from mesh.resources.istio.schemas import FLAG, TEXT, TEXTS
+from mesh.resources.istio.schemas import FLAG, RETRIES, TEXT, TEXTS
 from mesh.resources.istio.workload_schemas import OUTBOUND_POLICY
 from mesh.resources.schema import ANY, ByName, Fields, Leaf, Many, Remark, Schema, Unsupported, WithNote, remark_of
 from mesh.traffic.fields import Table
@@ -106,7 +106,13 @@ _RESTRICTIONS: Final[dict[str, Schema]] = {
     "localityLbSetting": Fields(
         _ignored("enabled", _BY_RULE) | _rejected("distribute failover failoverPriority", _BY_RULE)
     ),
-    **_rejected("meshMTLS", "the TLS versions and ciphers between sidecars cannot be set here", {}),
+    "meshMTLS": Fields(
+        {
+            "minProtocolVersion": Leaf("text", choices=("TLS_AUTO", "TLSV1_2", "TLSV1_3")),
+            **_rejected("cipherSuites", "set `TLS.Incoming.CipherSuites` in the `mesh` config entry", []),
+            **_rejected("ecdhCurves", "proxies use the default key exchanges of their TLS library", []),
+        }
+    ),
     **_rejected("tlsDefaults", "set the TLS versions and ciphers in each Gateway", {}),
     **_rejected("rootNamespace", "put the resources for the whole mesh in `istio-system`", "istio-system", ""),
     **_rejected("inboundTrafficPolicy", "a service's registration has its address", {}, {"mode": "PASSTHROUGH"}),
@@ -139,7 +145,7 @@ MESH_CONFIG: Final = Fields(
         **_RESTRICTIONS,
         "enableAutoMtls": Unsupported("calls between sidecars always use mTLS", harmless=(True,)),
         "enableEnvoyAccessLogService": Unsupported(_LOGS, harmless=(False,)),
-        **_rejected("defaultHttpRetryPolicy", "set `retries` in each VirtualService"),
+        "defaultHttpRetryPolicy": RETRIES,
         **_rejected("ca caCertificates certificates", _OWN_CA, []),
         **_rejected("configSources", "apply the resources of these sources to Mesh", []),
         **_ignored("connectTimeout tcpKeepalive h2UpgradePolicy", _BY_RULE),

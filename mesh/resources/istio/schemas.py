@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from mesh.causes import no_effect
 from mesh.filters.ext_authz.istio import PROVIDER_REFERENCE
+from mesh.proxy.grpc_status import STATUS_NAMES
 from mesh.resources.istio.target_refs import TARGET_FIELDS
 from mesh.resources.schema import ByName, Fields, Leaf, Many, Schema, Unsupported, WithNote
 
@@ -15,7 +16,9 @@ _BY_PROTOCOL = no_effect(
     "this field has no effect: sidecars use the service's configured protocol, and HTTP/2 for gRPC"
 )
 _GATEWAYS = Many(TEXT, whole=True)
-_NO_LOCALITY_RULES = "this setting is not supported; use `enabled` to prefer the nearest zone, or `failover`"
+_NO_LOCALITY_RULES = (
+    "this setting is not supported; use `enabled` to prefer the nearest zone, `distribute` or `failover`"
+)
 
 _COMPARISONS = {"exact": TEXT, "prefix": TEXT, "regex": REGEX}
 STRING_MATCH = Fields(_COMPARISONS, one_of=tuple(_COMPARISONS), essential=("*",))
@@ -34,7 +37,7 @@ _DESTINATION = Fields(
     required=("host",),
     essential=("*",),
 )
-_RETRIES = Fields(
+RETRIES = Fields(
     {
         "attempts": WHOLE,
         "perTryTimeout": DURATION,
@@ -117,7 +120,7 @@ _HTTP_ROUTE = Fields(
             essential=("*",),
         ),
         "timeout": DURATION,
-        "retries": _RETRIES,
+        "retries": RETRIES,
         "fault": Fields(
             {
                 "delay": Fields(
@@ -134,11 +137,15 @@ _HTTP_ROUTE = Fields(
                     {
                         "httpStatus": Leaf("integer", least=200, most=599),
                         "percentage": _PERCENTAGE,
-                        "grpcStatus": Unsupported("gRPC statuses cannot be injected; use `httpStatus`"),
+                        "grpcStatus": WithNote(
+                            Leaf("text", choices=STATUS_NAMES),
+                            "a request that is not gRPC gets the equivalent HTTP status",
+                            told=False,
+                        ),
                         "http2Error": Unsupported("HTTP/2 errors cannot be injected; use `httpStatus`"),
                     },
-                    required=("httpStatus",),
-                    essential=("httpStatus",),
+                    one_of=("httpStatus", "grpcStatus"),
+                    essential=("httpStatus", "grpcStatus"),
                 ),
             }
         ),
@@ -246,7 +253,9 @@ _LOAD_BALANCER = Fields(
         "localityLbSetting": Fields(
             {
                 "enabled": FLAG,
-                "distribute": Unsupported(_NO_LOCALITY_RULES),
+                "distribute": Many(
+                    Fields({"from": TEXT, "to": ByName(Leaf("integer", least=1, most=100))}, required=("from", "to"))
+                ),
                 "failover": Many(Fields({"from": TEXT, "to": TEXT}, required=("from", "to"))),
                 "failoverPriority": Unsupported(_NO_LOCALITY_RULES),
             }
@@ -338,7 +347,7 @@ def _traffic_policy(*, of_subset: bool) -> Fields:
             }
         ),
         "retries": WithNote(
-            _RETRIES, "this field is a Mesh extension: it applies to routes that have no retry policy of their own"
+            RETRIES, "this field is a Mesh extension: it applies to routes that have no retry policy of their own"
         ),
         "portLevelSettings": Many(
             Fields(

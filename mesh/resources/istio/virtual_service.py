@@ -10,6 +10,8 @@ from mesh.errors import InvalidField
 from mesh.model.claims import claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.model.matching import compile_string
+from mesh.proxy.grpc_status import STATUS_NAMES
+from mesh.proxy.success import status_of_grpc
 from mesh.resources.istio.binding import MESH, rules_at
 from mesh.resources.names import NameScope
 from mesh.resources.route_headers import combine_edits, split_host
@@ -201,7 +203,11 @@ def _delay(delay: Table) -> Delay:
 
 
 def _abort(abort: Table) -> Abort:
-    return Abort(abort.integer("httpStatus"), _percent(abort, "percentage", default=0.0))
+    percent = _percent(abort, "percentage", default=0.0)
+    if (name := abort.text("grpcStatus")) in STATUS_NAMES:
+        code = STATUS_NAMES.index(name)
+        return Abort(status_of_grpc(b"%d" % code), percent, code)
+    return Abort(abort.integer("httpStatus"), percent)
 
 
 def _cors(cors: Table) -> Cors:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from tests.support.gateways.gateway_api import read
 from tests.support.resources.field_table import Row, failures, manifest, uncovered
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 
@@ -35,6 +36,15 @@ async def apps(mesh, count=12, path="/", headers=None):
 
 async def used(mesh):
     return set(await apps(mesh, 6))
+
+
+def distribute(source, shares, **settings):
+    locality = {"distribute": [{"from": source, "to": shares}], **settings}
+    return {"loadBalancer": {"simple": "ROUND_ROBIN", "localityLbSetting": locality}}
+
+
+async def is_mostly_local(mesh):
+    return 36 < (await apps(mesh, 60)).count("api-v2") < 60
 
 
 async def takes_turns(mesh):
@@ -299,6 +309,18 @@ ROWS = [
         used,
         {"api-v2"},
     ),
+    row(
+        "loadBalancer.localityLbSetting.distribute.from",
+        distribute("north/a/*", {"north/b/*": 100}),
+        used,
+        {"api-v1", "api-v3"},
+    ),
+    row(
+        "loadBalancer.localityLbSetting.distribute.to.*",
+        distribute("north", {"north/a": 80, "north/b": 20}),
+        is_mostly_local,
+        True,
+    ),
     row("loadBalancer.warmup.duration", warmup(), warms_up, True),
     row("loadBalancer.warmup.minimumPercent", warmup(minimumPercent=100), warms_up, False),
     row("loadBalancer.warmup.aggression", warmup(aggression=100), warms_up, False),
@@ -482,6 +504,10 @@ async def test_defaults_and_zeros_mean_what_they_mean_in_istio(autojump_clock):
         ({"outlierDetection": {}}, used, {"api-v2"}),  # the caller's zone
         ({**ROUND_ROBIN, "outlierDetection": {}}, used, {"api-v2"}),
         (outlier(), takes_turns, True),
+        (distribute("*", {"north/a/*": 10, "south/*": 90}), used, {"api-v2"}),
+        (distribute("*", {"south/*": 100}), used, {""}),
+        (distribute("*", {"south/*": 100}, enabled=False), takes_turns, True),
+        ({**distribute("nor/*", {"south/*": 100}), "outlierDetection": {}}, takes_turns, True),
         (outlier(consecutive5xxErrors=0), failed(), 7),
     ]
     async with shop() as mesh:
@@ -505,3 +531,18 @@ async def test_outlier_detection_keeps_the_session_affinity_of_a_service_resolve
         await mesh.add("web", calls=("api",))
         await mesh.apply(HTTP, resolver, manifest(KIND, {"host": "api", "trafficPolicy": {"outlierDetection": {}}}))
         assert await sticky(headers={"x-user": "a"})(mesh)
+
+
+@pytest.mark.parametrize(
+    ("policy", "error"),
+    [
+        (distribute("*", {"a/*": 50}), "add up to 50"),
+        (distribute("*", {"a/*": 50, "a-b/*": 25, "a/b/*": 25}), "'a' and 'a/b' overlap"),
+        (distribute("a/b/c", {"a": 100}), "subzones are not supported"),
+        (distribute("*/b", {"a": 100}), "must be *, REGION/*"),
+        (distribute("*", {"a": 100}, failover=[{"from": "a", "to": "b"}]), "not both"),
+    ],
+)
+def test_an_invalid_distribution_is_rejected(policy, error):
+    (fault,) = read(manifest(KIND, {"host": "api", "trafficPolicy": policy})).faults
+    assert error in str(fault)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from agent.common.definitions.config_entry import checked_config_entry, config_entry
 from mesh.envoy.options import Options
 from mesh.envoy.render import render
-from mesh.errors import Refused
+from mesh.errors import ConfigError, Refused
 from mesh.traffic.edge import TlsOptions
 from mesh.traffic.fields import lenient_body
 from mesh.traffic.mesh_tls import mesh_tls
@@ -119,3 +119,46 @@ def test_envoy_waits_for_a_long_request_timeout_too():
         assert [one["idle_timeout"] for one in routes[:2]] == ["3600s", "1200s"]
     (listener,) = api.listeners.values()
     assert listener["filter_chains"][0]["filters"][-1]["typed_config"]["stream_idle_timeout"] == "3600s"
+
+
+async def test_istios_minimum_tls_version_rejects_an_older_handshake(autojump_clock):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    async with manifest_mesh() as mesh:
+        await mesh.add("api")
+        await mesh.add("web", calls=("api",))
+        for version, gets_certificate in (("TLSV1_3", False), ("TLSV1_2", True)):
+            await mesh.apply(HTTP, {"meshMTLS": {"minProtocolVersion": version}})
+            assert (await mesh.request()).status == 200
+            async with await trio.open_tcp_stream(mesh.address, mesh.sidecar_ports["api"]) as stream:
+                with pytest.raises(trio.BrokenResourceError) as raised:
+                    await trio.SSLStream(stream, context, server_hostname="api").do_handshake()
+            assert isinstance(raised.value.__cause__, ssl.SSLCertVerificationError) == gets_certificate
+
+
+async def test_the_mesh_wide_retry_policy_applies_where_no_route_has_one(autojump_clock):
+    def routed(**fields):
+        route = {"route": [{"destination": {"host": "api"}}], **fields}
+        spec = {"hosts": ["api"], "http": [route]}
+        return {
+            "apiVersion": "networking.istio.io/v1",
+            "kind": "VirtualService",
+            "metadata": {"name": "api"},
+            "spec": spec,
+        }
+
+    default = {"defaultHttpRetryPolicy": {"attempts": 2, "retryOn": "409"}}
+    async with manifest_mesh() as mesh:
+        await mesh.add("api")
+        await mesh.add("web", calls=("api",))
+        mesh.apps["api"].status = 409
+        for manifests, attempts in (
+            ([default], 3),
+            ([default, routed()], 3),
+            ([default, routed(retries={"attempts": 0})], 1),
+            ([], 1),
+        ):
+            await mesh.apply(HTTP, *manifests)
+            assert len((await mesh.request()).received) == attempts
+        with pytest.raises(ConfigError, match="'often' is neither"):
+            await mesh.apply({"defaultHttpRetryPolicy": {"retryOn": "often"}})

@@ -48,6 +48,11 @@ def forward(**fields):
     return spec({"route": [API], **fields})
 
 
+async def grpc_and_http_status(mesh):
+    call = await mesh.request(method="POST", headers={"content-type": "application/grpc"})
+    return call.headers.get("grpc-status"), (await mesh.request()).status
+
+
 def matching(**match):
     """Return a spec that responds with 418 to the matching requests, and forwards the others."""
     return spec({"match": [match], **TEAPOT}, {"route": [API]})
@@ -216,6 +221,8 @@ RESILIENCE = [
         forward(fault={"delay": {"fixedDelay": "3s", "percentage": ALWAYS}}), timing(), (200, 1, 3)),
     Row("http.fault.delay.percent", forward(fault={"delay": {"fixedDelay": "3s", "percent": 100}}), timing(),
         (200, 1, 3)),
+    Row("http.fault.abort.grpcStatus", forward(fault={"abort": {"grpcStatus": "NOT_FOUND", "percentage": ALWAYS}}),
+        grpc_and_http_status, ("5", 404)),
     Row("http.fault.abort.httpStatus http.fault.abort.percentage.value",
         forward(fault={"abort": {"httpStatus": 502, "percentage": ALWAYS}}), timing(), (502, 0, 0)),
     Row("", forward(fault={"abort": {"httpStatus": 502}, "delay": {"fixedDelay": "3s"}}), timing(), (200, 1, 0)),

@@ -13,6 +13,7 @@ from mesh.kubernetes.enrollment.index import WorkloadIndex
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Metadata, Object, Pod, Service
 from mesh.kubernetes.registration import instances_of
+from mesh.kubernetes.service_routing import pod_locality
 from mesh.kubernetes.sync import to_mesh
 from mesh.kubernetes.sync.endpoints import EndpointSlice
 from mesh.kubernetes.workload import Enrollment
@@ -237,3 +238,8 @@ def test_endpoints_outside_the_mesh_have_their_node_and_terminate_node_by_node()
     assert [one.is_ready for one in found] == [True, False, True]
     own = {"kubernetes-node": "kubernetes/b1", "kubernetes-locality": "north/b", "kubernetes-routing": "Local"}
     assert list(found)[-1].service["Meta"].items() >= own.items()
+
+
+def test_istios_label_overrides_the_locality_of_a_pods_node():
+    assert pod_locality({"istio-locality": "south.b.rack1"}, "north/a") == "south/b"
+    assert pod_locality({}, "north/a") == "north/a"

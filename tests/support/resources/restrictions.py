@@ -29,6 +29,30 @@ def _general(kind, **fields):
     return {"Kind": kind, "Name": "global", **fields}
 
 
+def _istio(kind, **spec):
+    return {"apiVersion": "networking.istio.io/v1", "kind": kind, "metadata": {"name": "api"}, "spec": spec}
+
+
+def _grpc_faults():
+    route = {"route": [{"destination": {"host": "api"}}], "fault": {"abort": {"grpcStatus": "INTERNAL"}}}
+    for spec, gateway in (("spec", "mesh"), ("full_spec", "edge")):
+        manifest = _istio("VirtualService", hosts=["api"], gateways=[gateway], http=[route])
+        yield f"resource:{spec}.http.fault.abort.grpcStatus", manifest
+
+
+def _distributions():
+    policy = {"loadBalancer": {"localityLbSetting": {"distribute": [{"from": "*", "to": {"north/*": 100}}]}}}
+    by_port = {"portLevelSettings": [{"port": {"number": 80}, **policy}]}
+    for port, own in (("", {"trafficPolicy": policy}), ("portLevelSettings.", {"trafficPolicy": by_port})):
+        for owner, fields in (
+            ("spec", own),
+            ("spec.subsets", {"subsets": [{"name": "a", **own}]}),
+            ("full_spec", {"workloadSelector": {"matchLabels": {"app": "web"}}, **own}),
+        ):
+            name = f"resource:{owner}.trafficPolicy.{port}loadBalancer.localityLbSetting.distribute"
+            yield name, _istio("DestinationRule", host="api", **fields)
+
+
 _BODY_LIMIT = {"max_request_body_bytes": 100}
 _EXTENSION = "EnvoyExtensions.Name=builtin/ext-authz"
 RESTRICTIONS = dict((
@@ -40,6 +64,9 @@ RESTRICTIONS = dict((
     _rule("client_rate_limit", {"tokens_max": 1, "tokens_per_fill": 1}),
     *_tls("Incoming"),
     *_tls("Outgoing"),
+    *_grpc_faults(),
+    *_distributions(),
+    ("resource:spec.meshMTLS.minProtocolVersion=TLSV1_3", {"meshMTLS": {"minProtocolVersion": "TLSV1_3"}}),
     ("proxy-defaults:Config.max_request_body_bytes", _general("proxy-defaults", Config=_BODY_LIMIT)),
     ("cluster-defaults:Config.max_request_body_bytes", _general("cluster-defaults", Config=_BODY_LIMIT)),
     ("proxy-defaults:Config.workload_egress", _general("proxy-defaults", Config={"workload_egress": True})),
