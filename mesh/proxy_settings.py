@@ -432,6 +432,11 @@ class ProxySettings:
         _PORT_MAP, {}, "The ports to bind. Redirects still use the listener's.",
         since=LEVEL_0_3, restricts=False, proxies="gateways",
     )
+    port_aliases = Setting[dict[int, int], Mapping[int, int]](
+        msgspec.structs.replace(_PORT_MAP, expected='a map from ports to ports, such as {"8080": 80}'), {},
+        "Listeners and policies for the first port apply to the second.",
+        since=LEVEL_0_8, restricts=False, proxies="gateways",
+    )
     envoy_gateway_bind_addresses = Setting[Mapping[str, object], Mapping[str, object]](
         _OBJECT, {}, "More addresses to listen on, as in Consul",
         since=LEVEL_0_3, restricts=False, proxies="gateways",

@@ -21,7 +21,7 @@ clusterName: kubernetes
 # The data planes to install: node (a privileged DaemonSet), sidecar (an injection webhook), or both.
 modes: [node, sidecar]
 logLevel: info
-# The release whose defaults apply: "0.3", "0.4" or "0.5". A value that is null below is on from the release that added it.
+# The release whose defaults apply: "0.3", "0.4", "0.5" or "0.8". A value that is null below is on from the release that added it.
 # By default a new installation gets the newest, and an existing one keeps its own.
 defaultsVersion: ""
 # A pod's identity is its service account, and nothing about it is stored. Run `mesh check` before you turn it on.
@@ -37,6 +37,9 @@ apiServerSources: []
 # Follow the zones of nodes, wildcard DestinationRules, and each Service's sessionAffinity, internalTrafficPolicy and
 # trafficDistribution. In a running mesh, this changes which pods get the calls. It lets the controller read nodes.
 serviceRouting: null
+# As after `istioctl install`: an ALLOW for istio-ingressgateway-service-account admits the gateway, Gateways may use the
+# ports 8080 and 8443 for 80 and 443, and REGISTRY_ONLY lets pods reach the cluster's Services outside the mesh.
+istioConventions: null
 # The Services that Flagger generates inherit the intentions of their Canary's Service. It lets the controller read Canaries.
 canaryIntentions: null
 # Callers outside the cluster reach pods at the ports 61000 to 64999 of their nodes. Set it if VMs cannot reach pod IPs,
@@ -134,7 +137,7 @@ controller:
   ca: ""
   # With cert-manager.io/inject-ca-from, cert-manager sets the webhooks' CA bundle instead of the controller.
   webhookAnnotations: {}
-  # The namespaces in which the controller may read Secrets and deploy Gateways, besides its own, that of istioIngressGateway
+  # The namespaces in which the controller may read Secrets and deploy Gateways, besides its own, that of Istio's gateways
   # and those with the RoleBinding mesh-gateways. They must exist. ["*"] allows all, and so does an empty list with defaultsVersion "0.3".
   secretNamespaces: []
   # Limit the token of each sidecar and gateway to its pod's IP and cluster IPs. All servers must run 0.4 or later,
@@ -263,6 +266,14 @@ istioIngressGateway:
   ports:
   - {name: http, port: 80}
   - {name: https, port: 443}
+
+# Likewise for `istio: egressgateway`. Its Service has the type ClusterIP.
+istioEgressGateway:
+  enabled: false
+  allNamespaces: true
+  ports:
+  - {name: http2, port: 80, targetPort: 8080}
+  - {name: https, port: 443, targetPort: 8443}
 
 # A mesh gateway, through which other clusters reach this one at a single address. Its pods take the other settings of
 # `gateways`.

@@ -88,9 +88,11 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
         mode = (self.port_mtls.value or {}).get(str(port))
         return self.mtls if mode is None else Sourced(mode, self.port_mtls.source)
 
-    def rules(self, intentions: Sequence[SourceRule], *, port: int, default_allow: bool) -> tuple[SourceRule, ...]:
+    def rules(
+        self, intentions: Sequence[SourceRule], *, port: int, default_allow: bool, aliases: Sequence[int] = ()
+    ) -> tuple[SourceRule, ...]:
         """Combine the service's intentions with the authorization policies for an application port."""
-        policies = [at_port(policy, port) for policy in self.authorization]
+        policies = [at_port(policy, port, aliases) for policy in self.authorization]
         return with_policies(intentions, policies, default_allow=default_allow)
 
     @property

@@ -1,6 +1,6 @@
 """The listeners of one gateway instance, grouped by socket. Of two listeners that conflict, the older one is served."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -71,15 +71,17 @@ def selecting_names(group: Group, socket: Socket) -> tuple[str, ...]:
     return (ANY_HOST, *contested) if contested else ()
 
 
-def sockets_of(gateways: Iterable[Gateway], problems: list[ListenerProblem]) -> list[Socket]:
+def sockets_of(
+    gateways: Iterable[Gateway], problems: list[ListenerProblem], port_aliases: Mapping[int, int] | None = None
+) -> list[Socket]:
     """Group the listeners of gateways, the oldest first, by socket. Add a problem for each conflict."""
     by_socket: dict[tuple[str, int], list[Member]] = {}
     closed: dict[tuple[str, int], list[Member]] = {}
     for gateway in gateways:
-        for listener in gateway.listeners:
-            by_socket.setdefault((listener.bind_address, listener.port), []).append(Member(gateway, listener))
-        for listener in gateway.closed:
-            closed.setdefault((listener.bind_address, listener.port), []).append(Member(gateway, listener))
+        for listeners, found in ((gateway.listeners, by_socket), (gateway.closed, closed)):
+            for listener in listeners:
+                port = (port_aliases or {}).get(listener.port, listener.port)
+                found.setdefault((listener.bind_address, port), []).append(Member(gateway, listener))
     return [
         Socket(*key, _with_closed(_groups(members, problems), closed.get(key, ())))
         for key, members in by_socket.items()

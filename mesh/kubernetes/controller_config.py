@@ -53,6 +53,7 @@ class GatewaysConfig(ProbesConfig, frozen=True, kw_only=True):
     service_type: ServiceType = "LoadBalancer"
     resources: SidecarResources = SidecarResources()
     shares_istio_ingress: bool = False
+    shares_istio_egress: bool = False  # likewise for `istio: egressgateway`
     replicas: int = 0
     stop_delay_seconds: int = 0
     pod_disruption_budget: dict[Literal["minAvailable", "maxUnavailable"], int | str] = {}
@@ -149,6 +150,7 @@ class ControllerConfig(Section, frozen=True, kw_only=True):
     linked_agents: bool = False  # the agents of pods send heartbeats to the servers instead of gossiping
     preserve_source_ip: bool = msgspec.field(default=False, name="preserveSourceIP")
     account_identity: bool = False
+    istio_conventions: bool = False  # the accounts, target ports and registry of `istioctl install`
     canary_intentions: bool = False  # see `mesh.kubernetes.enrollment.canaries`
     virtual_network: str = VIRTUAL_NETWORK
 

@@ -10,7 +10,7 @@ VERSION_KEY: Final = "defaults-version"
 CA_KEY: Final = "ca.crt"
 VERSION_ANNOTATION: Final = "mesh/defaults-version"
 OLDEST: Final = "0.3"
-NEWEST: Final = "0.5"  # as in the chart's `mesh.defaultsVersions`
+NEWEST: Final = "0.8"  # as in the chart's `mesh.defaultsVersions`
 # Helm and Argo CD delete an object that the chart no longer renders, unless the live object has these annotations.
 KEEP: Final = {
     "helm.sh/resource-policy": "keep",

@@ -154,6 +154,8 @@ def _gateway(gateway: WorkloadGateway, service: WorkloadService, address: str) -
         ProxySettings.bind_address.key: "::" if ":" in address else "0.0.0.0",
         ProxySettings.port_map.key: {str(listener): own for listener, own in gateway.port_map},
     }
+    if gateway.port_aliases:
+        config[ProxySettings.port_aliases.key] = {str(alias): port for alias, port in gateway.port_aliases}
     port = 0 if gateway.kind in EDGE_KINDS else service.proxy_port
     body: dict[str, object] = {"Kind": gateway.kind, "Port": port, "Proxy": {"Config": config}}
     if gateway.wan_address:

@@ -63,6 +63,7 @@ class WorkloadGateway(msgspec.Struct, frozen=True, omit_defaults=True):
     port_map: tuple[tuple[int, int], ...] = ()
     wan_address: str = ""  # of a mesh gateway
     wan_port: int = 0
+    port_aliases: tuple[tuple[int, int], ...] = ()  # pairs of a target port and the Service's port
 
 
 class Workload(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -17,6 +17,7 @@ from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import DENIED_STATUS, KEEPALIVE_S
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.resources.istio.egress import dialed_hosts
+from mesh.resources.istio.service_entry import ExternalPort
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import forward_all, is_http_like
 from mesh.traffic.external_hosts import canonical_host
@@ -102,8 +103,10 @@ class ExternalListeners:
             cache.listeners[key, outside.port] = rendered
             yield rendered[1]
 
-    def transparent(self, address: str, port: int, *, mesh_only: bool) -> OutboundListener:
-        """Return the listener for redirected connections."""
+    def transparent(
+        self, address: str, port: int, *, mesh_only: bool, registry: Iterable[ExternalPort] = ()
+    ) -> OutboundListener:
+        """Return the listener for redirected connections. `registry` has the Services of a pod's cluster."""
         egress = self._egress
         closed = (
             one
@@ -112,7 +115,9 @@ class ExternalListeners:
         )
         denied = dict.fromkeys(host for one in closed for host in dialed_hosts(one))
         visible = (one for one in egress.known if not (one.address or one.caller) and egress.workload.may_dial(one))
-        named = ((name, one.port) for one in visible for name in one.names if "*" not in name)
+        named = [(name, one.port) for one in visible for name in one.names if "*" not in name]
+        if mesh_only:
+            named += ((entry.address, entry.port) for entry in registry if egress.workload.may_dial(entry))
         pool = PoolPolicy(keepalive_s=KEEPALIVE_S)
         return OutboundListener(
             bind_address=address,

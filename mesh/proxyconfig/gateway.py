@@ -251,7 +251,7 @@ class GatewayRenderer:
             return former
         problems: list[ListenerProblem] = []
         gateways = served_by(service, permitted_gateways(service, compiled.gateways, entitlement, problems))
-        sockets = sockets_of(gateways, problems)
+        sockets = sockets_of(gateways, problems, service.proxy_settings.port_aliases)
         shifts = canary_shifts(config)
         known = former.routes if former is not None and former.shifts == shifts else {}
         groups = {chain_name(socket, group): group for socket in sockets for group in socket.groups}
@@ -444,6 +444,7 @@ class _Rendering:
         # Only Consul's listeners have rules of their own, and none of those has the mesh's mTLS.
         rules = self._access.rules(name, self._plan.backends[name]) if mesh_tls else listener.rules
         targets = self._targets.of_chain(name, routes.backends, self.warnings)
+        aliases = [alias for alias, port in own.service.proxy_settings.port_aliases.items() if port == socket.port]
         return FilterChain(
             name,
             "http" if is_http else "tcp",
@@ -453,7 +454,7 @@ class _Rendering:
             routes=_available_routes(routes, group, targets),
             tcp_routes=routes.tcp,
             targets=targets,
-            intentions=workload.rules(rules, port=listener.port, default_allow=True),
+            intentions=workload.rules(rules, port=socket.port, default_allow=True, aliases=aliases),
             tokens=with_keys(issuers, own.keys) if issuers else (),
             route_claims=claims,
             head_bytes_max=max(member.listener.head_bytes_max for member in group.members),

@@ -66,8 +66,9 @@ def outbound_listeners(
             }
             services = tuple(row for row in services if row.service not in hidden)
             out_of_scope += tuple(sorted(hidden))
+        registry = facts.config.policies.registries.get(facts.host.node.rpartition("-")[2], ())
         for address in loopbacks:
-            listener = external.transparent(address, port, mesh_only=workload.mesh_only.value)
+            listener = external.transparent(address, port, mesh_only=workload.mesh_only.value, registry=registry)
             listener = replace(listener, virtual_network=facts.virtual_network, denied_services=facts.denied)
             listeners.append(replace(listener, out_of_scope=out_of_scope, denied_instances=facts.denied_instances))
         by_address = {one.bind_address: one for one in before if one.role == "virtual" and not one.bind_port}

@@ -23,6 +23,7 @@ from mesh.resources.document import MESH_CONFIG, UNREADABLE, Document
 from mesh.resources.istio import telemetry
 from mesh.resources.istio.authorization import AccessPolicy, stored_policy
 from mesh.resources.istio.caller_scope import caller_of
+from mesh.resources.istio.cluster_registry import is_registered, registries
 from mesh.resources.istio.collectors import MeshTracing, mesh_tracing
 from mesh.resources.istio.destination_rule import limit
 from mesh.resources.istio.log_providers import LogProviders, log_providers
@@ -100,6 +101,7 @@ class WorkloadPolicies(msgspec.Struct, frozen=True, dict=True):
     log_providers: LogProviders = LogProviders()
     istio_metrics: bool = False
     tracing: MeshTracing = MeshTracing()
+    registries: dict[str, list[ExternalPort]] = {}
     default_retry: RetryPolicy | None = None
     requires_tls_1_3: bool = False
 
@@ -143,16 +145,18 @@ def workload_policies(documents: Iterable[Document]) -> WorkloadPolicies:
             mesh_only = Sourced(mesh.table.table("outboundTrafficPolicy").text("mode") == "REGISTRY_ONLY", mesh.origin)
     settings = next((mesh.table for mesh in of_kind.get(MESH_CONFIG, ())), Table(None, MESH_CONFIG))
     about_workloads = [one for kind in ("PeerAuthentication", "Telemetry", "Sidecar") for one in of_kind.get(kind, ())]
+    entries = tuple(_external_ports(of_kind.get("ServiceEntry", ()), of_kind.get("WorkloadEntry", ())))
     return WorkloadPolicies(
         tuple(_workloads(about_workloads)),
         tuple(replace(stored_policy(one)[0], source=one.origin) for one in of_kind.get("AuthorizationPolicy", ())),
-        tuple(_external_ports(of_kind.get("ServiceEntry", ()), of_kind.get("WorkloadEntry", ()))),
+        tuple(entry for entry in entries if not is_registered(entry)),
         tuple(replace(authentication_of(one), source=one.origin) for one in of_kind.get("RequestAuthentication", ())),
         access_log,
         mesh_only,
         log_format,
         tuple(one for mesh in of_kind.get(MESH_CONFIG, [])[:1] for one in providers_of(mesh.table)),
         tuple(one for mesh in of_kind.get(MESH_CONFIG, [])[:1] for one in logins_of(mesh.table)),
+        registries=registries(entries),
         log_providers=next((log_providers(mesh.table) for mesh in of_kind.get(MESH_CONFIG, ())), LogProviders()),
         istio_metrics=any(has_default_provider(mesh.table) for mesh in of_kind.get(MESH_CONFIG, [])[:1]),
         tracing=next((mesh_tracing(mesh.table) for mesh in of_kind.get(MESH_CONFIG, ())), MeshTracing()),

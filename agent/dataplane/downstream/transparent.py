@@ -362,7 +362,9 @@ class TransparentAcceptor(TcpAcceptor):
         elif external is not None:
             self.record(original, name, "listed", is_tls=is_tls)
             self._pass_to(external, sock, client, original)
-        elif self._rules.mesh_only and not self._matches_any_host(self._listed_as(name), *original):
+        elif self._rules.mesh_only and not (
+            original in self._rules.outside or self._matches_any_host(self._listed_as(name), *original)
+        ):
             text = "a connection to %s port %d was closed: MeshDestinationsOnly is set, and the destination "
             text += "is not a mesh service that intentions allow this service to call"
             self._reject(sock, "refused", text, *original)

@@ -21,6 +21,7 @@ from mesh.kubernetes.outsiders.api_server import REGISTRATION_KINDS, ApiCalls, R
 from mesh.kubernetes.resources.cluster import Cluster
 from mesh.kubernetes.resources.grants import ROLE, ROLE_BINDING, Grant, grant_advice
 from mesh.kubernetes.resources.kinds import Resource
+from mesh.kubernetes.resources.wanted import Wanted
 from mesh.kubernetes.sync.to_mesh import is_synced
 
 _REGISTRATIONS_PER_PAGE = 25  # a CustomResourceDefinition can have a megabyte of schemas, which decoding drops
@@ -41,6 +42,7 @@ class Context:
         self.stats = TaskStats()
         self.events = Events(kube)
         self.backends = Backends()
+        self.registry = Registry()
         self.exposures = Exposures()
         self.pod_groups = PodGroups()
         self.namespaces = Informer(kube, NAMESPACE, Object)
@@ -89,6 +91,8 @@ class Context:
             self.config.service_routing,
             "ingress" in self.config.apis,
             self.config.account_identity,
+            shares_istio_egress=self.config.gateways.shares_istio_egress,
+            istio_conventions=self.config.istio_conventions,
         )
 
     def api_calls(self) -> ApiCalls:
@@ -121,6 +125,22 @@ class Backends:
         for key in self.keys ^ keys:
             self.changed.add(key)
         self.keys = keys
+
+
+class Registry:
+    """The entries for the Services outside the mesh, which the catalog sync passes to the task for custom resources."""
+
+    def __init__(self) -> None:
+        self.entries: dict[Key, Wanted] = {}
+        self.is_complete = trio.Event()
+        self.changed = Pending[None]()
+
+    def set(self, service: Key, entry: Wanted | None) -> None:
+        """Store or remove a Service's entry."""
+        if self.entries.pop(service, None) != entry:
+            self.changed.add(None)
+        if entry:
+            self.entries[service] = entry
 
 
 class PodGroups:

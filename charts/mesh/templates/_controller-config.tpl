@@ -33,6 +33,7 @@ gateways:
   {{- $_ := set $gateways "podLabels" (merge dict ($gateways.podLabels | default dict) ((.Values.global).commonLabels | default dict)) }}
   {{- $_ := set $gateways "podAnnotations" (merge dict ($gateways.podAnnotations | default dict) (include "mesh.scrapeAnnotations" . | fromJson) (include "mesh.evictableGateway" (list "mesh-data" $gateways.replicas ($gateways.podDisruptionBudget).enabled) | fromJson)) }}
   {{- $_ := set $gateways "podDisruptionBudget" (include "mesh.gatewayBudget" . | fromJson) }}
+  {{- $_ := set $gateways "sharesIstioEgress" ((include "mesh.istioGateways" . | fromJson).egressgateway).allNamespaces }}
   {{- include "mesh.nonEmpty" $gateways | indent 2 }}
 installation: {{ include "mesh.installation" . }}
 url: https://{{ include "mesh.controllerHost" . }}
@@ -45,6 +46,7 @@ injection: {{ toJson $injection }}
   "admitsInvalid" (include "mesh.isOn" (list . .Values.controller.rejectInvalid) | ne "true")
   "accountIdentity" (include "mesh.isOnSince" (list . "0.5" .Values.accountIdentity) | eq "true")
   "canaryIntentions" (include "mesh.isOnSince" (list . "0.8" .Values.canaryIntentions) | eq "true")
+  "istioConventions" (include "mesh.isOnSince" (list . "0.8" .Values.istioConventions) | eq "true")
   "allPorts" (include "mesh.isOn" (list . .Values.allPorts) | eq "true")
   "port" .Values.controller.port
   "nodePorts" .Values.nodePorts

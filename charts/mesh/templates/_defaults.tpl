@@ -3,7 +3,7 @@ An installation's defaults are decided in the cluster, by `mesh k8s setup`. So t
 for each of these releases, and its pod chooses one. All other objects must suit all of them.
 */}}
 {{- define "mesh.defaultsVersions" -}}
-{{ .Values.defaultsVersion | default "0.3 0.4 0.5" }}
+{{ .Values.defaultsVersion | default "0.3 0.4 0.5 0.8" }}
 {{- end }}
 
 {{/* The release of the configuration file that is being rendered, and elsewhere the newest one that can apply. */}}
@@ -42,7 +42,7 @@ for each of these releases, and its pod chooses one. All other objects must suit
 {{- if or (has "*" $listed) (not (or $listed (include "mesh.isOn" (list . nil)))) -}}
   []
 {{- else -}}
-  {{- $own := list .Release.Namespace (ternary "istio-system" "" .Values.istioIngressGateway.enabled) -}}
+  {{- $own := list .Release.Namespace (ternary "istio-system" "" (include "mesh.istioGateways" . | ne "{}")) -}}
   {{- concat $own $listed | compact | uniq | toJson -}}
 {{- end -}}
 {{- end }}

@@ -6,7 +6,7 @@
   "generatesKeys" (and (not .Values.existingSecret) (gt (int .Values.server.replicas) 0))
   "generatesCertificate" (not .Values.controller.existingTlsSecret)
   "tlsSecret" (ternary "" (include "mesh.tlsSecret" .) $isCaGiven)
-  "caNamespaces" (ternary (list "istio-system") list (and .Values.istioIngressGateway.enabled (not $isCaGiven)))
+  "caNamespaces" (ternary (list "istio-system") list (and (include "mesh.istioGateways" . | ne "{}") (not $isCaGiven)))
   | toJson }}
 {{- end }}
 

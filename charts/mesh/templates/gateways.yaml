@@ -4,15 +4,15 @@ kind: GatewayClass
 metadata: {name: {{ quote .Values.gateways.className }}, labels: {{ include "mesh.labels" (list . "controller") }}}
 spec: {controllerName: mesh/gateway-controller}
 {{- end }}
-{{- with .Values.istioIngressGateway }}
-{{- if .enabled }}
+{{- range $label, $gateway := include "mesh.istioGateways" . | fromJson }}
 {{- /* Istio's name and namespace, which entitle the pods to the Istio Gateways of all namespaces. */}}
-{{- $selector := "{mesh/gateway: istio-ingressgateway, app: istio-ingressgateway, istio: ingressgateway}" }}
+{{- $selector := printf "{mesh/gateway: istio-%[1]s, app: istio-%[1]s, istio: %[1]s}" $label }}
+{{- $values := merge (pick . "serviceType") $.Values.gateways }}
 {{- $labels := merge (fromYaml $selector) (include "mesh.labels" (list $ "gateway") | fromJson) | toJson }}
-{{- $metadata := printf "{name: istio-ingressgateway, namespace: istio-system, labels: %s}" $labels }}
+{{- $metadata := printf "{name: istio-%s, namespace: istio-system, labels: %s}" $label $labels }}
 {{- range .ports }}
 {{- if and ($.Values.metrics).port (eq (int (.targetPort | default .port)) (int ($.Values.metrics).port)) }}
-{{- fail (printf "the port %v of istioIngressGateway is also metrics.port: give it another targetPort" .port) }}
+{{- fail (printf "the port %v of istio-%s is also metrics.port: give it another targetPort" .port $label) }}
 {{- end }}
 {{- end }}
 ---
@@ -23,11 +23,21 @@ spec:
   {{- with .externalTrafficPolicy }}
   externalTrafficPolicy: {{ . }}
   {{- end }}
-  type: {{ $.Values.gateways.serviceType }}
+  type: {{ $values.serviceType }}
   selector: {{ $selector }}
   ports: {{ toJson .ports }}
-{{- include "mesh.gatewayPods" (dict "root" $ "values" $.Values.gateways "metadata" (fromYaml $metadata) "selector" $selector "budget" (include "mesh.gatewayBudget" $ | fromJson)) }}
+{{- include "mesh.gatewayPods" (dict "root" $ "values" $values "metadata" (fromYaml $metadata) "selector" $selector "budget" (include "mesh.gatewayBudget" $ | fromJson)) }}
 {{- end }}
+
+{{- /* The values of the enabled gateways by their label `istio`, as JSON. --reuse-values may lack the egress gateway's. */}}
+{{- define "mesh.istioGateways" }}
+{{- $found := dict }}
+{{- if .Values.istioIngressGateway.enabled }}{{ $_ := set $found "ingressgateway" .Values.istioIngressGateway }}{{ end }}
+{{- if (.Values.istioEgressGateway).enabled }}
+{{- $ports := fromYamlArray "[{name: http2, port: 80, targetPort: 8080}, {name: https, port: 443, targetPort: 8443}]" }}
+{{- $_ := set $found "egressgateway" (mergeOverwrite (dict "serviceType" "ClusterIP" "allNamespaces" true "ports" $ports) .Values.istioEgressGateway) }}
+{{- end }}
+{{- toJson $found }}
 {{- end }}
 
 {{- /* The pods of a gateway. It takes the `root`, `values`, the objects' `metadata`, the pods' `selector` and `budget`. */}}

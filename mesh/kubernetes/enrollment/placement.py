@@ -22,7 +22,14 @@ from mesh.kubernetes.enrollment.identity import (
     workload_key,
 )
 from mesh.kubernetes.enrollment.names import account_service_name, is_reserved_name
-from mesh.kubernetes.enrollment.ports import containers, declared_ports, probe_ports, proxy_port, target_port
+from mesh.kubernetes.enrollment.ports import (
+    containers,
+    declared_ports,
+    port_aliases,
+    probe_ports,
+    proxy_port,
+    target_port,
+)
 from mesh.kubernetes.gateways.mesh_gateway import MESH_GATEWAY_PORT, is_mesh_gateway, mesh_gateway, outside_meta
 from mesh.kubernetes.objects import Object, Pod, Service
 from mesh.kubernetes.pod_settings import pod_settings
@@ -204,7 +211,8 @@ def _gateway(pod: Pod, service: Service, config: ControllerConfig) -> tuple[Work
         return mesh_gateway(pod, service), MESH_GATEWAY_PORT
     pairs = ((port.port, target_port(port, pod)) for port in service.spec.ports if port.protocol == "TCP")
     port_map = tuple(pair for pair in pairs if pair[1] not in (0, pair[0]))
-    return WorkloadGateway(port_map=port_map), proxy_port(_name(service), ())
+    aliases = port_aliases(service, pod) if config.istio_conventions else {}
+    return WorkloadGateway(port_map=port_map, port_aliases=tuple(aliases.items())), proxy_port(_name(service), ())
 
 
 def _gateway_service(

@@ -33,6 +33,8 @@ class Cluster(NamedTuple):
     service_routing: bool = False  # see `ControllerConfig`
     serves_ingress: bool = False
     merges_intentions: bool = False  # otherwise the oldest ServiceIntentions of a destination applies
+    shares_istio_egress: bool = False
+    istio_conventions: bool = False
 
     def of(self, kind: str) -> Mapping[Key, Resource]:
         """Return the objects of a kind."""

@@ -91,6 +91,10 @@ class Ledger:
             case "owned":
                 self._rejected[change.attempt] = Rejection("OwnedElsewhere", result.message), self.index
 
+    def has_name_ending(self, suffix: str) -> bool:
+        """Return whether the name of a stored entry has this suffix."""
+        return any(name.endswith(suffix) for _kind, name in self._stored)
+
     def expire_conflicts(self) -> bool:
         """Let each conflict be tried again, and return whether there is one. An upgrade of the agents can end it."""
         found = {key: (one, -1) for key, (one, _index) in self._rejected.items() if one.reason == "Conflict"}

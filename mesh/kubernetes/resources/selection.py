@@ -19,6 +19,7 @@ from mesh.resources.annotations import configures_mesh, is_misplaced
 from mesh.resources.consul_crds import config_entry_of
 from mesh.resources.gateway_api.gateway_schemas import NAMESPACE
 from mesh.resources.gateway_api.parents import GATEWAY, LISTENER_SET, ROUTE_KINDS
+from mesh.resources.istio.gateway_accounts import with_gateway_accounts
 from mesh.state.validation import require_json
 
 _SELECTORS: Final = ("listeners.allowedRoutes.namespaces.selector", "allowedListeners.namespaces.selector")
@@ -107,6 +108,8 @@ def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatew
     )
     if spec is None:
         return None
+    if kind.name == "AuthorizationPolicy":  # here, so that the sidecars of earlier releases follow
+        spec = with_gateway_accounts(spec, namespace, may_widen=cluster.istio_conventions)
     metadata: Json = {"name": name, "namespace": namespace}
     # In Kubernetes, cert-manager itself acts on its annotations.
     given = resource.metadata.annotations

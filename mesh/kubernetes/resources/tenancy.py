@@ -15,9 +15,8 @@ def confine_to_namespace(kind: str, namespace: str, spec: Json, cluster: Cluster
         return spec
     if kind == ISTIO_GATEWAY:  # it can use the ports and the Secrets of each instance that it selects
         given = spec.get("selector", {})
-        expected_namespace = (
-            ROOT_NAMESPACE if cluster.shares_istio_ingress and given.get("istio") == "ingressgateway" else namespace
-        )
+        shared = {"ingressgateway": cluster.shares_istio_ingress, "egressgateway": cluster.shares_istio_egress}
+        expected_namespace = ROOT_NAMESPACE if shared.get(str(given.get("istio"))) else namespace
         selector = {"namespace": expected_namespace, **given}
         if selector["namespace"] not in (namespace, expected_namespace):
             raise ConfigError(

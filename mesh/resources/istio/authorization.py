@@ -22,6 +22,7 @@ from mesh.model.permission import PORT, ValueList
 from mesh.resources.document import UNREADABLE, Document
 from mesh.resources.istio.authorization_fallback import closed_rules
 from mesh.resources.istio.authorization_rules import rule_of
+from mesh.resources.istio.gateway_accounts import with_gateway_accounts
 from mesh.resources.istio.schemas import AUTHORIZATION_POLICY
 from mesh.resources.istio.target_refs import require_targets, target_services
 from mesh.resources.names import ROOT_NAMESPACE, matches_any_name, selects
@@ -49,7 +50,7 @@ class AccessPolicy(msgspec.Struct, frozen=True):
 
 def policy_of(document: Document) -> AccessPolicy:
     """Compile a policy. Raise ConfigError, naming the field, if it cannot be enforced as written."""
-    spec = document.table
+    spec = replace(document, spec=with_gateway_accounts(document.spec, document.namespace, may_widen=False)).table
     labels = dict(spec.table("selector").text_map("matchLabels"))
     if document.namespace != ROOT_NAMESPACE:
         labels["namespace"] = document.namespace
@@ -107,11 +108,11 @@ def stored_policy(document: Document) -> tuple[AccessPolicy, str]:
     return policy_of(replace(document, spec=closed)), problem  # without a valid selector: its whole namespace
 
 
-def at_port(policy: AccessPolicy, port: int) -> AccessPolicy:
+def at_port(policy: AccessPolicy, port: int, aliases: Iterable[int] = ()) -> AccessPolicy:
     """Return the policy for an application that listens on this port, with the conditions on ports decided."""
     if all(one.attribute != PORT for rule in policy.rules for one in rule.value_lists()):
         return policy
-    return replace(policy, rules=tuple(_rules_at(policy.rules, str(port))))
+    return replace(policy, rules=tuple(_rules_at(policy.rules, {str(port), *map(str, aliases)})))
 
 
 def ports_in(policy: AccessPolicy) -> set[int]:
@@ -120,9 +121,9 @@ def ports_in(policy: AccessPolicy) -> set[int]:
     return {int(port) for one in lists for port in one.values if port.isdecimal() and 0 < int(port) < 65536}
 
 
-def _rules_at(rules: Iterable[PolicyRule], port: str) -> Iterator[PolicyRule]:
+def _rules_at(rules: Iterable[PolicyRule], ports: set[str]) -> Iterator[PolicyRule]:
     def admit(lists: Iterable[ValueList]) -> bool:
-        return all((port in one.values) != one.negated for one in lists if one.attribute == PORT)
+        return all(ports.isdisjoint(one.values) == one.negated for one in lists if one.attribute == PORT)
 
     def others(lists: Iterable[ValueList]) -> tuple[ValueList, ...]:
         return tuple(one for one in lists if one.attribute != PORT)

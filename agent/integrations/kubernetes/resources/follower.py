@@ -17,7 +17,7 @@ from agent.integrations.kubernetes.resources.custom import CustomResources
 from agent.integrations.kubernetes.resources.mesh_settings import MeshSettings
 from agent.integrations.kubernetes.resources.status_writer import StatusWriter
 from mesh.errors import Unreachable
-from mesh.kubernetes.kinds import CONFIG_MAP, NAMESPACE, Key
+from mesh.kubernetes.kinds import CONFIG_MAP, NAMESPACE, SERVICE, Key
 from mesh.kubernetes.objects import Object, Service
 from mesh.kubernetes.resources.cluster import Origin
 from mesh.kubernetes.resources.conditions import Report
@@ -29,13 +29,16 @@ from mesh.kubernetes.resources.intentions import UNMATCHED_SOURCE, unmatched_by_
 from mesh.kubernetes.resources.kinds import WATCHED, Resource
 from mesh.kubernetes.resources.ledger import ORIGIN_KEY, Change, Ledger, Outcome, Result, Stored
 from mesh.kubernetes.resources.mesh_settings import provider_secrets
+from mesh.kubernetes.resources.registry import EGRESS_KINDS, uses_registry
 from mesh.kubernetes.resources.selection import select, settled_kinds
 from mesh.kubernetes.resources.status import Statuses
 from mesh.kubernetes.resources.unsupported import UNSUPPORTED, unsupported_objects
 from mesh.kubernetes.resources.wanted import Wanted
 from mesh.resources.document import MESH_CONFIG
+from mesh.resources.gateway_api.parents import SERVICE_ENTRY
 from mesh.resources.ingress.schemas import INGRESS
 from mesh.resources.istio.binding import ISTIO_GATEWAY
+from mesh.resources.istio.cluster_registry import REGISTRY_DOMAIN
 
 FIRST_LISTS_S: Final = 10.0  # the first pass waits this long for all kinds, because resources depend on each other
 COALESCE_S: Final = 0.05
@@ -82,6 +85,7 @@ class _Follower:
         self._reports: Mapping[Origin, Report] = {}
         self._wanted: Sequence[Wanted] = ()
         self._unmatched: Mapping[Origin, Sequence[str]] = {}
+        self._needs_registry = False
         self._poll_s = POLL_FIRST_S
         self._poll_at = 0.0
 
@@ -107,6 +111,7 @@ class _Follower:
             self._watch_mesh,
             self._watch_exposures,
             self._watch_pods,
+            self._watch_registry,
             self._retry_conflicts,
         ):
             self._nursery.start_soon(task)
@@ -166,6 +171,23 @@ class _Follower:
                 self._wake()
             await trio.sleep(MESH_CHANGES_S)
 
+    async def _watch_registry(self) -> None:
+        await self._context.registry.is_complete.wait()
+        self._wake()
+        while True:
+            await self._context.registry.changed.take()
+            if self._needs_registry:
+                self._wake()
+
+    def _registry(self, wanted: Sequence[Wanted]) -> list[Wanted]:
+        """Return the cluster's own Services while REGISTRY_ONLY is in use, or may be in a version that is stored."""
+        outcomes = (self._ledger.outcome(entry) for entry in wanted if entry.origin.kind in EGRESS_KINDS)
+        may_differ = any(outcome is None or outcome.rejection for outcome in outcomes)
+        self._needs_registry = any(map(uses_registry, wanted)) or (
+            may_differ and self._ledger.has_name_ending(REGISTRY_DOMAIN)
+        )
+        return list(self._context.registry.entries.values()) if self._needs_registry else []
+
     async def _pass(self) -> None:
         context, began_at = self._context, trio.current_time()
         resources = {**{name: {} for name in self._ignored}, **self._custom.known()}
@@ -184,7 +206,12 @@ class _Follower:
             referenced.update(*map(provider_secrets, settings))
         wanted = [*await self._credentials.wanted(referenced), *settings, *wanted]
         await self._read_ledger()
-        if batch := self._ledger.next_batch(wanted, settled_kinds(cluster) | {MESH_CONFIG}):
+        settled = settled_kinds(cluster) | {MESH_CONFIG}
+        if context.config.istio_conventions:
+            wanted = [*self._registry(wanted), *wanted]  # first, so that no call is blocked meanwhile
+            if "Sidecar" not in settled or not context.registry.is_complete.is_set():
+                settled -= {SERVICE_ENTRY}
+        if batch := self._ledger.next_batch(wanted, settled):
             await self._send(batch, wanted)
             await self._read_ledger()
             self._wake()
@@ -258,4 +285,6 @@ class _Follower:
         name = wanted.origin.kind
         kind = self._custom.served(name) if name in WATCHED else _OTHER_KINDS.get(name, NAMESPACE)
         if kind:
-            self._context.events.warn(kind, wanted.subject, reason, message)
+            self._context.events.warn(
+                SERVICE if isinstance(wanted.subject, Service) else kind, wanted.subject, reason, message
+            )

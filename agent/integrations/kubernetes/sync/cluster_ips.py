@@ -68,6 +68,10 @@ class ClusterIps:
             self._wanted |= {name: wanted} if wanted else {}
             self._pending.add(name)
 
+    def intercepts(self, name: str) -> bool:
+        """Return whether a name is declared with a cluster IP."""
+        return name in self._wanted and bool(self._wanted[name][1])
+
     def complete(self) -> None:
         """Record that every Service has been declared."""
         self._is_complete.set()

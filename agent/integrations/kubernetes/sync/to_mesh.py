@@ -16,10 +16,11 @@ from mesh.errors import Unreachable
 from mesh.kubernetes.catalog import SYNC_KEY
 from mesh.kubernetes.kinds import SERVICE, Key
 from mesh.kubernetes.objects import Metadata, Object, Pod, Service
+from mesh.kubernetes.resources.registry import registry_entry
 from mesh.kubernetes.service_routing import node_locality
 from mesh.kubernetes.settings import GATEWAY_LABEL
 from mesh.kubernetes.sync import to_mesh
-from mesh.kubernetes.sync.endpoints import EndpointSlice
+from mesh.kubernetes.sync.endpoints import EndpointSlice, is_mirror
 from mesh.kubernetes.sync.to_mesh import Instance
 from mesh.model.transaction import TRANSACTION_OPERATIONS_MAX
 from mesh.names import qualified_name, split_qualified_name
@@ -121,6 +122,7 @@ class CatalogWriter:
                     keys |= {*self._stored, *self._context.services.objects}
                 await self._write_all(keys - {_EVERYTHING})
                 self._cluster_ips.complete()
+                self._context.registry.is_complete.set()
             except (AgentError, Unreachable) as error:
                 self._context.stats.count_error("sync_to_mesh")
                 _LOG.warning("cannot synchronize Services to the catalog: %s", error)
@@ -143,6 +145,8 @@ class CatalogWriter:
         by_node: dict[str, list[_Change]] = {}
         for key in keys:
             wanted, stored = self._wanted_rows(key), self._stored.get(key, {})
+            if self._context.config.istio_conventions:
+                self._register(key)
             changes = by_node.setdefault(to_mesh.node_of(self._cluster, key), [])
             changes += ((key, name, row) for name, row in wanted.items() if stored.get(name) != row.revision)
             changes += ((key, name, None) for name in stored.keys() - wanted.keys())
@@ -185,6 +189,19 @@ class CatalogWriter:
         if problem := to_mesh.endpoint_problem(service, slices, everyone, context.namespaces.objects, config):
             context.events.warn(SERVICE, service, "NoSelector", problem)
         return rows
+
+    def _register(self, key: Key) -> None:
+        """List a Service's addresses outside the mesh for REGISTRY_ONLY. Intentions decide about the others."""
+        context, slices = self._context, self._slices.get(key, {}).values()
+        service, namespace = context.services.objects.get(key), context.namespaces.objects.get(Key("", key.namespace))
+        if service is None or namespace is None or is_mirror(service):
+            context.registry.set(key, None)
+            return
+        pods = filter(None, map(context.pods.objects.get, self._pods_of_service.get(key, ())))
+        intercepted = {pod.status.pod_ip for pod in pods if to_mesh.is_in_mesh(pod, namespace, context.config)}
+        if self._cluster_ips.intercepts(qualified_name(key.name, key.namespace)):
+            intercepted.update(service.spec.cluster_ips)
+        context.registry.set(key, registry_entry(service, slices, self._cluster, intercepted))
 
     def _remember_pods(self, service: Key, pods: set[Key]) -> None:
         for pod in self._pods_of_service.pop(service, set()) - pods:

@@ -10,6 +10,8 @@ from mesh.authz.principals import Principal
 from mesh.model.intention import WILDCARD
 from mesh.model.workload_identity import DEFAULT_NAMESPACE, account_of, declared_identity
 from mesh.names import ServiceRef
+from mesh.resources.istio.gateway_accounts import ACCOUNT_SUFFIX, STANDARD_GATEWAYS, gateway_identity
+from mesh.resources.names import ROOT_NAMESPACE
 
 
 class KnownCallers:
@@ -39,8 +41,18 @@ class KnownCallers:
 
     def unmatched(self, rules: Iterable[PolicyRule]) -> set[str]:
         """Return the principals in the rules that name one caller and match none, as `namespace/name`."""
-        named = (one for rule in rules for negated in (False, True) for one in rule.named_callers(negated=negated))
+        named = (one for rule in rules for one in self._named_callers(rule))
         return {f"{one.namespace}/{one.name}".removeprefix("*/") for one in named if not self.services(one)}
+
+    def _named_callers(self, rule: PolicyRule) -> set[Principal]:
+        """Return the callers that a rule names. If it has both accounts of a standard gateway, they count as one."""
+        named = {caller for negated in (False, True) for caller in rule.named_callers(negated=negated)}
+        for gateway in STANDARD_GATEWAYS:
+            own, other = Principal(ROOT_NAMESPACE, gateway), gateway_identity(gateway, ACCOUNT_SUFFIX)
+            if own in named:
+                twins = {value for value in rule.principals() if value.matches(other, if_unknown=False)}
+                named -= twins if self.services(own) else {own} if twins else set()
+        return named
 
     def unknown_namespaces(self, rules: Iterable[PolicyRule]) -> set[str]:
         """Return the namespaces that the rules name as a whole, and that no sidecar declares."""
