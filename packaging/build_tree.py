@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[1]
 LOCK = ROOT / "packaging/constraints.txt"
 PYTHON = f"python{sys.version_info.major}.{sys.version_info.minor}"
 RUNTIME = (PYTHON.replace("python", "python="), "openssl>=3.5")  # each build takes the newest security fixes
-EXTRAS = "acme,aws"
+EXTRAS = "acme,aws,notify"
 AWS_SERVICES = ("ec2", "ecs", "route53", "sts", "sso", "sso-oidc", "signin")  # the unused ones take 20 MB
 # OpenSSL reads PREFIX/ssl/openssl.cnf wherever the tree is, so only root may create that, and no upgrade replaces it.
 # Unlike OPENSSL_CONF, this does not reach the programs that the agent starts.
@@ -33,11 +33,11 @@ UNUSED_STANDARD = """__pycache__ site-packages config-* ensurepip idlelib pydoc_
 _curses* _tkinter* readline* _test* _xx* xx* _ctypes_test*"""
 # Top-level modules that neither Mesh nor its libraries import: tools, protocols, and the fallbacks of C modules.
 UNUSED_MODULES = """unittest doctest.py pdb.py bdb.py pydoc.py pickletools.py optparse.py tabnanny.py pyclbr.py trace.py
-modulefinder.py xmlrpc wsgiref dbm shelve.py mailbox.py imaplib.py poplib.py smtplib.py wave.py _pydecimal.py _pyio.py
+modulefinder.py xmlrpc wsgiref dbm shelve.py mailbox.py imaplib.py poplib.py wave.py _pydecimal.py _pyio.py
 _pydatetime.py"""
-# Tests and examples, and what Rich needs for source code and Markdown.
+# Tests, examples and translations, and what Rich needs for source code and Markdown.
 UNUSED_INSTALLED = """bin .lock mesh-*/direct_url.json **/*.pyi trio/_tests trio/_core/_tests acme/_internal/tests
-botocore/data/*/*/examples-1.json pygments pygments-* markdown_it* mdurl*"""
+botocore/data/*/*/examples-1.json pygments pygments-* markdown_it* mdurl* apprise/i18n"""
 
 
 def run(*command: str | Path, **variables: str) -> str:

@@ -61,7 +61,7 @@ _UNREACHABLE = 2
     "-accept", multiple=True, metavar="NAME", help="Exempt a warning, such as sandbox, from -strict and notifications."
 )
 @click.option("-schedule", is_flag=True, help="Check this host every minute, and notify of problems. Sends a test.")
-@click.option("-notify-url", metavar="URL", help="With -schedule: post each message here, as JSON.")
+@click.option("-notify-url", metavar="URL", help="With -schedule: a webhook that gets JSON, or an Apprise URL.")
 @click.option("-notify-command", metavar="COMMAND", help="With -schedule: pipe each message to this shell command.")
 @click.option("-ping-url", metavar="URL", help="With -schedule: request this URL after each good run.")
 @click.option("-unschedule", is_flag=True, help="Stop the scheduled checks, and delete their settings.")

@@ -81,7 +81,9 @@ def notify(
         if history.raised or history.cleared:
             message = compose_message(node or socket.gethostname(), history.raised, history.cleared)
             click.echo(message.text)
-            deliver(receivers, message)
+            deliver(
+                receivers, message, is_all_clear=not any(entry.is_own for entry in history.after_delivery().tracked)
+            )
         history = history.after_delivery()
     except Unreachable as error:
         history = replace(history, error=str(error))

@@ -1,12 +1,16 @@
 """The receivers of notifications, and the delivery of a message. A URL may be a secret, so no error contains one."""
 
 import os
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
+from urllib.parse import unquote
 
 import httpx
 import msgspec
+from msgspec.structs import replace
 
 from agent.cli.common.output import printable
 from agent.system.net.external_tls import external_context
@@ -16,6 +20,10 @@ from mesh.notifications import Problem
 DELIVERY_S: Final = 15.0
 LISTED_MAX: Final = 10
 _LINE_CHARACTERS_MAX: Final = 600
+_SHORT_BYTES: Final = 1000  # of text; it is in the JSON three times, and ntfy takes 4,096 bytes
+_TOO_LARGE: Final = (400, 413, 422)  # the statuses with which receivers reject a long message
+_MORE: Final = "; run `mesh check`"
+_BY_APPRISE: Final = "apprise+"
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -48,7 +56,7 @@ def compose_message(node: str, raised: Sequence[Problem], cleared: Sequence[Prob
         + (f"\n  Fix: {_line(problem.fix)}" if problem.fix and state != "cleared" else "")
         for state, problem in changes[:LISTED_MAX]
     ]
-    lines = shortened(lines, LISTED_MAX, total=len(changes), suffix="; run `mesh check`")
+    lines = shortened(lines, LISTED_MAX, total=len(changes), suffix=_MORE)
     subject = f"{changes[0][0]}: {changes[0][1].title}" if changes else "test"
     title, body = _line(f"Mesh on {node}: {subject}"), "\n".join(lines) or "Notifications from this host work."
     rows = tuple(
@@ -62,10 +70,50 @@ def _line(text: str) -> str:
     return printable(" ".join(text.split()))[:_LINE_CHARACTERS_MAX]
 
 
-def deliver(receivers: Receivers, message: Message) -> None:
-    """Send a message to the URL or the command. Raises Unreachable."""
-    if receivers.url:
-        _request(receivers, "-notify-url", "POST", receivers.url, msgspec.to_builtins(message))
+def _fitted(message: Message, size_bytes: int) -> Message:
+    """Return the message with as many findings as its text has room for. A single long one is cut."""
+    if len(message.text.encode()) <= size_bytes and len(message.findings) <= LISTED_MAX:
+        return message
+    title, entries = _cut(message.title, size_bytes // 3), re.split(r"\n(?! )", message.body)[:LISTED_MAX]
+    room = size_bytes - len(f"{title}\n\nand {len(message.findings)} more{_MORE}".encode())
+    while len(entries) > 1 and len("\n".join(entries).encode()) > room:
+        entries.pop()
+    entries[0] = _cut(entries[0], room)
+    body = "\n".join(shortened(entries, LISTED_MAX, total=len(message.findings), suffix=_MORE))
+    rows = tuple(
+        {key: _cut(value, size_bytes // 3) for key, value in row.items()} for row in message.findings[: len(entries)]
+    )
+    return replace(message, title=title, body=body, text=f"{title}\n{body}", findings=rows)
+
+
+def _cut(text: str, size_bytes: int) -> str:
+    return text.encode()[: max(0, size_bytes)].decode(errors="ignore")
+
+
+def is_plain(url: str) -> bool:
+    """Return whether a URL gets Mesh's own JSON. Apprise sends to all others."""
+    return url.lower().startswith(("http://", "https://"))
+
+
+def format_advice(url: str) -> str:
+    """Return advice for a plain URL of a service with its own format. Teams accepts other JSON, and shows nothing."""
+    with suppress(ImportError):
+        from agent.cli.diagnosis.chat_services import find_service
+
+        if is_plain(url) and (service := find_service(url)) is not None:
+            return f"This URL gets plain JSON. For the format of {service.service_name}, put `{_BY_APPRISE}` before it."
+    return ""
+
+
+def deliver(receivers: Receivers, message: Message, *, is_all_clear: bool = False) -> None:
+    """Send a message to the URL or the command. `is_all_clear`: no problem remains. Raises Unreachable."""
+    if is_plain(receivers.url):
+        bodies = (msgspec.json.encode(form) for form in (message, _fitted(message, _SHORT_BYTES)))
+        _request(receivers, "-notify-url", "POST", receivers.url, tuple(dict.fromkeys(bodies)))
+    elif receivers.url:
+        levels = {row["result"] for row in message.findings} - {"cleared"}
+        level = "failure" if "failure" in levels else "warning" if levels else "success" if is_all_clear else "info"
+        _send_with_apprise(receivers, message, level)
     elif receivers.command:
         _run(receivers, message)
 
@@ -76,15 +124,46 @@ def ping(receivers: Receivers) -> None:
         _request(receivers, "-ping-url", "GET", receivers.ping_url)
 
 
-def _request(receivers: Receivers, flag: str, method: str, url: str, body: object = None) -> None:
+def _request(receivers: Receivers, flag: str, method: str, url: str, bodies: Sequence[bytes] = (b"",)) -> None:
+    """Send the first body, and the next one if the receiver may have rejected its size."""
     os.environ.update(receivers.proxies)
+    headers = {"Content-Type": "application/json"} if bodies[0] else {}
     try:
-        with httpx.stream(method, url, json=body, timeout=DELIVERY_S, verify=external_context()) as response:
-            if not response.is_success:
-                advice = "; use the address to which it redirects" if response.is_redirect else ""
-                raise Unreachable(f"{flag} responded with status {response.status_code}{advice}")
+        with httpx.stream(
+            method, url, content=bodies[0], headers=headers, timeout=DELIVERY_S, verify=external_context()
+        ) as response:
+            if response.is_success:
+                return
+            reason = _redacted(next(response.iter_text(), ""), url)
     except (httpx.HTTPError, ImportError, ValueError) as error:  # the last two are for a proxy's address
         raise Unreachable(f"cannot reach {flag}: {str(error) or type(error).__name__}") from None
+    if len(bodies) == 1 or response.status_code not in _TOO_LARGE:
+        detail = "; use the address to which it redirects" if response.is_redirect else reason and f": {reason}"
+        raise Unreachable(f"{flag} responded with status {response.status_code}{detail}")
+    _request(receivers, flag, method, url, bodies[1:])
+
+
+def _send_with_apprise(receivers: Receivers, message: Message, level: str) -> None:
+    try:
+        from agent.cli.diagnosis.chat_services import find_service, send
+    except ImportError as error:
+        raise Unreachable(f"-notify-url needs the Python package {error.name}; install Mesh's extra `notify`") from None
+    os.environ.update(receivers.proxies)
+    if (service := find_service(receivers.url.removeprefix(_BY_APPRISE))) is None:
+        raise Unreachable("-notify-url must begin with https:// or http://, or be a complete URL for Apprise")
+    fitted = _fitted(message, service.body_maxlen * 9 // 10)  # markup and escapes take the rest
+    try:
+        send(service, fitted.title, fitted.body, level, DELIVERY_S)
+    except Unreachable as error:
+        raise Unreachable(f"cannot send to -notify-url: {_redacted(str(error), receivers.url)}") from None
+
+
+def _redacted(reason: str, url: str) -> str:
+    """Return a reason as one line, without the parts of the URL that are long enough to be a token."""
+    rest = url.partition("://")[2]
+    for part in sorted(set(re.findall(r"[^/:@?&=\s]{6,}", f"{rest} {unquote(rest)}")), key=len, reverse=True):
+        reason = reason.replace(part, "***")
+    return _line(reason)
 
 
 def _run(receivers: Receivers, message: Message) -> None:

@@ -13,7 +13,7 @@ import msgspec
 
 from agent.cli.common.flags import API_FLAGS
 from agent.cli.diagnosis.notifications import HISTORY_FILES, SETTINGS_FILE, stored_receivers
-from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, ping
+from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, format_advice, is_plain, ping
 from agent.cli.setup.changes import transaction
 from agent.cli.setup.local_agent import require_root, systemctl
 from agent.cli.setup.own_units import has_unit
@@ -29,7 +29,8 @@ def schedule(
     """Test the receivers, store them, and start the timer. An argument that is None keeps its stored value."""
     if url and command:
         raise click.UsageError("specify -notify-url or -notify-command, not both")
-    for flag, given in (("-notify-url", url), ("-ping-url", ping_url)):
+    is_for_apprise = url is not None and "://" in url and not is_plain(url)  # the test message validates it
+    for flag, given in (("-notify-url", None if is_for_apprise else url), ("-ping-url", ping_url)):
         if given and not _is_url(given):
             raise click.BadParameter("it must be a URL that begins with https:// or http://", param_hint=flag)
     if unused := [name for name in API_FLAGS if click.get_current_context().params.get(name.replace("-", "_"))]:
@@ -49,6 +50,8 @@ def schedule(
     )
     if not (receivers.url or receivers.command or receivers.ping_url):
         raise click.UsageError("-schedule needs -notify-url, -notify-command or -ping-url")
+    if url and (advice := format_advice(url)):
+        click.echo(f"Note: {advice}", err=True)
     with transaction(dry_run=False) as changes:
         if receivers.url or receivers.command:
             changes.make(
