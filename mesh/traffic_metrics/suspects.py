@@ -29,7 +29,6 @@ SUSPECTS_MAX: Final = 3
 _CANDIDATES_MAX: Final = 20  # each costs a walk through the graph
 _OWN_SHARE_MIN: Final = 0.3  # of a service's extra time; less may be the calls that were in flight at a poll
 _PART_MIN: Final = 0.2  # of a service's symptoms, for an upstream to count as a reason
-_FAILURE_MS: Final = 5000.0  # the delay that weighs as much as one failure
 _TIMEOUT_MS_MIN: Final = 100.0  # the delay in an upstream that can explain one failure
 _STANDS_OUT: Final = 6.0  # times the delay of unrelated services
 _SIMILAR: Final = 3.0  # the factor within which two delays may have the same cause
@@ -254,7 +253,7 @@ class _Graph:
     def _harm(self, service: _Service, edges: list[Symptoms]) -> float:
         victims = {victim for edge in edges for victim in self._victims[edge] if not victim.own_failed}
         failed = max(service.own_failed, sum(edge.failed for victim in victims for edge in victim.inbound))
-        return service.own_share * sum(edge.extra_ms for edge in edges) + _FAILURE_MS * failed
+        return service.own_share * sum(edge.extra_ms for edge in edges) + trends.FAILURE_MS * failed
 
     def _stands_out(self, service: _Service, kind: Kind, slow: list[Symptoms]) -> bool:
         """Return whether a service's delay is far above what a third of the unrelated edges have."""

@@ -4,11 +4,13 @@ The normal is the sum of those minutes of the last hour that resemble its best t
 the present one count, until they fill two thirds of the history. Agents compute this only for a query.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 from itertools import pairwise, zip_longest
-from typing import Final
+from typing import Any, Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from mesh.traffic_metrics.counts import BOUNDS_MS, NOTHING, Counts
 
@@ -16,6 +18,7 @@ WINDOW_S: Final = 60.0  # the period that is compared with the normal
 EXTRA_MS_MIN: Final = 50.0  # for each call
 SLOW_FACTOR: Final = 1.5
 FAILED_SHARE_MIN: Final = 0.01
+FAILURE_MS: Final = 5000.0  # the delay that weighs as much as one failure
 _WAIT_FACTOR: Final = 4.0  # for TCP, whose calls cannot be counted
 _WAIT_MS_PER_S_MIN: Final = 50.0
 _NORMAL_SPREAD: Final = 1.5
@@ -121,8 +124,12 @@ def normal_minutes(minutes: Sequence[Period]) -> Sequence[Period]:
 
 def total(minutes: Sequence[Period]) -> Period:
     """Add up periods that do not overlap."""
-    counts = sum((minute.counts for minute in minutes), NOTHING)
-    return Period(counts=counts, seconds=sum(minute.seconds for minute in minutes) or WINDOW_S)
+    columns = zip(*(astuple(minute.counts) for minute in minutes), strict=True)  # much faster than adding in pairs
+    sums: list[Any] = [
+        tuple(map(sum, zip_longest(*column, fillvalue=0))) if isinstance(column[0], tuple) else sum(column)
+        for column in columns
+    ]
+    return Period(counts=Counts(*sums), seconds=sum(minute.seconds for minute in minutes) or WINDOW_S)
 
 
 def _pace_ms(period: Period) -> float:
@@ -131,10 +138,14 @@ def _pace_ms(period: Period) -> float:
 
 def onset(past: Iterable[tuple[float, Period]], normal: Period) -> float:
     """Return the start of the latest degraded run of `past`, which has start times and is newest first, or else 0."""
-    since_s = healthy_s = 0.0
+    since_s = healthy_s = harm_ms = degraded_s = 0.0
     for began_s, period in past:
         if is_degraded(period, normal):
-            since_s, healthy_s = began_s, 0.0
+            own_ms = extra_ms(period, normal) + FAILURE_MS * period.counts.failed
+            # A minute with half the harm of the later ones probably degraded in its middle.
+            lasted_s = min(period.seconds, degraded_s * own_ms / harm_ms) if harm_ms else period.seconds
+            since_s = min(since_s or math.inf, began_s + period.seconds - lasted_s)
+            healthy_s, harm_ms, degraded_s = 0.0, harm_ms + own_ms, degraded_s + lasted_s
         elif not period.counts.is_empty and (healthy_s := healthy_s + period.seconds) > WINDOW_S / 4:
             break
     return since_s

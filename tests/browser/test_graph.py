@@ -10,7 +10,13 @@ from contextlib import ExitStack
 from itertools import combinations, pairwise
 
 import pytest
+import trio
 
+from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.report import EdgeMetrics
+from mesh.traffic_metrics.suspects import rank
+from tests.sim import incidents
+from tests.support.agents.incident_api import traffic_body
 from tests.support.agents.processes import wait_until
 from tests.support.gateways.gateway_agent import gateway_mesh
 from tests.support.host.browsers import Visit, needs_browser
@@ -86,7 +92,9 @@ def serve_calls(visit: Visit, pairs: Collection[tuple[str, str]]) -> None:
     services = [{"Name": name, **metrics(*counts)} for name, counts in totals.items()]
     names = dict.fromkeys(name for pair in pairs for name in pair)
     health = {"Instances": 2, "Passing": 2, "Warning": 0, "Critical": 0, "Tags": [], "Why": "", "Versions": []}
-    serve(visit, "traffic", {"At": AT, "Missing": [], "Edges": edges, "Services": services})
+    rows = [EdgeMetrics(e["Source"], e["Destination"], "http", 0, Counts(e["Requests"], e["Failed"])) for e in edges]
+    traffic = {"At": AT, "Missing": [], "Edges": edges, "Services": services, "ExplainedBy": rank(rows).explained}
+    serve(visit, "traffic", traffic)
     serve(visit, "overview", {"Nodes": 9, "Services": [{"Name": name, **health} for name in names]})
 
 
@@ -144,6 +152,23 @@ def test_the_root_cause_looks_different_from_the_services_that_it_affects(browse
         assert visit.page.locator("mesh-graph .label", has_text="62 %").count() == 0
         visit.page.get_by_title("payments: 62 % errors").focus()
         visit.page.locator("mesh-graph .label", has_text="62 %").first.wait_for()
+
+
+def test_a_slow_version_is_shown_with_the_path_and_its_latencies(browser, agent):
+    app = incidents.Application(3, size=6)
+    app.run(120)
+    culprit = incidents.inject(app, "slow version").name
+    app.run(60)
+    with browser.visit(agent.url) as visit:
+        serve(visit, "traffic", json.loads(trio.run(traffic_body, app)))
+        visit.open("topology")
+        visit.page.get_by_title(f"{culprit}: root cause").wait_for()
+        text = visit.page.get_by_label("Health summary").inner_text()
+        assert re.search(rf"(?s){culprit} is slow.*Only at version v2.*Path: gateway → s0 .*{culprit}", text)
+        labels = [label["text"] for label in boxes(visit, "mesh-graph .label.warning")]
+        assert len(labels) == len(app.ranking().suspects[0].path) - 1
+        assert all(re.search(r"\d m?s$", label) for label in labels)
+        visit.check_access()
 
 
 def test_an_upstream_outside_the_catalog_is_unregistered_only_if_it_never_responds(browser, agent):

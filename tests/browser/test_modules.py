@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+from mesh.traffic_metrics.counts import BOUNDS_MS
 from tests.support.host.browsers import needs_browser
 
 pytestmark = needs_browser
@@ -68,6 +69,12 @@ def test_numbers_are_formatted_for_people(page, name, arguments, shown):
     assert page.call("core/format.js", name, *arguments) == shown
 
 
+def test_a_percentile_is_shown_as_its_bucket(page):
+    for low, high in pairwise((0, *BOUNDS_MS)):
+        expected = f"{low:g}–{high:g} ms" if high < 1000 else f"{low / 1000:g}–{high / 1000:g} s"
+        assert {page.call("core/format.js", "bucket", ms) for ms in (low + 0.01, high)} == {expected}
+
+
 def _service(name, critical=0):
     return {
         "Name": name,
@@ -88,8 +95,9 @@ def test_a_failure_is_shown_at_its_root_cause(page):
     edges = [{"Source": source, "Destination": target, **_golden(100, failed)} for source, target, failed in calls]
     answered = [{"Name": target, **_golden(100, failed)} for _, target, failed in calls]
     services = [_service("web"), _service("api"), _service("db"), _service("mail", critical=1)]
-    found = page.call("core/judge.js", "troubles", services, edges, answered)
+    traffic = {"Edges": edges, "Services": answered, "ExplainedBy": {"api": ["db"]}}
+    found = page.call("core/judge.js", "troubles", services, traffic)
     assert [(one["service"], one["tone"], one["begins"]) for one in found] == [
         ("db", "failing", True), ("mail", "warning", True), ("api", "failing", False),
     ]  # fmt: skip
-    assert (found[0]["affected"], found[2]["beyond"]) == (["api", "web"], ["db"])
+    assert (found[0]["affected"], found[2]["beyond"]) == (["api"], ["db"])

@@ -17,7 +17,7 @@ def test_the_first_screen_shows_failures_and_their_root_cause(browser, agent):
         visit.wait_text("of its requests")
         verdict = visit.page.get_by_label("Health summary")
         assert "db is failing 100 % of its requests" in verdict.inner_text()
-        assert "none of its upstreams is failing" in verdict.inner_text()
+        assert visit.page.get_by_title("db: root cause").count() == 1
         visit.page.locator("mesh-graph a", has_text="db").first.click()
         visit.page.get_by_role("heading", name="db", exact=True).wait_for()
         visit.settle()

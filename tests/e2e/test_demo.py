@@ -123,3 +123,13 @@ def test_a_demo_whose_agents_fail_shows_their_reason_and_keeps_their_logs(tmp_pa
     (folder,) = tmp_path.glob("mesh-demo-*")
     assert f"All logs are kept in {folder}" in result.stderr
     assert (folder / told[1]).exists()
+
+
+def test_the_running_demo_names_the_version_behind_its_incident() -> None:
+    command = ["timeout", "--foreground", str(_WHOLE_RUN_S), *_COMMAND[:-1]]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, cwd=_ROOT) as demo:
+        line = next((line for line in demo.stdout if "root cause" in line or "not shown" in line), "")
+        demo.terminate()
+        demo.communicate(timeout=READY_S)
+    assert re.search("api: likely root cause: calls are slow.*only at version v2.*affects web, edge", line), line
+    assert demo.returncode == 0

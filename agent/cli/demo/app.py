@@ -2,13 +2,15 @@
 
 `python -m agent.cli.demo.app api-1 PORT` responds with its name and the caller's identity. Given a URL as a third
 argument, it returns that URL's response instead, as `web` does with its upstream `api`. From a request for `/break`
-until one for `/repair`, it responds with 500. `/health` always succeeds, and counts those failures.
+until one for `/repair`, it responds with 500, and after `/slow` it takes 2 s. `/health` always succeeds, and counts
+the failures.
 """
 
 import http.client
 import json
 import sys
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import urlsplit
 
@@ -41,15 +43,17 @@ def _handler(name: str, upstream: str | None) -> type[BaseHTTPRequestHandler]:
         protocol_version = "HTTP/1.1"
         # Otherwise headers and body go out as two segments, and the second waits for a delayed acknowledgement.
         wbufsize = -1
-        is_broken = False
+        is_broken = is_slow = False
         failures = 0
 
         def result(self) -> tuple[int, str]:
-            if self.path in ("/break", "/repair"):
-                Handler.is_broken = self.path == "/break"
-                return 200, _json_line(broken=Handler.is_broken)
+            if self.path in ("/break", "/slow", "/repair"):
+                Handler.is_broken, Handler.is_slow = self.path == "/break", self.path == "/slow"
+                return 200, _json_line(broken=Handler.is_broken, slow=Handler.is_slow)
             if self.path == "/health":
                 return 200, _json_line(failures=Handler.failures)
+            if Handler.is_slow:
+                time.sleep(2.0)
             if Handler.is_broken:
                 Handler.failures += 1
                 return 500, _json_line(instance=name, broken=True)

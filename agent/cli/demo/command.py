@@ -15,6 +15,7 @@ from typing import Any
 
 import click
 import httpx
+import msgspec
 import trio
 from rich.console import Console
 from rich.markup import escape
@@ -24,6 +25,7 @@ from agent.cli.common.flags import GoCommand
 from agent.cli.common.platform import require_linux
 from agent.cli.demo.cluster import CLIENTS, REQUEST_ERRORS, TIMEOUT_S, Cluster, DemoFailed
 from agent.cli.security.agent_tls import TLS, uncertified_agents
+from agent.interfaces.analysis.traffic_metrics import SuspectRow
 from agent.system import program
 from mesh.model.acl import ANONYMOUS_ACCESSOR
 
@@ -49,6 +51,7 @@ _SPLIT_REQUESTS = 200
 _CANARY_REQUESTS = 20
 _FAILURES = 3  # too few for an ejection, which would hide the broken instance without any retry
 _LOAD_S = 0.01  # pause between the requests during the failover
+_INCIDENT_S = 20.0  # the time to look at the suspect in the web UI
 _VISIT_S = 0.1  # pause between the requests after the last step
 # The anonymous token's rules: the web UI can read everything except secrets without signing in.
 _LOOKING = (
@@ -317,7 +320,7 @@ class Demo:
         for line in (
             f"web UI: {self._address}/ui/ (to make changes, sign in with the token in {self._token_file})",
             f"curl -H 'x-canary: true' {self._url('edge')}",
-            f"curl {self._url('api-2', '/break')}    # /repair undoes it",
+            f"curl {self._url('api-2', '/break')}    # or /slow; /repair undoes it",
             f"{mesh} members {flags}",
             f"{mesh} explain {flags} -from web -to api",
             f"{mesh} apply {flags} -f {self._routes_file}    # after you edit the weights",
@@ -327,11 +330,35 @@ class Demo:
             self._print_note(line)
 
     async def go_on(self) -> None:
-        """Send requests to web until cancelled, so that the UI has traffic to show."""
-        while True:
-            with suppress(DemoFailed):  # the user may have denied the call
-                await self._call()
-            await trio.sleep(_VISIT_S)
+        """Send requests to web until cancelled, so that the UI has traffic to show. Meanwhile, play an incident."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._show_incident)
+            while True:
+                with suppress(DemoFailed):  # the user may have denied the call
+                    await self._call()
+                await trio.sleep(_VISIT_S)
+
+    async def _show_incident(self) -> None:
+        def show_suspect(traffic: dict[str, Any]) -> bool:
+            for place, suspect in enumerate(msgspec.convert(traffic["Suspects"], list[SuspectRow])):
+                self._print_note(f"{suspect.service}: {suspect.describe(place)}")
+            return bool(traffic["Suspects"])
+
+        def has_normal(history: dict[str, Any]) -> bool:
+            return any(minute["Requests"] >= _CANARY_REQUESTS for minute in history["Minutes"][:-1])
+
+        self._print_step("An incident follows within a minute, once Mesh knows the normal latency; watch the web UI")
+        try:
+            await self._cluster.wait_for("normal traffic", "/v1/mesh/history", has_normal)
+            self._print_step("Making v2 of api slow; Mesh names a suspect after about 40 s")
+            await self._visitor.get(self._url("api-3", "/slow"))
+            await self._cluster.wait_for("a suspect", "/v1/mesh/traffic", show_suspect)
+            await trio.sleep(_INCIDENT_S)
+        except (DemoFailed, *REQUEST_ERRORS) as error:  # the user may have changed the routes
+            self._print_note(f"the incident was not shown: {error}")
+        with suppress(*REQUEST_ERRORS):
+            await self._visitor.get(self._url("api-3", "/repair"))
+            self._print_note("v2 is repaired")
 
     @asynccontextmanager
     async def stopping_everything(self) -> AsyncIterator[None]:

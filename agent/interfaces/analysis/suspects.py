@@ -16,7 +16,7 @@ from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.suspects import Doubt, Kind, Ranking, Suspect
 
 CHANGES_BEFORE_S: Final = 300.0
-CHANGES_AFTER_S: Final = 70.0  # an onset may be the start of a minute
+CHANGES_AFTER_S: Final = 70.0  # the onset is an estimate
 AFFECTED_MAX: Final = 100
 _LOAD_FACTOR_MIN: Final = 2.0
 _WORSE: Final = 3.0  # the factor by which an instance differs from the others
@@ -40,7 +40,7 @@ class SuspectService(TypedDict):
     Service: str
     Kind: Annotated[Kind, "The symptom. `silent` is a TCP service that keeps callers waiting."]
     Text: Annotated[str, "The symptom in words, compared with the normal"]
-    Since: Annotated[str | None, "The onset, up to a minute early; null if it is unknown"]
+    Since: Annotated[str | None, "The estimated onset; null if it is unknown"]
     LoadFactor: Annotated[float, "The request rate divided by the normal one"]
     Where: Annotated[str, "The version or the instances with the problem, if others do not have it"]
     Path: Annotated[list[str], "The services from an entry to the suspect"]
@@ -88,14 +88,14 @@ def describe_unexplained(ranking: Ranking) -> str:
 def _symptom(suspect: Suspect) -> str:
     now, normal = suspect.now, suspect.normal
     if suspect.kind == "failing":
-        usual = f" (normally {trends.failed_share(normal):.0%})" if normal.requests else ""
-        return f"{trends.failed_share(now):.0%} of calls fail or hang{usual}"
+        usual = f" (normally {100 * trends.failed_share(normal):.0f} %)" if normal.requests else ""
+        return f"{100 * trends.failed_share(now):.0f} % of calls fail or hang{usual}"
     if suspect.kind == "rejecting":
         outcome = "were denied" if 2 * now.denied >= now.refused else "got a 4xx response"
         return f"{max(now.refused, now.denied)} calls {outcome} in the last minute, and their callers fail"
     if suspect.kind == "silent":
-        waited = _duration(now.total_ms)
-        return f"it is {'slow or ' * bool(now.bytes_received)}silent: connections waited {waited} in the last minute"
+        state = "slow or silent" if now.bytes_received else "silent"
+        return f"it is {state}, and connections waited a total of {_duration(now.total_ms)} in the last minute"
     mean, usual = (_duration(trends.mean_ms(counts)) for counts in trends.comparable(now, normal))
     return f"calls are slow, {mean} on average (normally {usual})"
 

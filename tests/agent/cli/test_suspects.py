@@ -5,18 +5,14 @@ import pytest
 
 from agent.cli.diagnosis.check import is_failure, sort_findings
 from agent.cli.observability import traffic_view
-from agent.common.http.params import Params
-from agent.common.http.request import ApiRequest
-from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.analysis.checks.cluster import Overview, Service
 from agent.interfaces.analysis.checks.traffic import check_traffic
 from agent.interfaces.analysis.traffic_metrics import Traffic
-from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
-from agent.system.runtime import Runtime
-from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
+from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.acl import Rule
-from mesh.model.change import Change, Journal
+from mesh.model.change import Change
 from tests.sim.incidents import Application, inject
+from tests.support.agents.incident_api import traffic_body
 
 
 def incident(fault, seconds=60):
@@ -27,17 +23,8 @@ def incident(fault, seconds=60):
     return app, culprit.name
 
 
-async def traffic_of(app, changes=(), rights=ALLOW_ALL, missing=()):
-    async def gather(request):
-        return EdgesGathered((), (), missing, signals=app.metrics(request))
-
-    async def journal():
-        return Journal(1, changes)
-
-    request = ApiRequest("GET", "/v1/mesh/traffic", Params(""))
-    request.rights = rights
-    response = await TrafficMetricsApi("dc1", gather, journal, Runtime()).routes()[0].handler(request)
-    return msgspec.json.decode(response.body, type=Traffic)
+async def traffic_of(app, *arguments, **options):
+    return msgspec.json.decode(await traffic_body(app, *arguments, **options), type=Traffic)
 
 
 async def findings_of(app):

@@ -55,7 +55,7 @@ def test_an_incident_keeps_its_onset_and_ends_with_its_fault():
         app.run(seconds)
         (suspect,) = app.ranking().suspects
         assert (suspect.path[0], suspect.path[-1]) == ("gateway", culprit.name)
-        assert suspect.since_s == pytest.approx(began_s, abs=70)
+        assert suspect.since_s == pytest.approx(began_s, abs=15)
         culprit.fault = None
         app.run(40)
         assert not app.ranking().suspects

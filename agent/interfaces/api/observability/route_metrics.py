@@ -20,7 +20,6 @@ class GoldenRoute(Golden):
 
     Method: Annotated[str, "The HTTP method, or `gRPC`"]
     Path: Annotated[str, "The path template. `/**` has the requests without a route of their own."]
-    MeanMs: Annotated[float, "The mean latency in milliseconds"]
     ExtraMs: Annotated[float, "The part of `MeanMs` beyond the normal, if the route has slowed down in a 60 s window"]
 
 

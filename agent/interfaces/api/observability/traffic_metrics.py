@@ -44,6 +44,7 @@ from mesh.traffic_metrics.report import (
     without_denied_failures,
 )
 from mesh.traffic_metrics.suspects import rank
+from mesh.traffic_metrics.trends import estimate_ms
 
 WINDOW_S_DEFAULT = 60
 WINDOW_S_MIN = 10
@@ -73,6 +74,7 @@ class Golden(TypedDict):
     FailedAtLeast: Annotated[float, "A lower bound on the error rate (95 % confidence), used for ranking"]
     P50Ms: Annotated[float | None, "The median latency in milliseconds; null with too few requests"]
     P99Ms: Annotated[float | None, "The 99th percentile latency in milliseconds; null with too few requests"]
+    MeanMs: NotRequired[Annotated[float, "The mean latency in milliseconds"]]
     IsUpperBound: Annotated[bool, "True if a percentile is only an upper bound"]
     Atmost: Annotated[bool, "The older name of `IsUpperBound`"]
     LastAt: Annotated[str | None, "The time at which traffic was last seen"]
@@ -402,6 +404,8 @@ def golden_metrics(edge: EdgeMetrics) -> Golden:
         "SentRate": round(edge.sent_rate, 1),
         "ReceivedRate": round(edge.received_rate, 1),
     }
+    if counts.total_ms and counts.latencies:
+        row["MeanMs"] = round((counts.total_ms + estimate_ms(edge.stalled.ages)) / sum(counts.latencies), 2)
     if edge.stalled.ages:
         row["Stalled"], row["StalledS"] = sum(edge.stalled.ages), round(edge.stalled.oldest_s)
     return row

@@ -2,6 +2,7 @@
 /** Formatting of numbers and times for display. */
 
 const UNITS = ["", "k", "M", "G"];
+const BUCKETS_MS = [0.5, 1, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000, 60_000, 300_000, 600_000, 1_800_000, 3_600_000];
 
 /** Format a number with three significant digits: 0.03, 12.3, 1.23k. @param {number} value */
 export function number(value) {
@@ -43,6 +44,13 @@ export function latency(ms) {
   if (ms === null || ms === undefined) return "–";
   if (ms < 10) return `${ms.toFixed(1)} ms`;
   return ms < 1000 ? `${Math.round(ms)} ms` : `${number(ms / 1000)} s`;
+}
+
+/** Format a percentile as its histogram bucket, because no more is known: "2.5–5 s". @param {number | null} ms */
+export function bucket(ms) {
+  if (ms === null) return "–";
+  const [low, high] = [BUCKETS_MS.findLast((bound) => bound < ms) ?? 0, BUCKETS_MS.find((bound) => bound >= ms) ?? ms];
+  return high < 1000 ? `${low}–${high} ms` : `${low / 1000}–${high / 1000} s`;
 }
 
 /** @param {number} count */

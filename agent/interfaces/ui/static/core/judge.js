@@ -1,8 +1,8 @@
 // @ts-check
-/** Health classification and root cause detection, with the thresholds and wording that all screens share. */
+/** Health classification, with the thresholds and wording that all screens share. */
 
 /** @typedef {import("./parts.js").Tone} Tone */
-/** @typedef {{Requests: number, Failed: number, ClientErrors: number, Denied: number, FailedAtLeast: number, Rate: number, P50Ms: number | null, P99Ms: number | null, Atmost: boolean, Protocol: string, LastAt: string | null, Open: number, SentRate: number, ReceivedRate: number, Stalled?: number, StalledS?: number, Why?: string}} Golden `Why`: a service's failing instances */
+/** @typedef {{Requests: number, Failed: number, ClientErrors: number, Denied: number, FailedAtLeast: number, Rate: number, P50Ms: number | null, P99Ms: number | null, Atmost: boolean, Protocol: string, LastAt: string | null, Open: number, SentRate: number, ReceivedRate: number, Stalled?: number, StalledS?: number, MeanMs?: number, Why?: string}} Golden `Why`: a service's failing instances */
 /** @typedef {Golden & {Source: string, Destination: string, Outcome?: string}} Call `Outcome`: of the connections to an external host */
 /** @typedef {{Name: string, Kind: string, Protocol: string, Instances: number, Passing: number, Warning: number, Critical: number, Tags: string[], InMesh: boolean, Since: string | null, Why: string, FailingCheck: string, FailingNode: string, Versions: {Name: string, Instances: number, Critical: number}[]}} Service */
 
@@ -42,7 +42,7 @@ export function ofCalls(calls) {
 }
 
 /** Classify a service by what its error rate hides: instances that fail or are ejected, and requests that hang. @param {Golden | undefined} calls @returns {Tone} */
-export function ofHidden(calls) {
+function ofHidden(calls) {
   return calls?.Why || (calls?.Stalled ?? 0) >= FAILURES_MIN ? "warning" : "unknown";
 }
 
@@ -95,71 +95,44 @@ export function unregistered(services, totals) {
   return new Set(failing.filter((name) => !registered.has(name.toLowerCase()) && !clusterOf(name)));
 }
 
+/** @typedef {{Service: string, Kind: string, Text: string, Since: string | null, Where: string, Path: string[], Affected: string[], Changes: {At: string, Text: string}[], Doubts: string[]}} Suspect */
 /**
  * @typedef {{
- *   service: string, tone: Tone, why: string, calls: Golden | undefined, since: string | null,
+ *   service: string, tone: Tone, why: string, calls: Golden | undefined, since: string | null, suspect: Suspect | undefined,
  *   begins: boolean, affected: string[], beyond: string[], denied: string[], isUnregistered: boolean,
- * }} Trouble `begins`: true for a root cause, which has no failing upstream; `beyond`: the failing upstreams otherwise;
- *   `affected`: the downstream services; `denied`: the upstreams that deny enough of its calls to explain its failures.
+ * }} Trouble `beyond`: the upstreams that explain it; `begins`: true without any; `affected`: the callers that see it;
+ *   `denied`: those of `beyond` that deny its calls.
  */
 
 /**
- * Return the services that have problems, root causes first.
+ * Return the services that have problems: the agent's suspects in its order, then those that no upstream explains.
  * @param {Service[]} services
- * @param {Call[]} calls
- * @param {Golden[]} answered the metrics of each service, with its `Name`
+ * @param {{Edges?: Call[], Services?: (Golden & {Name: string})[], Suspects?: Suspect[], ExplainedBy?: Record<string, string[]>} | undefined} traffic
  * @returns {Trouble[]}
  */
-export function troubles(services, calls, answered) {
-  /** @type {Map<string, Golden>} */
-  const totals = new Map(answered.map((one) => [/** @type {any} */ (one).Name, one]));
+export function troubles(services, traffic) {
+  const { Edges = [], Services = [], Suspects = [], ExplainedBy = {} } = traffic ?? {};
+  const totals = new Map(Services.map((row) => [row.Name, row]));
   const health = new Map(services.map((service) => [service.Name, service]));
-  /** @type {Map<string, Set<string>>} */
-  const callers = new Map();
-  /** @type {Map<string, Set<string>>} */
-  const callees = new Map();
-  for (const call of calls) {
-    if (ofCalls(call) !== "failing" && ofCalls(call) !== "warning") continue;
-    if (!call.Source) continue; // clients outside the mesh are not services
-    add(callers, call.Destination, call.Source);
-    add(callees, call.Source, call.Destination);
-  }
-  const missing = unregistered(services, answered);
+  const explained = new Map(Object.entries(ExplainedBy));
+  const failing = Edges.filter((call) => call.Source && rank(ofCalls(call)) < 2); // clients outside the mesh are not services
+  const involved = new Set([...failing.map((call) => call.Destination), ...Suspects.flatMap(({ Service, Affected }) => [Service, ...Affected.filter((name) => explained.has(name))])]);
+  const missing = unregistered(services, Services);
   /** @type {Trouble[]} */
   const found = [];
-  for (const name of new Set([...health.keys(), ...callers.keys()])) {
-    const service = health.get(name);
-    const tone = worst(ofHealth(service), ofCalls(totals.get(name)), ofHidden(totals.get(name)), callers.has(name) ? "warning" : "well");
+  for (const name of new Set([...health.keys(), ...involved])) {
+    const [service, calls] = [health.get(name), totals.get(name)];
+    const tone = worst(ofHealth(service), ofCalls(calls), ofHidden(calls), involved.has(name) ? "warning" : "well");
     if (tone !== "failing" && tone !== "warning") continue;
-    const beyond = [...(callees.get(name) ?? [])].filter((one) => one !== name);
-    const failed = totals.get(name)?.Failed || Infinity;
-    const denied = [...new Set(calls.filter((call) => call.Source === name && 2 * call.Denied >= failed).map((call) => call.Destination))];
+    const suspect = Suspects.find(({ Service }) => Service === name);
+    const beyond = suspect ? [] : (explained.get(name) ?? []);
     found.push({
-      service: name, tone, why: service?.Why ?? "", calls: totals.get(name), since: service?.Since ?? null,
-      begins: !beyond.length && !denied.length, denied, affected: above(callers, name), beyond, isUnregistered: missing.has(name),
+      service: name, tone, why: service?.Why ?? "", calls, since: service?.Since ?? null, suspect, begins: !beyond.length, beyond,
+      denied: beyond.filter((upstream) => Edges.some((call) => call.Denied && call.Source === name && call.Destination === upstream)),
+      affected: suspect?.Affected ?? [...new Set(failing.filter((call) => call.Destination === name).map((call) => call.Source))],
+      isUnregistered: missing.has(name),
     }); // prettier-ignore
   }
-  return found.sort(
-    (one, other) =>
-      Number(other.begins) - Number(one.begins) ||
-      rank(one.tone) - rank(other.tone) ||
-      other.affected.length - one.affected.length ||
-      (other.calls?.FailedAtLeast ?? 0) - (one.calls?.FailedAtLeast ?? 0) ||
-      one.service.localeCompare(other.service),
-  );
-}
-
-/** Return the direct and indirect callers of a service. @param {Map<string, Set<string>>} callers @param {string} name */
-function above(callers, name) {
-  const found = new Set([name]);
-  for (const one of found) for (const caller of callers.get(one) ?? []) found.add(caller);
-  found.delete(name);
-  return [...found];
-}
-
-/** @param {Map<string, Set<string>>} map @param {string} name @param {string} value */
-function add(map, name, value) {
-  const known = map.get(name);
-  if (known) known.add(value);
-  else map.set(name, new Set([value]));
+  const place = (/** @type {Trouble} */ { suspect, begins }) => (suspect ? Suspects.indexOf(suspect) : Suspects.length + Number(!begins));
+  return found.sort((one, other) => place(one) - place(other) || rank(one.tone) - rank(other.tone) || (other.calls?.Failed ?? 0) - (one.calls?.Failed ?? 0));
 }

@@ -1,7 +1,7 @@
 // @ts-check
 /** The contents of the service graph: which calls it shows, and the text and state of each node and edge. */
 
-import { byteRate, rate, whole } from "../core/format.js";
+import { byteRate, latency, rate, whole } from "../core/format.js";
 import { clusterOf, isActive, isTcp, isUser, ofCalls, ofHealth, rank, unregistered, worst } from "../core/judge.js";
 import { problems, share, total, versionsOf } from "../screens/calls.js";
 import { inProgress, split } from "../screens/canary.js";
@@ -38,6 +38,13 @@ export function namesIn(calls) {
   return [...new Set(calls.flatMap((call) => [call.Source, call.Destination]))];
 }
 
+/** Return the calls on the paths to the suspects. @param {Call[]} calls @param {Trouble[]} troubles */
+export function onPaths(calls, troubles) {
+  const hops = troubles.flatMap(({ suspect }) => suspect?.Path.map((to, place) => [suspect.Path[place - 1] ?? "", to]) ?? []);
+  const isCaller = (/** @type {string} */ name) => !name || calls.some((call) => call.Source === name); // a pod calls as its account
+  return new Set(calls.filter((call) => hops.some(([from, to]) => call.Destination === to && (call.Source === from || !isCaller(from)))));
+}
+
 /** @param {Page} page @param {Call[]} calls @param {Trouble[]} troubles @param {string} [centre] @returns {import("./picture.js").Graph} */
 export function graphOf(page, calls, troubles, centre) {
   const { overview, traffic } = page.answers;
@@ -66,7 +73,11 @@ export function graphOf(page, calls, troubles, centre) {
       isCentre: one === centre,
     };
   });
-  const edges = calls.map((call) => edge(call, roles.get(call.Destination) === "affected", { isFew, isCentred: Boolean(centre) }));
+  const path = onPaths(calls, troubles);
+  const edges = calls.map((call) => {
+    const line = edge(call, roles.get(call.Destination) === "affected", { isFew, isCentred: Boolean(centre) });
+    return path.has(call) ? { ...line, isOnPath: true, tone: worst(line.tone, "warning"), isMinor: false } : line;
+  });
   return { nodes, edges: edges.sort((one, other) => rank(one.tone) - rank(other.tone) || Number(one.isAffected) - Number(other.isAffected)) };
 }
 
@@ -90,6 +101,7 @@ function edge(call, isToAffected, { isFew, isCentred }) {
     const part = share(call.Failed, call.Requests);
     return { ...line, tone, text: `${part} errors`, brief: part.replace("over ", ">"), isAffected: isToAffected, isMinor: isToAffected && !isFew };
   }
+  if (call.MeanMs) return { ...line, tone, text: `${rate(call.Rate)}, ${latency(call.MeanMs)}`, brief: latency(call.MeanMs), isMinor: !isFew };
   const brief = !isActive(call) ? "" : line.isTcp ? connections(call) : rate(call.Rate);
   return { ...line, tone, text: brief && (line.isTcp ? flow(call) : brief), brief, isMinor: !(isFew && (isCentred || line.isTcp)) };
 }
@@ -98,9 +110,10 @@ function edge(call, isToAffected, { isFew, isCentred }) {
 function rolesOf(troubles, missing) {
   /** @type {Map<string, Role>} */
   const roles = new Map();
-  for (const { service, begins, affected } of troubles) {
+  for (const { service, begins, affected, suspect } of troubles) {
     if (!begins) roles.set(service, "affected");
-    else if (affected.length) roles.set(service, "cause");
+    else if (suspect) roles.set(service, suspect === troubles[0].suspect ? "cause" : "suspect");
+    else if (affected.length && !troubles[0].suspect) roles.set(service, "cause");
   }
   for (const service of missing) roles.set(service, "unregistered");
   return roles;
@@ -112,7 +125,7 @@ function summary(calls, role, hasRoom) {
   if (role === "unregistered") return "not registered";
   if (role === "cause") return hasRoom ? `root cause, ${amount}` : "root cause";
   const found = problems(calls);
-  if (!hasRoom) return found[0] ?? amount;
+  if (!hasRoom) return found[0] ?? (calls.MeanMs ? `${amount}, ${latency(calls.MeanMs)}` : amount);
   if (isTcp(calls) && !found.length) return flow(calls);
   return (found.length > 1 ? found : [amount, found[0] ?? "100 % success"]).join(", ");
 }

@@ -14,11 +14,11 @@ import { layout } from "./layout.js";
 /** @typedef {import("./labels.js").Curve} Curve */
 /** @typedef {import("./labels.js").Point} Point */
 /** @typedef {import("./layout.js").Place} Place */
-/** @typedef {"cause" | "affected" | "unregistered"} Role A node's part in a failure. */
+/** @typedef {"cause" | "suspect" | "affected" | "unregistered"} Role A node's part in a failure. */
 /** @typedef {"remote" | "external" | "user"} Location The place of a node that is not in this cluster. */
 /** @typedef {{name: string, tone: Tone, text: string, versions: string, href: string, role?: Role, place?: Location, isCentre?: boolean}} GraphNode */
 /**
- * @typedef {{from: string, to: string, tone: Tone, text: string, brief: string, weight: number, isTcp: boolean, isAffected: boolean, isMinor: boolean}} GraphEdge
+ * @typedef {{from: string, to: string, tone: Tone, text: string, brief: string, weight: number, isTcp: boolean, isAffected: boolean, isMinor: boolean, isOnPath?: boolean}} GraphEdge
  *   `text`: the label, or empty; `brief`: the label for narrow gaps; `weight`: 0 to 2;
  *   `isAffected`: the calls fail because of a service further upstream; `isMinor`: labelled only when highlighted.
  */
@@ -177,6 +177,7 @@ export class MeshGraph extends HTMLElement {
       if (isHighlighted) highlighted += d;
     }
     return [
+      h("path", { key: "path", class: "path", d: edges.map((edge) => (edge.isOnPath ? this.#arrow(edge.curves) : "")).join("") }),
       [...calm].map(([line, d]) => h("path", { key: line, class: `calm ${line}${this.#highlighted ? " dim" : ""}`, d })),
       h("path", { key: "highlighted", class: "highlighted", d: highlighted }),
       failing.reverse(), // the most important edge is drawn last

@@ -2,7 +2,7 @@
 /** Summaries and table columns for traffic metrics, shared by all screens. */
 
 import { h } from "../core/dom.js";
-import { byteRate, latency, rate, success, whole } from "../core/format.js";
+import { bucket, byteRate, rate, success, whole } from "../core/format.js";
 import { isActive, isTcp, ofCalls, rank } from "../core/judge.js";
 import { state, when } from "../core/parts.js";
 
@@ -27,11 +27,6 @@ export function share(part, all) {
   const percent = Math.min(100, (100 * part) / all);
   if (percent > 99 && part < all) return "over 99 %";
   return percent < 0.1 ? "under 0.1 %" : `${percent < 10 ? percent.toFixed(1).replace(".0", "") : Math.round(percent)} %`;
-}
-
-/** @param {number | null} ms @param {Golden} calls */
-function percentile(ms, calls) {
-  return ms !== null && calls.Atmost ? `≤ ${latency(ms)}` : latency(ms);
 }
 
 /**
@@ -82,8 +77,8 @@ export function columns(of, all = []) {
       by: by((calls) => calls.Denied),
       cell: cell((calls) => (calls.Denied ? state("warning", `${share(calls.Denied, calls.Requests)} (${whole(calls.Denied)})`) : "")),
     },
-    { title: "p50", isNumber: true, isMinor: true, by: by((calls) => calls.P50Ms ?? -1), cell: cell((calls) => percentile(calls.P50Ms, calls)) },
-    { title: "p99", isNumber: true, isMinor: true, by: by((calls) => calls.P99Ms ?? -1), cell: cell((calls) => percentile(calls.P99Ms, calls)) },
+    { title: "p50", isNumber: true, isMinor: true, by: by((calls) => calls.P50Ms ?? -1), cell: cell((calls) => bucket(calls.P50Ms)) },
+    { title: "p99", isNumber: true, isMinor: true, by: by((calls) => calls.P99Ms ?? -1), cell: cell((calls) => bucket(calls.P99Ms)) },
     ...optional("Stalled", "Stalled", whole),
     ...optional("Open", "Open", whole),
     ...optional("Sent", "SentRate", byteRate),

@@ -2,7 +2,7 @@
 /** A per-minute chart of the last hour, with markers for changes. */
 
 import { h } from "../core/dom.js";
-import { bytes, latency, number } from "../core/format.js";
+import { bucket, bytes, number } from "../core/format.js";
 import { health, time } from "../core/parts.js";
 import { name } from "../core/text.js";
 import { share } from "./calls.js";
@@ -51,7 +51,7 @@ export function hour({ Minutes, Changes = [] }, now, isTcp) {
       hasBytes && row("Bytes per minute", bytesOf, bytes, "calm"),
       row("Error rate", (minute) => (minute.Requests ? minute.Failed / minute.Requests : 0), percent, "failing"),
       Minutes.some((minute) => minute.Denied) && row("Denied", (minute) => (minute.Requests ? minute.Denied / minute.Requests : 0), percent, "warning"),
-      !isTcp && row("p99 latency", (minute) => minute.P99Ms, latency, "calm"),
+      !isTcp && row("p99 latency", (minute) => minute.P99Ms, bucket, "calm"),
     ),
     Changes.length > 0 && changes(Changes),
   );

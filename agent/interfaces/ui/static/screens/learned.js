@@ -12,7 +12,7 @@ import { name } from "../core/text.js";
 import { columns } from "./calls.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/judge.js").Golden & {Method: string, Path: string, MeanMs: number}} Route */
+/** @typedef {import("../core/judge.js").Golden & {Method: string, Path: string, MeanMs: number, ExtraMs: number}} Route */
 
 const ROUTES_S = 10;
 const SHOWN = 10;
@@ -29,13 +29,13 @@ function label({ Method, Path }) {
   return Path === "/**" ? "(other)" : `${Method} ${Path}`;
 }
 
-/** Name the routes that fail, unless all do. @param {Page} page @param {string} service */
-export function failingRoutes(page, service) {
+/** Name the routes that fail or have slowed down, unless all do. @param {Page} page @param {string} service @param {boolean} isSlow */
+export function failingRoutes(page, service, isSlow) {
   /** @type {Route[]} */
   const routes = page.answers[`routes ${service}`]?.Routes ?? [];
-  const failing = routes.filter((one) => rank(ofCalls(one)) < 2).map(label);
+  const failing = routes.filter((one) => (isSlow ? one.ExtraMs : rank(ofCalls(one)) < 2)).map(label);
   const more = failing.length > NAMED && ` and ${failing.length - NAMED} more`;
-  return failing.length > 0 && failing.length < routes.length && h("p", null, "Failing routes: ", name(failing.slice(0, NAMED).join(", ")), more);
+  return failing.length > 0 && failing.length < routes.length && h("p", null, isSlow ? "Slow routes: " : "Failing routes: ", name(failing.slice(0, NAMED).join(", ")), more);
 }
 
 /** Render the routes in the API's order: the failing ones, then the slowest. @param {Page} page @param {string} service */

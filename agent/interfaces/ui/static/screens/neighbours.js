@@ -10,7 +10,7 @@ import { state } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { matching, table } from "../core/table.js";
 import { name } from "../core/text.js";
-import { NODES_FEW, OUTSIDE, choose, graphOf, isCut, namesIn } from "../graph/model.js";
+import { NODES_FEW, OUTSIDE, choose, graphOf, isCut, namesIn, onPaths } from "../graph/model.js";
 import { columns } from "./calls.js";
 import { allowCommand } from "./verdict.js";
 
@@ -31,7 +31,8 @@ const NO_METRICS = { Requests: 0, Failed: 0, ClientErrors: 0, Denied: 0, Rate: 0
 /** The meaning of the nodes' classes. */
 const LEGEND = {
   cause: "likely root cause",
-  affected: "affected by a failing upstream",
+  suspect: "also a suspect",
+  affected: "affected by an upstream",
   unregistered: "called, but not registered",
   remote: "in another datacenter or peer",
   external: "outside the mesh",
@@ -46,7 +47,8 @@ export function egressRead(service) {
 /** @param {Page} page @param {Call[]} calls @param {Trouble[]} troubles @param {string} [centre] @returns {Content} */
 export function neighbours(page, calls, troubles, centre) {
   const text = (/** @type {Call} */ call) => `${call.Source} ${call.Destination}`;
-  const rows = [...calls, ...externalCalls(page, calls)].sort(worstFirst);
+  const path = onPaths(calls, troubles);
+  const rows = [...calls, ...externalCalls(page, calls)].sort((one, other) => Number(path.has(other)) - Number(path.has(one)) || worstFirst(one, other));
   const found = matching(page, rows, text);
   const count = namesIn(found).length;
   const isPart = count > WHOLE_MAX && !page.query.has("all");
@@ -122,10 +124,11 @@ function extent(page, shown, count, isPart) {
 /** @param {Graph} graph */
 function legend({ nodes, edges }) {
   const used = Object.entries(LEGEND).filter(([kind]) => nodes.some((node) => node.role === kind || node.place === kind));
-  const sample = (/** @type {string} */ kind) => h("span", { class: `node ${kind} ${nodes.some((node) => node.role === kind) ? "failing" : ""}` });
+  const sample = (/** @type {string} */ kind) => h("span", { class: `node ${kind} ${nodes.find((node) => node.role === kind)?.tone ?? ""}` });
   const items = [
     ...used.map(([kind, meaning]) => h("span", { key: kind }, sample(kind), meaning)),
     ...(edges.some((edge) => edge.isTcp) ? [h("span", { key: "tcp" }, h("span", { class: "tcp" }), "TCP connections")] : []),
+    ...(edges.some((edge) => edge.isOnPath) ? [h("span", { key: "path" }, h("span", { class: "path" }), "path to a suspect")] : []),
   ];
   return items.length > 0 && h("p", { class: "legend" }, items);
 }

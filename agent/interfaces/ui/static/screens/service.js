@@ -68,7 +68,7 @@ function overview(page, service) {
   const { overview, traffic, [`history ${service}`]: history } = page.answers;
   const known = stateOf(page, service);
   const calls = traffic.Edges.filter((/** @type {any} */ call) => call.Source === service || call.Destination === service);
-  const found = troubles(overview.Services, traffic.Edges, traffic.Services);
+  const found = troubles(overview.Services, traffic);
   const own = traffic.Services.filter((/** @type {any} */ one) => one.Name === service);
   const [inbound, tcp] = [total(own), own.find(isTcp)];
   const trouble = found.find((one) => one.service === service);

@@ -3,7 +3,7 @@
 
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { downServer, ofCalls, ofHealth, ofHidden, troubles, worst } from "../core/judge.js";
+import { downServer, ofCalls, ofHealth, troubles, worst } from "../core/judge.js";
 import { state, time } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { table } from "../core/table.js";
@@ -23,11 +23,11 @@ export const screen = {
   reads: () => ({ overview: live("/v1/mesh/overview"), traffic: minor(every(10, "/v1/mesh/traffic")) }),
   view: (page) => {
     const { overview, traffic } = page.answers;
-    const order = new Map(troubles(overview.Services, traffic?.Edges ?? [], traffic?.Services ?? []).map((one, place) => [one.service, place]));
+    const order = new Map(troubles(overview.Services, traffic).map((one, place) => [one.service, place]));
     const place = (/** @type {Service} */ service) => order.get(service.Name) ?? order.size;
     const calls = new Map(traffic?.Services.map((/** @type {any} */ one) => [one.Name, one]));
     /** @param {Service} service */
-    const tone = (service) => worst(ofHealth(service), ofCalls(calls.get(service.Name)), ofHidden(calls.get(service.Name)));
+    const tone = (service) => worst(ofHealth(service), ofCalls(calls.get(service.Name)), order.has(service.Name) ? "warning" : "unknown");
     return table(page, {
       caption: "Services",
       rows: [...overview.Services].sort((one, other) => place(one) - place(other) || one.Name.localeCompare(other.Name)),
@@ -42,7 +42,7 @@ export const screen = {
         {
           title: "Name",
           by: (service) => service.Name,
-          cell: (service) => [h("a", { href: page.link(["services", service.Name]) }, name(service.Name)), [downServer(service) ? `${downServer(service)} is down` : service.Why, calls.get(service.Name)?.Why, lacksSidecar(service) && "no sidecar"].map((why) => why && h("p", { class: "why" }, name(why)))],
+          cell: (service) => [h("a", { href: page.link(["services", service.Name]) }, name(service.Name)), [downServer(service) ? `${downServer(service)} is down` : service.Why, calls.get(service.Name)?.Why || traffic?.Suspects?.find((/** @type {any} */ suspect) => suspect.Service === service.Name)?.Text, lacksSidecar(service) && "no sidecar"].map((why) => why && h("p", { class: "why" }, name(why)))],
         },
         {
           title: "Instances",

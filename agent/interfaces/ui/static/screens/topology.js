@@ -30,5 +30,5 @@ export const screen = {
 
 /** @param {Record<string, any>} answers */
 function troublesIn({ overview, traffic }) {
-  return troubles(overview?.Services ?? [], traffic?.Edges ?? [], traffic?.Services ?? []);
+  return troubles(overview?.Services ?? [], traffic);
 }

@@ -23,7 +23,7 @@ export function user(page, source) {
   const calls = traffic.Edges.filter((/** @type {any} */ call) => call.Source === source);
   return [
     h("p", null, "A user: a person or a job that calls services from outside the mesh. ", h("code", null, "mesh user list"), " shows its logins."),
-    calls.length > 0 && neighbours(page, calls, troubles(overview.Services, traffic.Edges, traffic.Services), source),
+    calls.length > 0 && neighbours(page, calls, troubles(overview.Services, traffic), source),
     section("Intentions", own, [
       { title: "Destination", cell: (one) => h("a", { href: page.link(["intentions", one.DestinationName], { source }) }, name(one.DestinationName)) },
       { title: "Action", cell: saying },

@@ -18,6 +18,8 @@ import { share } from "./calls.js";
 const SHOWN = 4;
 const NAMES = 4;
 const HISTORY_S = 30;
+/** @type {Record<string, string>} */
+const SYMPTOMS = { slow: " is slow", silent: " keeps its callers waiting", rejecting: " rejects calls", failing: " is failing" };
 
 /** Declare the reads of a service's history and routes, from which `describe` takes the start and the place of a failure. @param {string} service */
 export function historyRead(service) {
@@ -26,7 +28,7 @@ export function historyRead(service) {
 
 /** Declare the reads that `verdict` needs for these problems. @param {Trouble[]} troubles @returns {ReturnType<typeof historyRead>} */
 export function verdictReads(troubles) {
-  return Object.assign({}, ...shownOf(troubles).filter(hasFailingCalls).map((one) => historyRead(one.service)));
+  return Object.assign({}, ...shownOf(troubles).filter((trouble) => trouble.suspect || hasFailingCalls(trouble)).map((one) => historyRead(one.service)));
 }
 
 /** @param {Trouble[]} troubles */
@@ -48,7 +50,8 @@ export function verdict(page, troubles, { overview, traffic }) {
   return h(
     "section",
     { class: "verdict", "aria-label": "Health summary" },
-    !troubles.length && h("p", { class: "well" }, page.isPartial("overview") ? state("unknown", partlyRead(overview)) : state("well", allWell(overview, traffic))),
+    traffic?.Unexplained && h("p", null, state("warning", "No suspect: "), name(traffic.Unexplained), "."),
+    !troubles.length && !traffic?.Unexplained && h("p", { class: "well" }, page.isPartial("overview") ? state("unknown", partlyRead(overview)) : state("well", allWell(overview, traffic))),
     shown.map((trouble) => describe(page, trouble)),
     rest > 0 && h("p", null, h("a", { href: page.link(["services"]) }, `${counted(rest, "other service")} with problems`)),
     refused.length > 0 && refusals(page, refused),
@@ -71,7 +74,7 @@ function allWell(overview, traffic) {
 
 /** Describe one problem in sentences. @param {Page} page @param {Trouble} trouble */
 export function describe(page, trouble) {
-  const { service, tone, calls, why, since, begins, affected, beyond, denied, isUnregistered } = trouble;
+  const { service, tone, calls, why, since, begins, affected, beyond, denied, isUnregistered, suspect } = trouble;
   const link = (/** @type {string} */ one) => h("a", { href: page.link(["services", one]) }, name(one));
   const callers = affected.length > 0 && ["Affected callers: ", list(affected, link), ". "];
   const isPartial = page.isPartial("overview");
@@ -94,26 +97,37 @@ export function describe(page, trouble) {
     );
   }
   const isFailing = hasFailingCalls(trouble);
-  const start = isFailing && failingSince(page.answers[`history ${service}`]?.Minutes ?? []);
+  const start = isFailing && !suspect && failingSince(page.answers[`history ${service}`]?.Minutes ?? []);
   const fails = isFailing && calls && ` is failing ${share(calls.Failed, calls.Requests)} of its ${isTcp(calls) ? "connections" : "requests"} (${whole(calls.Failed)} of ${whole(calls.Requests)} in the last minute)`;
   return h(
     "article",
     { key: service, class: tone },
-    h("h2", null, state(tone, link(service)), fails || (affected.length > 0 && !why ? " is failing for some callers" : tone === "failing" ? " is unhealthy" : " is degraded")),
+    h("h2", null, state(tone, link(service)), fails || SYMPTOMS[suspect?.Kind ?? ""] || (affected.length > 0 && !why ? " is failing for some callers" : tone === "failing" ? " is unhealthy" : " is degraded")),
+    suspect && evidence(suspect, suspect === page.answers.traffic.Suspects[0], link),
     why && h("p", null, since ? ["Unhealthy since ", time(since), " (", when(since), "): "] : "Health: ", name(why)),
     calls?.Why && h("p", null, "Failing instances: ", name(calls.Why)),
-    isFailing && failingRoutes(page, service),
+    (isFailing || suspect) && failingRoutes(page, service, suspect?.Kind === "slow"),
     calls?.Stalled ? h("p", null, `${counted(calls.Stalled, "request hangs", "requests hang")}, for up to ${duration(calls.StalledS ?? 0)}.`) : null,
     h(
       "p",
       null,
       start && ["Failing since ", minute(start.at), start.isExact ? ". " : " or earlier. "],
       clusterOf(service) && affected.length > 0 && ["It is in the ", name(clusterOf(service)), ". ", h("a", { href: page.link(["explain"], { source: affected[0], destination: service }) }, "Find the hop that fails"), ". "],
-      begins ? (isFailing && !isPartial && !clusterOf(service) ? "Likely root cause: none of its upstreams is failing. " : "") : beyond.length > 0 && ["Failing upstreams: ", list(beyond, link), ". "],
+      begins ? (isFailing && !suspect && !isPartial && !clusterOf(service) ? "Its own calls do not explain this. " : "") : beyond.length > denied.length && ["Caused by its calls to ", list(beyond, link), ". "],
       denied.length > 0 && ["Its calls to ", list(denied, link), " are denied. ", allowCommand(service, denied[0])],
       callers,
     ),
   );
+}
+
+/** @param {import("../core/judge.js").Suspect} suspect @param {boolean} isFirst @param {(name: string) => Content} link @returns {Content} */
+function evidence({ Text, Since, Where, Path, Changes, Doubts }, isFirst, link) {
+  return [
+    h("p", null, h("strong", null, isFirst ? "Likely root cause: " : "Also a suspect: "), Text, Since && [", since about ", minute(Since)], ". ", Where && ["Only at ", name(Where), "."]),
+    Path.length > 1 && h("p", null, "Path: ", Path.map((hop, place) => [place ? " → " : "", link(hop)])),
+    Changes.length > 0 && h("p", null, "Changes near the onset: ", Changes.map((change, place) => [place ? "; " : "", time(change.At), " ", name(change.Text)])),
+    Doubts.map((doubt) => h("p", { class: "quiet" }, `Note: ${doubt}.`)),
+  ];
 }
 
 /** Render the command that allows a call, if both names are safe in a shell. @param {string[]} pair @returns {Content} */
