@@ -16,7 +16,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections import defaultdict
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -34,6 +33,7 @@ MESH, WITHOUT, ENVOY, HAPROXY = PROXIES = ("Mesh", "Mesh without", "Envoy", "HAP
 RETRIES, HOPS, WORK_S = 3, 4, 0.2
 SETTLE_S, MEASURED_S, ENVOY_REQUESTS = 30, 10, 30
 THREADS, LIMIT, TIMEOUT_S, OVERLOAD_S, CALM_S = 8, 40, 2.0, 20, 15
+LAG_S_MAX = 1.0
 CAPACITY = THREADS / WORK_S
 WSGI = f"""import time
 def application(environ, start_response):
@@ -57,6 +57,7 @@ class Run:
         self.proxy, self.agent, self.address = proxy, agent, agent.address
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         self._nursery, self._stack = nursery, stack
+        self.lag_s = 0.0  # the longest delay of a call's start
         self._idle = defaultdict(list)
 
     def own(self, process: subprocess.Popen, port: int) -> None:
@@ -143,6 +144,7 @@ class Run:
         results, began_at, offset_s = [], trio.current_time(), 0.0
 
         async def call(at_s: float) -> None:
+            self.lag_s = max(self.lag_s, trio.current_time() - began_at - at_s)
             results.append((at_s, await self.call(port, timeout_s)))
 
         async with trio.open_nursery() as nursery:
@@ -159,7 +161,7 @@ async def chain(run: Run, rate: int) -> str:
     arrivals = []
 
     async def leaf() -> int:
-        arrivals.append(time.monotonic())
+        arrivals.append(trio.current_time())
         return 503
 
     port = run.hop([await run.serve(leaf)])
@@ -214,9 +216,10 @@ ROWS = (
 async def _measure(proxy: str, agent: DevAgent, scenario, values) -> str:
     with ExitStack() as stack:
         async with trio.open_nursery() as nursery:
-            figure = await scenario(Run(proxy, agent, nursery, stack), *values)
+            run = Run(proxy, agent, nursery, stack)
+            figure = await scenario(run, *values)
             nursery.cancel_scope.cancel()
-    return figure
+    return f"{figure} (the machine stalled)" if run.lag_s > LAG_S_MAX else figure
 
 
 def main(arguments=()):
@@ -231,6 +234,7 @@ def main(arguments=()):
     with tempfile.TemporaryDirectory() as folder:
         agent = DevAgent("dev", Path(folder), f"-proxy-workers={options.workers}")
         with agent.serving():
+            wait_until(lambda: agent.request("GET", "/v1/config/proxy-defaults/global")[0] == 200)
             print_heading("Scenario", *options.proxies)
             for title, scenario, *values in ROWS:
                 if scenario.__name__ in options.scenarios:

@@ -110,6 +110,7 @@ _TEXT: Final = _checked("a string", _is_text, str)
 _OBJECT: Final[Form[Mapping[str, object]]] = _checked("an object", lambda given: isinstance(given, Mapping), dict)
 _FLAG: Final = _checked("true or false", (True, False, "true", "false").__contains__, (True, "true").__contains__)
 _COUNT: Final = _count(None)
+_WHOLE: Final = _checked("a whole number", lambda given: _is_number(given, 0, NUMBER_MAX) and given % 1 == 0, int)
 _PORT: Final = _checked("a port number", lambda given: _is_number(given, 1, 65535), int)
 _NETWORKS: Final = _list(
     "a list of addresses and networks",
@@ -282,7 +283,7 @@ class ProxySettings:
         since=LEVEL_0_1, restricts=True, shown_default="[by protocol](#defaults)",
     )
     max_inbound_requests = Setting(
-        number(), 0, "[Concurrent requests](../how-to/overload.md) to each port of an instance, or 0 for no limit",
+        _WHOLE, 0, "[Concurrent requests](../how-to/overload.md) to each port of an instance, or 0 for no limit",
         since=LEVEL_0_8, restricts=True, proxies="sidecars", shown_default="none",
     )
     max_request_headers_kb = Setting(

@@ -621,6 +621,8 @@ class RetryAttempts:
         return verdict
 
     def _admit(self) -> bool:
+        if self._exchange.throttle is not None:
+            self._exchange.throttle.continues = self._admitted
         self._release()
         self._admitted = self._exchange.target.take_retry()
         return self._admitted

@@ -62,6 +62,8 @@ class World:
             waiting.remove(attempt)
             if attempt:
                 breaker.retry_ended(self.now)
+            if throttles:
+                budget.continues = attempt > 0
             if is_good and throttles:
                 budget.succeeded(is_retry=attempt > 0)
             if not is_good and attempt < RULES.retries and breaker.take_retry(self.now):

@@ -28,14 +28,13 @@ def test_denied_retries_and_rejected_requests_are_reported():
     assert "rejected 40 attempts" in found["db"].text
 
 
-def test_a_limit_is_suggested_only_for_a_suspect_whose_instances_all_time_out():
+def test_a_limit_is_suggested_only_for_the_deepest_service_whose_instances_all_time_out():
     late = tuple(
         InstanceRow(service=name, text="", causes={"timeout": 50}, working_peers=peers)
         for name, peers in (("api", 0), ("db", 0), ("cart", 1))
     )
-    suspects = tuple(SuspectRow(service=name, kind="failing", text="") for name in ("db", "cart"))
     edges = edge("web", "api"), edge("api", "db"), edge("web", "cart")
-    found = findings(*edges, failing_instances=late, suspects=suspects)
+    found = findings(*edges, failing_instances=late)
     assert list(found) == ["db"]
     assert "set max_inbound_requests" in found["db"].mend
 

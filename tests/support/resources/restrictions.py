@@ -54,6 +54,13 @@ def _distributions():
 
 
 _BODY_LIMIT = {"max_request_body_bytes": 100}
+_REQUEST_LIMIT = {"max_inbound_requests": 10}
+_SIDECAR = {
+    "apiVersion": "networking.istio.io/v1",
+    "kind": "Sidecar",
+    "metadata": {"name": "api"},
+    "spec": {"inboundConnectionPool": {"http": {"http2MaxRequests": 10}}},
+}
 _EXTENSION = "EnvoyExtensions.Name=builtin/ext-authz"
 RESTRICTIONS = dict((
     _route("mesh/max-request-body", "1Ki"),
@@ -69,6 +76,9 @@ RESTRICTIONS = dict((
     ("resource:spec.meshMTLS.minProtocolVersion=TLSV1_3", {"meshMTLS": {"minProtocolVersion": "TLSV1_3"}}),
     ("proxy-defaults:Config.max_request_body_bytes", _general("proxy-defaults", Config=_BODY_LIMIT)),
     ("cluster-defaults:Config.max_request_body_bytes", _general("cluster-defaults", Config=_BODY_LIMIT)),
+    ("proxy-defaults:Config.max_inbound_requests", _general("proxy-defaults", Config=_REQUEST_LIMIT)),
+    ("cluster-defaults:Config.max_inbound_requests", _general("cluster-defaults", Config=_REQUEST_LIMIT)),
+    ("resource:spec.inboundConnectionPool.http.http2MaxRequests", _SIDECAR),
     ("proxy-defaults:Config.workload_egress", _general("proxy-defaults", Config={"workload_egress": True})),
     ("cluster-defaults:Config.workload_egress", _general("cluster-defaults", Config={"workload_egress": True})),
     ("proxy-defaults:Config.strict_paths", _general("proxy-defaults", Config={"strict_paths": True})),

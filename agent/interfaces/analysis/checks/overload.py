@@ -34,7 +34,8 @@ def check_overload(traffic: Traffic) -> Iterator[Finding]:
             yield Finding("services", name, "warning", text, fix)
         elif denied >= FAILURES_MIN:
             text = f"the retry budget of {callers} prevented {denied} retries {window}"
-            fix = f"fix the failures of {name}; to retry regardless, raise maxRetries in its DestinationRule"
+            fix = f"fix the failures of {name}"
+            fix += "" if overloaded else "; to retry regardless, raise maxRetries in its DestinationRule"
             yield Finding("services", name, "warning", text, fix)
         if limited >= FAILURES_MIN:
             text = f"its instances rejected {limited} attempts {window} at their limit of concurrent requests"
@@ -59,18 +60,17 @@ def _load_factors(by_service: Mapping[str, Sequence[EdgeRow]]) -> dict[str, floa
 
 
 def _overloaded(traffic: Traffic) -> dict[str, str]:
-    """Return the evidence for each suspect of an incident that seems overloaded."""
+    """Return the evidence for each service that seems overloaded, and does not merely wait for another."""
     late = {
         fold(instance.service)
         for instance in traffic.failing_instances
         if not instance.working_peers
         and sum(instance.causes.get(cause, 0) for cause in (TIMEOUT, CANCELLED, STALLED)) >= CALLS_MIN
     }
-    found = {}
+    waiting = {fold(edge.source) for edge in traffic.edges if fold(edge.destination) in late - {fold(edge.source)}}
+    found = dict.fromkeys(late - waiting, "calls to all its instances time out")
     for suspect in traffic.suspects:
         key = fold(suspect.service)
         if suspect.load_factor >= LOAD_FACTOR_MIN and (suspect.kind == "slow" or key in late):
             found[key] = f"it has slowed down under {suspect.load_factor:.1f} times its usual calls"
-        elif key in late:
-            found[key] = "calls to all its instances time out"
     return found
