@@ -136,8 +136,9 @@ def undefined_hosts(mine: Translation, config: EffectiveConfig) -> Iterator[str]
     """Yield a sentence for each external host in a resource that no ServiceEntry has."""
     for service in sorted(one for one in mine.services if is_external(one.name)):
         is_defined = any(one.is_named_by(service.name) for one in config.policies.outside)
-        if not is_defined and not is_service_wildcard(display_name(service.name)):
-            yield f"no ServiceEntry defines {display_name(service.name)}, and it is not the name of a mesh service"
+        host = display_name(service.name)
+        if not (is_defined or is_service_wildcard(host) or host in mine.published):
+            yield f"no ServiceEntry defines {host}, and it is not the name of a mesh service"
 
 
 def scope_notes(mine: Translation, config: EffectiveConfig) -> Iterator[str]:

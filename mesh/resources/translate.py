@@ -58,6 +58,7 @@ class Translation(msgspec.Struct, frozen=True):
     backend_tls: Mapping[ServiceRef, tuple[BackendTls, ...]] = {}
     delegates: tuple[str, ...] = ()  # the resource keys of a VirtualService's delegates
     expansion: Expansion | None = None  # of a VirtualService with delegates
+    published: frozenset[str] = frozenset()  # the hosts that a VirtualService's gateways serve, and that it never calls
 
     @property
     def services(self) -> set[ServiceRef]:
@@ -75,7 +76,11 @@ def translate(document: Document, homes: Namespaces | None = None) -> Translatio
         check_peer_authentication(document)
     match document.kind:
         case "VirtualService":
-            return replace(_virtual_service(document, scope), delegates=delegate_keys(document))
+            return replace(
+                _virtual_service(document, scope),
+                delegates=delegate_keys(document),
+                published=binding.published_hosts(spec, document.namespace),
+            )
         case "TCPRoute" | "TLSRoute":
             return _tcp_route(document, scope)
         case "HTTPRoute" | "GRPCRoute":

@@ -97,7 +97,8 @@ class Validator:
                 if write.object.get("kind") == CONFIG_MAP.name:
                     verdict = await trio.to_thread.run_sync(validate_settings, write, config.namespace, _read)
                 else:
-                    verdict = await trio.to_thread.run_sync(validate, write, cluster, config, _read)
+                    pods = list(self._context.pods.objects.values())
+                    verdict = await trio.to_thread.run_sync(validate, write, cluster, config, _read, pods)
             if verdict.rejection:
                 return json_response(reject_response(request, verdict.rejection))
             return json_response(admit_response(request, Injection(None, verdict.warnings)))

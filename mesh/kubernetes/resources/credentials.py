@@ -1,6 +1,6 @@
 """The Secrets and ConfigMaps that resources refer to. Mesh copies no others, and only the parts that it uses."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from mesh.errors import ConfigError
@@ -55,6 +55,12 @@ def credentials_in(wanted: Iterable[Wanted], cluster: Cluster) -> set[Origin]:
         if one.origin.kind in (*REFERRING_KINDS, INGRESS, INGRESS_CLASS) and one.candidates
         for found in _referenced_objects(one.origin, one.candidates[0].manifest, grants, cluster)
     }
+
+
+def missing_secrets(rule: Wanted, cluster: Cluster, stored: Container[Origin]) -> set[str]:
+    """Return the values of `credentialName` in a DestinationRule for which no Secret is stored."""
+    secrets = set(_referenced_objects(rule.origin, rule.candidates[0].manifest, references_of(()), cluster))
+    return {secret.key.name for secret in secrets} - {secret.key.name for secret in secrets if secret in stored}
 
 
 def _referenced_objects(origin: Origin, manifest: Json, grants: References, cluster: Cluster) -> Iterator[Origin]:

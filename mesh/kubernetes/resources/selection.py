@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from mesh.errors import ConfigError, Refused
+from mesh.kubernetes.gateways.rendering import SERVICE_TYPE_ANNOTATIONS
 from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.resources.cluster import Cluster, Origin, values_at
 from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, REFERRING_KINDS
@@ -114,6 +115,7 @@ def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatew
     # In Kubernetes, cert-manager itself acts on its annotations.
     given = resource.metadata.annotations
     read = (key for key in given if configures_mesh(key) or is_misplaced(kind.name, key))
+    read = (key for key in read if kind.name != GATEWAY or key not in SERVICE_TYPE_ANNOTATIONS)  # for the provisioner
     if annotations := {key: given[key] for key in read if "cert-manager.io/" not in key}:
         metadata["annotations"] = annotations
     origin, latest = Origin(kind.name, resource.key), kind.latest

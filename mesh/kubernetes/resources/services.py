@@ -44,15 +44,16 @@ def host_problems(kind: str, resource: Resource, cluster: Cluster) -> list[str]:
 
 def _services_at_path(resource: Resource, path: str, cluster: Cluster) -> Iterator[tuple[Key, Service]]:
     """Yield the Services without a cluster IP at a path, except for those whose host a ServiceEntry defines."""
-    for key in _keys(resource, path):
+    for key in service_keys(resource, path):
         service = cluster.services.get(key)
         if service and (service.is_headless or service.is_external_name):
             entries = cluster.of(SERVICE_ENTRY).values()
-            if not any(key in _keys(entry, "hosts") for entry in entries):
+            if not any(key in service_keys(entry, "hosts") for entry in entries):
                 yield key, service
 
 
-def _keys(resource: Resource, path: str) -> Iterator[Key]:
+def service_keys(resource: Resource, path: str) -> Iterator[Key]:
+    """Yield the Services that the hosts at a path name."""
     for host in values_at(resource.spec, path):
         if isinstance(host, str) and is_service_host(fold(host)):
             name, namespace = service_of(fold(host), path)

@@ -1,6 +1,6 @@
 """The status of each custom resource, in the form that its API specifies."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from mesh.gateways.gateway_api.attachment import parent_subject
@@ -41,7 +41,9 @@ class Statuses:
         outcomes: Mapping[Origin, Outcome | None],
         reports: Mapping[Origin, Report],
         exposure_of: Callable[[Key], Exposure | None],
+        findings: Mapping[Origin, Sequence[str] | None] | None = None,  # None for an object that awaits its analysis
     ) -> None:
+        self._findings = findings or {}
         self._cluster, self._own, self._outcomes = cluster, own, outcomes
         self._reports, self._exposure_of = reports, exposure_of
 
@@ -60,8 +62,9 @@ class Statuses:
 
     def _fields(self, origin: Origin, resource: Resource, outcome: Outcome, stamp: Stamp) -> Json:
         kind, report = origin.kind, self._reports.get(origin, Report())
+        findings = self._findings.get(origin, ())
         if kind in ROUTE_KINDS:
-            return self._route(resource, outcome, report, stamp)
+            return self._route(resource, outcome, report, stamp, findings)
         if kind == BACKEND_TLS_POLICY:
             return self._policy(resource, outcome, report, stamp)
         if kind == GATEWAY_CLASS:
@@ -73,11 +76,11 @@ class Statuses:
         if kind in (GATEWAY, LISTENER_SET):
             return self._gateway(origin, resource, outcome, report, stamp)
         if WATCHED[kind].api == "consul":
-            return _consul_status(resource, outcome, stamp)
+            return _consul_status(resource, outcome, stamp, findings)
         if WATCHED[kind].api != "istio":
             return {}
         hosts = () if outcome.rejection else host_problems(kind, resource, self._cluster)
-        return _istio_status(resource, outcome, (*report.problems, *hosts), stamp)
+        return _istio_status(resource, outcome, (*report.problems, *hosts), stamp, findings)
 
     def _gateway(self, origin: Origin, resource: Resource, outcome: Outcome, report: Report, stamp: Stamp) -> Json:
         """Return the status of a Gateway or a ListenerSet."""
@@ -105,7 +108,7 @@ class Statuses:
         elif not report.conditions:
             return {}
         else:
-            own = conditions("")
+            own = conditions("") + _failed_analysis(resource, self._findings.get(origin, ()))
         former = {one.get("name"): one for one in objects_at(resource.status, "listeners")}
         listeners = [
             {
@@ -124,7 +127,9 @@ class Statuses:
             fields["attachedListenerSets"] = sum(one is not None and one.status for one in accepted)
         return fields
 
-    def _route(self, route: Resource, outcome: Outcome, report: Report, stamp: Stamp) -> Json:
+    def _route(
+        self, route: Resource, outcome: Outcome, report: Report, stamp: Stamp, findings: Sequence[str] | None
+    ) -> Json:
         own = []
         for reference, parent in self._own.parents(route):
             found = {"Accepted": make_condition("Accepted")}
@@ -139,7 +144,7 @@ class Statuses:
                 if not (found := report.about(parent_subject(named))):
                     return {}
             found["ResolvedRefs"] = self._resolved_refs(route, found.get("ResolvedRefs"), report)
-            own.append((reference, list(found.values())))
+            own.append((reference, [*found.values(), *_failed_analysis(route, findings)]))
         return {"parents": _by_controller(route.status, "parents", "parentRef", own, stamp)}
 
     def _resolved_refs(self, route: Resource, reported: Condition | None, report: Report) -> Condition:
@@ -205,20 +210,46 @@ def _gateway_class(resource: Resource, stamp: Stamp) -> Json:
     }
 
 
-def _istio_status(resource: Resource, outcome: Outcome, found: tuple[str, ...], stamp: Stamp) -> Json:
+def _analysis(resource: Resource, known: Sequence[str], findings: Sequence[str] | None) -> list[Condition]:
+    """Return `PassedAnalysis`. Until there are findings it cannot become true, and a new leader keeps the former."""
+    for path in ("conditions", "parents.conditions") if findings is None else ():
+        for former in objects_at(resource.status, path):
+            if (former.get("type"), former.get("observedGeneration")) == (
+                "PassedAnalysis",
+                resource.metadata.generation,
+            ):
+                is_true = former.get("status") == "True"
+                return [make_condition("PassedAnalysis", "" if is_true else "Warnings", former.get("message", ""))]
+    notes = (note for note in known if not any(note in finding for finding in findings or ()))
+    if problems := "; ".join((*notes, *(findings or ()))):
+        return [make_condition("PassedAnalysis", "Warnings", problems)]
+    return [] if findings is None else [make_condition("PassedAnalysis")]
+
+
+def _failed_analysis(resource: Resource, findings: Sequence[str] | None) -> list[Condition]:
+    """Return the condition for an API that does not define it, and so has it only while it is false."""
+    return [condition for condition in _analysis(resource, (), findings) if not condition.status]
+
+
+def _istio_status(
+    resource: Resource, outcome: Outcome, found: tuple[str, ...], stamp: Stamp, findings: Sequence[str] | None
+) -> Json:
     own = [make_condition("Reconciled", *outcome.rejection or ())]
     if not outcome.rejection:
-        problems = "; ".join((*found, *outcome.notes))
-        own.append(make_condition("PassedAnalysis", "Warnings" if problems else "", problems))
+        own += _analysis(resource, (*found, *outcome.notes), findings)
     return {"conditions": stamp.merged(resource.status, own), "observedGeneration": stamp.generation}
 
 
-def _consul_status(resource: Resource, outcome: Outcome, stamp: Stamp) -> Json:
+def _consul_status(resource: Resource, outcome: Outcome, stamp: Stamp, findings: Sequence[str] | None) -> Json:
     cause, message = outcome.rejection or ("", "")
     reason = "ExternallyManagedConfigError" if cause == "OwnedElsewhere" else cause  # as in consul-k8s
     conditions = [make_condition("Synced", reason, message)]
     if outcome.notes:
-        conditions.append(make_condition("PassedAnalysis", UNMATCHED_SOURCE, " ".join(outcome.notes)))
+        conditions.append(
+            make_condition("PassedAnalysis", UNMATCHED_SOURCE, " ".join((*outcome.notes, *(findings or ()))))
+        )
+    else:
+        conditions += _failed_analysis(resource, findings)
     fields: Json = {"conditions": stamp.merged(resource.status, conditions)}
     former = next((one for one in objects_at(resource.status, "conditions") if one.get("type") == "Synced"), {})
     # The CRDs of consul-k8s drop `observedGeneration`.

@@ -4,7 +4,7 @@ It rejects only an object that is invalid on its own and that no other controlle
 reference depends on the order in which objects are applied, so only the status reports it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -12,12 +12,13 @@ import msgspec
 from mesh.errors import InvalidRequest, MeshError
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.kinds import Json, Key
-from mesh.kubernetes.objects import Part
+from mesh.kubernetes.objects import Part, Pod
 from mesh.kubernetes.pod_settings import keys
 from mesh.kubernetes.resources.cluster import Cluster, objects_at
 from mesh.kubernetes.resources.gateway_api import GatewayObjects, class_problem
 from mesh.kubernetes.resources.ingress import controller_annotations
 from mesh.kubernetes.resources.kinds import WATCHED, CustomKind, Resource
+from mesh.kubernetes.resources.pod_findings import pod_findings, unmatched_names
 from mesh.kubernetes.resources.selection import wanted_for
 from mesh.kubernetes.resources.wanted import EntryKey
 from mesh.kubernetes.settings import MODE_LABEL
@@ -55,7 +56,9 @@ class Verdict(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def validate(request: Write, cluster: Cluster, config: ControllerConfig, read: Reader) -> Verdict:
+def validate(
+    request: Write, cluster: Cluster, config: ControllerConfig, read: Reader, pods: Sequence[Pod] = ()
+) -> Verdict:
     """Return the verdict on a new or changed object. Raises InvalidRequest if it is no custom resource."""
     try:
         resource = msgspec.convert(request.object, Resource)
@@ -70,7 +73,7 @@ def validate(request: Write, cluster: Cluster, config: ControllerConfig, read: R
         resources={**cluster.resources, kind.name: {**cluster.of(kind.name), resource.key: resource}}
     )
     own = GatewayObjects(cluster)
-    verdict = _verdict(kind, resource, cluster, own, read)
+    verdict = _verdict(kind, resource, cluster, own, config, read, pods)
     if verdict.rejection and _is_shared(kind, resource, cluster, own, config):
         return Verdict(warnings=(f"this object is invalid: {verdict.rejection}",))
     return verdict
@@ -83,7 +86,15 @@ def _content(resource: Resource) -> object:
     return resource.spec, {key: given[key] for key in read}
 
 
-def _verdict(kind: CustomKind, resource: Resource, cluster: Cluster, own: GatewayObjects, read: Reader) -> Verdict:
+def _verdict(
+    kind: CustomKind,
+    resource: Resource,
+    cluster: Cluster,
+    own: GatewayObjects,
+    config: ControllerConfig,
+    read: Reader,
+    pods: Sequence[Pod],
+) -> Verdict:
     if kind.name == GATEWAY_CLASS:
         return Verdict(class_problem(resource) if resource.key.name in own.classes else "")
     wanted = wanted_for(kind, resource, cluster, own)
@@ -98,9 +109,12 @@ def _verdict(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatewa
         return Verdict(warnings=(message,)) if kind.api == "gateway-api" else Verdict(message)  # its class is at fault
     assert wanted.entry is not None
     try:
-        return Verdict(warnings=read(wanted.candidates[0].manifest, wanted.entry))
+        notes = read(wanted.candidates[0].manifest, wanted.entry)
     except MeshError as error:
         return Verdict(str(error))
+    if kind.api == "istio" and pods and not _is_shared(kind, resource, cluster, own, config):
+        notes += (*pod_findings(wanted, cluster, pods), *unmatched_names(wanted, pods))
+    return Verdict(warnings=notes)
 
 
 def _is_shared(

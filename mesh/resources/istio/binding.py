@@ -57,6 +57,13 @@ def bound_gateways(spec: Table, namespace: str) -> tuple[str, ...]:
     return tuple(name for name in gateway_names(spec, namespace) if name != MESH)
 
 
+def published_hosts(spec: Table, namespace: str) -> frozenset[str]:
+    """Return the hosts that a VirtualService serves at gateways, except for those to which it also forwards."""
+    routes = (route for field in RULE_FIELDS for rule in spec.tables(field) for route in rule.tables("route"))
+    called = {route.table("destination").text("host").lower() for route in routes}
+    return frozenset(map(str.lower, spec.texts("hosts") if bound_gateways(spec, namespace) else ())) - called
+
+
 def applies_to_sidecars(spec: Table) -> bool:
     """Return whether a VirtualService applies to sidecars."""
     return MESH in (spec.texts("gateways") or (MESH,))

@@ -476,3 +476,21 @@ def test_ingress_is_on_in_new_installations_and_needs_no_other_api(version, enab
     resources = {one for rule in objects["ClusterRole", "mesh-controller"]["rules"] for one in rule["resources"]}
     assert ({"ingresses/status", "deployments"} <= resources) == (("IngressClass", "mesh") in objects) == is_on
     validate(objects)
+
+
+def test_istios_conventions_and_egress_gateway_need_an_opt_in_also_with_the_values_of_0_7(tmp_path):
+    mixed = shutil.copytree(CHART, tmp_path / "mesh")
+    shutil.copy((released := checkout(RELEASES["0.7"]) / "charts/mesh") / "values.yaml", mixed)
+    ingress, egress = ("Service", "istio-ingressgateway"), ("Service", "istio-egressgateway")
+    for chart in (CHART, mixed):
+        objects = rendered({}, chart)
+        assert objects[ingress]["spec"] == rendered({}, released)[ingress]["spec"]
+        assert egress not in objects
+        assert "istioConventions" in controller_settings(objects).keys() - controller_settings(objects, "0.5").keys()
+        for is_shared in (True, False):
+            values = {"enabled": True} | ({} if is_shared else {"allNamespaces": False})
+            objects = rendered({"istioConventions": True, "istioEgressGateway": values}, chart)
+            config = msgspec.convert(controller_settings(objects, "0.5"), ControllerConfig)
+            assert (config.istio_conventions, config.gateways.shares_istio_egress) == (True, is_shared)
+            assert [objects[key]["spec"]["type"] for key in (ingress, egress)] == ["LoadBalancer", "ClusterIP"]
+            assert [port["targetPort"] for port in objects[egress]["spec"]["ports"]] == [8080, 8443]

@@ -284,3 +284,32 @@ def test_consul_resources_configure_their_own_namespace_until_their_definition_i
             *(f"{one}.consul.hashicorp.com" for one in ("servicedefaults", "serviceintentions", "proxydefaults")),
         )
         eventually(lambda: not owned(plane))
+
+
+def test_the_status_has_the_findings_of_mesh_check_until_they_are_fixed(plane):
+    with plane.controller():
+        for spec, passed in (({"selector": {"matchLabels": {"app": "nobody"}}}, "Warnings"), ({"rules": [{}]}, True)):
+            create(istio("AuthorizationPolicy", "open", spec), "istio-system")
+            status = status_when(
+                "authorizationpolicy/open",
+                "istio-system",
+                lambda found, passed=passed: conditions(found)["PassedAnalysis"] == passed,
+            )
+            assert ("app=nobody" in json.dumps(status)) == ("selector" in spec)
+        kubectl("delete", "authorizationpolicy/open", "--namespace=istio-system")
+
+
+def test_services_outside_the_mesh_are_registered_while_registry_only_is_in_use(plane):
+    def registered():
+        return {".".join(name.split("/")[2].split(".")[:2]) for name in owned(plane) if name.endswith(".invalid")}
+
+    define(ISTIO, "sidecars")
+    with plane.controller(istioConventions=True):
+        create(istio("Sidecar", "default", {"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}), "registry")
+        eventually(lambda: "kubernetes.default" in registered())
+        create(SERVICE, "registry")
+        eventually(lambda: "api.registry" in registered())
+        kubectl("label", "namespace/registry", "mesh/mode=node")
+        eventually(lambda: "api.registry" not in registered())
+        kubectl("delete", "sidecar/default", "service/api", "--namespace=registry")
+        eventually(lambda: not registered())

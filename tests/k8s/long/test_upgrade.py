@@ -9,8 +9,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+import yaml
 
-from tests.k8s.control.custom_resources import GATEWAY_API, define
+from tests.k8s.control.custom_resources import GATEWAY_API, ISTIO, define
 from tests.k8s.long.released_image import DEFAULTS_VERSIONS, RELEASES, released_image
 from tests.k8s.pods.shop import account, create_namespace, deployment, idle_pod, service
 from tests.k8s.support import (
@@ -61,6 +62,16 @@ INTENTIONS = {
     ],
     "api-admin": [{"name": "default", "action": "allow"}],
     "db": [{"name": "web", "action": "allow"}, {"name": "legacy", "action": "allow"}],
+}
+INGRESS = "istio-ingressgateway.istio-system"
+FROM_INGRESS = "200 istio-ingressgateway_istio-system"
+# The calls that `istio.yaml` decides, with their outcomes in 0.7.0 and with `istioConventions`.
+WITH_ISTIO = {
+    ("visitor", INGRESS): (FROM_INGRESS, FROM_INGRESS),
+    ("visitor", f"{INGRESS}/denied"): (FROM_INGRESS, "403"),
+    ("visitor", f"{INGRESS}/reserved"): ("403", FROM_INGRESS),
+    ("visitor", f"{INGRESS}.svc"): ("404", FROM_INGRESS),
+    ("batch", "edge"): ("closed", "200 edge_shop"),
 }
 
 
@@ -153,6 +164,7 @@ def present_differences():
 def upgrade(*values):
     install_chart(*values, flags=("--reset-then-reuse-values",))
     settle(SYSTEM)
+    settle("istio-system")
     edge = ("deployment/edge", f"--namespace={NAMESPACE}")
     eventually(lambda: get(*edge)["spec"]["template"]["spec"]["containers"][0]["image"], IMAGE_NAME.__eq__)
     rolled_out(NAMESPACE, "deployment/edge")
@@ -171,6 +183,10 @@ def released(request):
     if request.param != "0.3":  # which reads all Secrets, and lacks the other two values
         values += (f"controller.secretNamespaces={{{NAMESPACE}}}", "gateways.stopDelaySeconds=5", "testNodes=false")
         apply(*map(account, NAMED), namespace=NAMESPACE)
+        values += ("istioIngressGateway.enabled=true",)
+        create_namespace("istio-system", "none")
+        define(ISTIO, "gateways", "virtualservices", "authorizationpolicies", "sidecars")
+        apply(*yaml.safe_load_all(Path(__file__).with_name("istio.yaml").read_text()), namespace=NAMESPACE)
     install_chart(*values, chart=checkout(commit) / "charts/mesh")
     apply(
         *map(service, ("api", "web", "legacy", "banned")),
@@ -195,6 +211,8 @@ def released(request):
             # With `allPorts`, the intentions of the pod's account decide about a port that no Service lists. Until the
             # proxy has detected HTTP there, it closes a connection whose request is late.
             patch.setitem(EXPECTED["web"], "API:9090", "403 or closed")
+            for (pod, url), (outcome, _later) in WITH_ISTIO.items():
+                patch.setitem(EXPECTED[pod], url, outcome)
         eventually(present_differences, lambda found: not found)
         yield request.param
     kubectl("delete", "namespace", NAMESPACE)
@@ -206,6 +224,10 @@ def test_the_upgrade_fails_no_call_and_changes_no_decision(released):
     before = installation_state()
     with differences() as found, watched_bundles() as bundles:
         upgrade("image.tag=dev")
+    if released != "0.3":  # the DENY for Istio's account of the gateway starts to match
+        assert found.pop(("visitor", f"{INGRESS}/denied", "403"))
+        EXPECTED["visitor"][f"{INGRESS}/denied"] = "403"
+        assert not present_differences()
     assert not found
     assert all(bundles), "without its CA, the webhook rejects new pods"
     assert {one["spec"]["containers"][0]["image"] for one in pods(SYSTEM)} == {IMAGE_NAME}
@@ -234,6 +256,15 @@ def test_the_decisions_outlast_the_pods_of_the_old_release(released):
     apply(*callers(with_accounts=released != "0.3"), namespace=NAMESPACE)
     settle(NAMESPACE)
     assert not present_differences()
+
+
+def test_adopting_istios_conventions_changes_only_the_calls_that_depend_on_them(released):
+    changed = {(pod, url, new) for (pod, url), (_old, new) in WITH_ISTIO.items() if EXPECTED[pod].get(url, new) != new}
+    assert bool(changed) == (released != "0.3")
+    with differences() as found:
+        upgrade("istioConventions=true")
+        eventually(present_differences, lambda present: present.keys() == changed)
+    assert found.keys() == changed
 
 
 @pytest.mark.parametrize("released", ["0.3"], indirect=True)

@@ -169,3 +169,15 @@ def test_a_change_recompiles_only_the_services_that_it_concerns():
     assert after.resources["db"] is before.resources["db"]
     assert after.policies is before.policies
     assert after.resources["api"] != before.resources["api"]
+
+
+@pytest.mark.parametrize(
+    ("gateways", "destination", "needs_entry"),
+    [(["mesh", "shop"], API, False), (["mesh"], API, True), (["mesh", "egress"], "shop.example.com", True)],
+)
+def test_a_host_that_a_gateway_publishes_needs_no_service_entry(gateways, destination, needs_entry):
+    rules = [{"route": [{"destination": {"host": destination}}]}]
+    routes = resource("VirtualService", "shop", hosts=[API, "shop.example.com"], gateways=gateways, http=rules)
+    config = effective({}, [routes])
+    (translation,) = config.translations.values()
+    assert any("no ServiceEntry" in note for note in scope_notes(translation, config)) == needs_entry

@@ -12,6 +12,7 @@ import trio
 from agent.common.http.api_client import AgentError
 from agent.integrations.kubernetes.context import Context
 from agent.integrations.kubernetes.informer import Pending
+from agent.integrations.kubernetes.resources.analyzer import Analyzer
 from agent.integrations.kubernetes.resources.credentials import Credentials
 from agent.integrations.kubernetes.resources.custom import CustomResources
 from agent.integrations.kubernetes.resources.mesh_settings import MeshSettings
@@ -19,9 +20,9 @@ from agent.integrations.kubernetes.resources.status_writer import StatusWriter
 from mesh.errors import Unreachable
 from mesh.kubernetes.kinds import CONFIG_MAP, NAMESPACE, SERVICE, Key
 from mesh.kubernetes.objects import Object, Service
-from mesh.kubernetes.resources.cluster import Origin
+from mesh.kubernetes.resources.cluster import Cluster, Origin
 from mesh.kubernetes.resources.conditions import Report
-from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, credentials_in
+from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, credentials_in, missing_secrets
 from mesh.kubernetes.resources.gateway_api import GatewayObjects
 from mesh.kubernetes.resources.ingress import IngressObjects
 from mesh.kubernetes.resources.ingress_status import ingress_warnings
@@ -80,6 +81,7 @@ class _Follower:
         self._credentials = Credentials(context.kube, nursery, self._wake, context.secret_namespaces)
         self._settings = MeshSettings(context.kube, context.config.namespace)
         self._writer = StatusWriter(context.kube, self._custom.served)
+        self._analyzer = Analyzer(context, self._wake)
         self._ledger = Ledger()
         self._is_ledger_stale = True
         self._reports: Mapping[Origin, Report] = {}
@@ -108,6 +110,7 @@ class _Follower:
             self._unsupported.run,
             self._settings.informer.run,
             self._writer.run,
+            self._analyzer.run,
             self._watch_mesh,
             self._watch_exposures,
             self._watch_pods,
@@ -235,10 +238,33 @@ class _Follower:
             for secret in provider_secrets(one):
                 if advice := context.grant_advice(secret.key.namespace):
                     self._warn(one, "InvalidAuthSecret", f"cannot read {secret}; {advice}")
-        statuses = Statuses(cluster, own, outcomes, self._reports, context.exposures.of)
+        statuses = Statuses(
+            cluster, own, outcomes, self._reports, context.exposures.of, self._findings(wanted, outcomes, cluster)
+        )
         self._writer.replace(statuses.changed(datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")))
         if not batch:  # each status that is written causes a pass, and those must leave time for other tasks
             await trio.sleep(2 * (busy_s + trio.current_time() - began_at))
+
+    def _findings(
+        self, wanted: Sequence[Wanted], outcomes: Mapping[Origin, Outcome | None], cluster: Cluster
+    ) -> dict[Origin, tuple[str, ...] | None]:
+        """Return the findings of the objects that are in effect. Those without conditions get events."""
+        in_effect = {origin for origin, outcome in outcomes.items() if outcome and not outcome.rejection}
+        applied = [entry for entry in wanted if entry.origin in in_effect and entry.candidates]
+        self._analyzer.follow(applied)
+        found = {entry.origin: self._analyzer.findings(entry) for entry in applied}
+        for entry in applied:
+            origin, texts = entry.origin, found[entry.origin] or ()
+            if origin.kind in (INGRESS, MESH_CONFIG):
+                for text in texts:
+                    self._warn(entry, "Analysis", text)
+            elif origin.kind == "DestinationRule" and (missing := missing_secrets(entry, cluster, in_effect)):
+                fix = self._context.grant_advice(origin.key.namespace) or "create it there"
+                found[origin] = (
+                    *texts,
+                    f"credentialName: Mesh has no TLS Secret {origin.key.namespace}/{min(missing)}; {fix}",
+                )
+        return found
 
     async def _read_ledger(self) -> None:
         if not self._is_ledger_stale:

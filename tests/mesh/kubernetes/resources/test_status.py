@@ -26,11 +26,15 @@ def report(*conditions, **fields):
     return msgspec.convert({"Conditions": rows, **fields}, Report)
 
 
-def updates(*objects, reports=(), outcome=STORED, exposure=READY, now="then", services=("shop/api",), **fields):
+def updates(
+    *objects, reports=(), outcome=STORED, exposure=READY, now="then", services=("shop/api",), findings=(), **fields
+):
     cluster = cluster_of(*objects, services=services)._replace(**fields)
     outcomes = {one.origin: outcome for one in wanted_in(cluster)}
     by_origin = {Origin(kind, key_of(name)): one for (kind, name, *_), one in reports}
-    statuses = Statuses(cluster, GatewayObjects(cluster), outcomes, by_origin, lambda _key: exposure)
+    statuses = Statuses(
+        cluster, GatewayObjects(cluster), outcomes, by_origin, lambda _key: exposure, dict.fromkeys(outcomes, findings)
+    )
     return {origin.kind: fields for origin, _resource, fields in statuses.changed(now)}
 
 
@@ -147,3 +151,19 @@ def test_the_time_of_the_last_sync_does_not_change_by_itself():
     status = updates(defaults)["ServiceDefaults"]
     assert status["lastSyncedTime"] == "then"
     assert updates((*defaults, status), now="now") == {}
+
+
+def test_an_object_passes_only_after_its_analysis_and_a_new_leader_keeps_the_result():
+    policy = ("AuthorizationPolicy", "shop/a", "{}")
+    assert "PassedAnalysis" not in reasons(updates(policy, findings=None)[policy[0]])
+    failed = updates(policy, findings=("it matches nothing",))[policy[0]]
+    assert failed["conditions"][1]["message"] == "it matches nothing"
+    assert not updates((*policy, failed), findings=None)
+    assert reasons(updates((*policy, failed))[policy[0]])["PassedAnalysis"] == "PassedAnalysis"
+
+
+def test_a_route_has_the_condition_of_the_analysis_only_while_it_has_findings():
+    route = ("HTTPRoute", "shop/a", "{parentRefs: [{group: '', kind: Service, name: api}]}")
+    failed = updates(route, findings=("it is never reached",))["HTTPRoute"]
+    assert reasons(failed["parents"][0])["PassedAnalysis"] == "Warnings"
+    assert "PassedAnalysis" not in reasons(updates((*route, failed))["HTTPRoute"]["parents"][0])

@@ -1,0 +1,91 @@
+"""The problems of an Istio resource that follow from the cluster's pods and Services, without asking the servers."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from mesh.errors import ConfigError
+from mesh.kubernetes.enrollment.placement import service_account
+from mesh.kubernetes.enrollment.ports import port_aliases, target_port
+from mesh.kubernetes.kinds import Json, Key
+from mesh.kubernetes.objects import Pod
+from mesh.kubernetes.resources.cluster import Cluster, objects_at, values_at
+from mesh.kubernetes.resources.fallbacks import CLIENT_TLS_PATHS
+from mesh.kubernetes.resources.wanted import Wanted
+from mesh.kubernetes.settings import GATEWAY_LABEL
+from mesh.resources.document import Document
+from mesh.resources.istio.authorization import policy_of
+from mesh.resources.istio.binding import ISTIO_GATEWAY
+from mesh.resources.istio.gateway_accounts import ACCOUNT_SUFFIX, STANDARD_GATEWAYS, with_gateway_accounts
+from mesh.resources.names import ROOT_NAMESPACE
+
+_OPT_IN = "set the chart's istioConventions=true"
+
+
+def pod_findings(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[str]:
+    """Yield the problems of a valid resource that the servers cannot know."""
+    (kind, key), spec = wanted.origin, wanted.candidates[0].manifest.get("spec", {})
+    if kind == ISTIO_GATEWAY:
+        yield from _unexposed_ports(spec, _selected(wanted, pods), cluster)
+    elif kind == "AuthorizationPolicy" and with_gateway_accounts(spec, key.namespace, may_widen=True) != spec:
+        if any(pod.key.namespace == ROOT_NAMESPACE and service_account(pod) in STANDARD_GATEWAYS for pod in pods):
+            yield f"an account that ends in {ACCOUNT_SUFFIX} does not admit the chart's gateway; {_OPT_IN}"
+    elif kind == "DestinationRule" and "workloadSelector" in spec:
+        settings = (tls for path in CLIENT_TLS_PATHS for tls in objects_at(spec, path))
+        secrets = {tls.get("credentialName") for tls in settings if tls.get("mode") == "MUTUAL"} - {None}
+        if secrets and {GATEWAY_LABEL in pod.metadata.labels for pod in _selected(wanted, pods)} != {True}:
+            yield (
+                f"credentialName: only gateways may read the key of the Secret {min(map(str, secrets))}, so the calls "
+                "of other pods fail; send them through an egress gateway"
+            )
+
+
+def unmatched_names(wanted: Wanted, pods: Sequence[Pod]) -> Iterator[str]:
+    """Yield what matches no pod, for the webhook. Its unauthenticated callers must not start an analysis."""
+    (kind, key), spec = wanted.origin, wanted.candidates[0].manifest["spec"]
+    if (labels := _selector(wanted)) and kind != "ServiceEntry" and not _selected(wanted, pods):
+        yield f"no pod has {', '.join(f'{name}={value}' for name, value in labels.items())} yet"
+    if kind != "AuthorizationPolicy":
+        return
+    accounts = {Key(pod.metadata.namespace, service_account(pod)) for pod in pods}
+    accounts |= {Key(ROOT_NAMESPACE, gateway + ACCOUNT_SUFFIX) for gateway in STANDARD_GATEWAYS}
+    with suppress(ConfigError):
+        rules = policy_of(Document(kind, key.name, key.namespace, spec)).rules
+        named = {Key(value.namespace, value.account) for rule in rules for value in rule.principals()}
+        yield from (
+            f"no pod has the service account {account} yet"
+            for account in sorted(named - accounts)
+            if "*" not in str(account)
+        )
+
+
+def _selector(wanted: Wanted) -> Json:
+    """Return the labels that a resource selects, with their namespace, or none if it has no selector."""
+    (kind, key), spec = wanted.origin, wanted.candidates[0].manifest["spec"]
+    if kind == ISTIO_GATEWAY:
+        return dict(spec.get("selector") or {})
+    paths = ("selector.matchLabels", "workloadSelector.matchLabels", "workloadSelector.labels")
+    labels = next((found for path in paths for found in objects_at(spec, path)), {})
+    return labels | {"namespace": key.namespace} if labels and key.namespace != ROOT_NAMESPACE else labels
+
+
+def _selected(wanted: Wanted, pods: Sequence[Pod]) -> list[Pod]:
+    labels = dict(_selector(wanted))
+    namespace = labels.pop("namespace", "")
+    near = (pod for pod in pods if namespace in ("", pod.metadata.namespace))
+    return [pod for pod in near if labels.items() <= pod.metadata.labels.items()]
+
+
+def _unexposed_ports(spec: Json, pods: Sequence[Pod], cluster: Cluster) -> Iterator[str]:
+    """Yield a sentence for each port of a Gateway to which no Service of its pods leads."""
+    gateways = {Key(pod.metadata.namespace, pod.metadata.labels.get(GATEWAY_LABEL, "")): pod for pod in pods}
+    for key in sorted(gateways.keys() & cluster.services.keys()):
+        pod, own = gateways[key], cluster.services[key]
+        exposed, aliases = {port.port for port in own.spec.ports}, port_aliases(own, pod)
+        for service in cluster.services.values():
+            selector = service.spec.selector
+            if service.key.namespace == key.namespace and selector and selector.items() <= pod.metadata.labels.items():
+                exposed.update(target_port(port, pod) for port in service.spec.ports)
+        for port in dict.fromkeys(values_at(spec, "servers.port.number")):
+            if port not in exposed and not (cluster.istio_conventions and port in aliases):
+                fix = f"use {aliases[port]}, or {_OPT_IN}" if port in aliases else "add it there, or use another port"
+                yield f"the Service {key} does not lead to port {port}; {fix}"
