@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.causes import no_effect
 from mesh.errors import ConfigError, InvalidField
@@ -60,7 +61,13 @@ PROXY_TRACING: Final = Fields(
         "customTags": Unsupported("move them to `tracing[].customTags` of a Telemetry"),
         "enableIstioTags": WithNote(Leaf("flag"), _BY_OPENTELEMETRY),
         "tlsSettings": Unsupported("use a DestinationRule for the provider's service"),
-        **dict.fromkeys(("zipkin", "lightstep", "datadog", "stackdriver", "openCensusAgent"), _TO_COLLECTOR),
+        # Istio's charts have written this address into every installation, with or without a Zipkin.
+        "zipkin": WithNote(
+            Fields({"address": replace(_TO_COLLECTOR, harmless=("zipkin.istio-system:9411",))}),
+            no_effect(f"this field has no effect: {_TO_COLLECTOR.advice}"),
+            waits=True,
+        ),
+        **dict.fromkeys(("lightstep", "datadog", "stackdriver", "openCensusAgent"), _TO_COLLECTOR),
     }
 )
 

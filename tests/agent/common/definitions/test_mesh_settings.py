@@ -94,3 +94,11 @@ def test_istios_config_map_is_skipped_beside_other_settings():
 def test_tracing_without_a_provider_gets_a_note():
     providers = {"extensionProviders": [{"name": "otel", "opentelemetry": {"service": "otel", "port": "4317"}}]}
     assert [len(read({"enableTracing": True} | more).accepted[0].notes) for more in ({}, providers)] == [1, 0]
+
+
+def test_the_zipkin_address_of_a_stock_installation_gets_a_note_and_any_other_is_rejected():
+    def with_zipkin(address):
+        return read(config_map({"defaultConfig": {"tracing": {"zipkin": {"address": address}}}}))
+
+    assert "zipkin: this field has no effect" in with_zipkin("zipkin.istio-system:9411").accepted[0].notes[0]
+    assert "zipkin.address: use an `opentelemetry` provider" in with_zipkin("traces:9411").faults[0].text
