@@ -53,11 +53,12 @@ def redirect(server, host, name, user, port):
 
 def start_unit(host, name, settings):
     write_unit(host, name, settings)
-    host.require(f"systemctl enable --now {name}")
+    host.require(f"systemctl enable --no-reload --now {name}")
+    print(f"{host.name} has started {name}")
 
 
-def start_container(host, name, service=""):
-    flags = f"--runtime mesh -l mesh.service={service} -l mesh.port=9006" if service else ""
+def start_container(host, name, service, runtime="mesh"):
+    flags = f"--runtime {runtime} -l mesh.service={service} -l mesh.port=9006"
     flags += " --restart always --stop-timeout 0 -v /srv/www:/srv/www"
     host.require(f"docker run -d --name {name} {flags} busybox {serve(9006)}")
 
@@ -131,16 +132,19 @@ def hosts():
         start_unit(near, "other", "User=daemon\nExecStart=sleep infinity")
         near.require("mesh service add other-unit -unit other")
         start_container(near, "other", "other-container")
-        start_container(near, "guest")
+        start_container(near, "guest", "guest", "runc")
         yield near, far
 
 
 def statuses(host, caller, requests):
-    """Return the status of each request, which is 0 without a response."""
-    script = "; echo @; ".join(f"busybox timeout 10 busybox wget -SqO- {request} 2>&1" for request in requests)
-    output = host.run(f"{PREFIXES.get(caller, '')} sh -c {shlex.quote(script)}")[1].split("@")
-    assert len(output) == len(requests), output
-    return [int(found[1]) if (found := re.search(r"HTTP/1\.\d (\d+)", text)) else 0 for text in output]
+    """Send the requests concurrently, and return the status of each by its key. It is 0 without a response."""
+    wget = "busybox timeout 10 busybox wget -SqO-"
+    script = "".join(f"echo {key}=$({wget} {request} 2>&1) & " for key, request in requests.items()) + "wait"
+    output = host.require(f"{PREFIXES.get(caller, '')} sh -c {shlex.quote(script)}")
+    found = dict(re.findall(r"(?m)^([a-z ]+)=(?: ?HTTP/1\.\d (\d+))?", output))
+    row = {key: int(found[key] or 0) for key in requests}
+    print(f"{caller} on {host.name}: {row}")
+    return row
 
 
 def through_mesh(hosts, path):
@@ -156,14 +160,13 @@ def through_mesh(hosts, path):
         others = {"gateway": f"--header 'Host: {kind}.example' 127.0.0.1:8080", "redirected": virtual[kind]}
         return others.get(caller, f"{kind}-near:{PORTS[kind]}")
 
-    return {
-        (host.name, caller, kind): status
-        for host in hosts
-        for caller in CALLERS
-        for kind, status in zip(
-            PORTS, statuses(host, caller, [address(caller, kind) + path for kind in PORTS]), strict=True
-        )
-    }
+    def row(host, caller):
+        found = statuses(host, caller, {kind: address(caller, kind) + path for kind in PORTS})
+        return {(host.name, caller, kind): status for kind, status in found.items()}
+
+    with ThreadPoolExecutor() as pool:
+        rows = [pool.submit(row, host, caller) for host in hosts for caller in CALLERS]
+    return {cell: status for done in rows for cell, status in done.result().items()}
 
 
 def unexpected(table, *expected):
@@ -183,20 +186,22 @@ def test_each_cell_holds_or_is_reported_as_open(hosts, reboots):
     def failing():
         return unexpected(through_mesh(hosts, "/"), 200)
 
-    wait_until(lambda: not failing(), timeout_s=90, why=failing)  # for the health checks
+    wait_until(lambda: not failing(), timeout_s=60, interval_s=2, why=failing)  # for the health checks
     assert unexpected(through_mesh(hosts, "/secret"), 403) == {}
     intend(near, "deny")
     assert unexpected(through_mesh(hosts, "/"), 0, 403) == {}
 
     real = {kind: f"{near.address}:{port}" for kind, port in PORTS.items()}
-    real["container"] = near.require("docker inspect -f '{{.NetworkSettings.IPAddress}}' container") + ":9006"
+    remote = statuses(far, "plain", real)
+    assert unexpected(remote, 0) == {"plain": 200}
+    for name in ("container", "guest"):
+        real[name] = near.require("docker inspect -f '{{.NetworkSettings.IPAddress}}' " + name) + ":9006"
     real |= {f"{kind} on loopback": f"127.0.0.1:{PORTS[kind]}" for kind in ("redirected", "unit")}
     for caller in ("plain", "other unit", "other redirected", "other container", "guest"):
-        table = dict(zip(real, statuses(near, caller, real.values()), strict=True))
-        assert unexpected(table, 0, 403) == {"plain": 200}, caller
-    assert statuses(far, "plain", [f"{near.address}:{port}" for port in PORTS.values()]) == [200, 0, 0, 0, 0, 0]
+        assert unexpected(statuses(near, caller, real), 0, 403) == {"plain": 200, "guest": 200}, caller
     report = near.eventually("mesh check || true", "plain-near has a published or open port (9001)")
     assert set(re.findall(r"(\S+) has a published or open port", report)) == {"plain-near"}
+    assert re.search(r"guest.*runtime", report), report
     assert "open port (9001)" in near.run("mesh explain -from unit-far -to plain-near")[1]
     assert not any("Traceback" in host.require("journalctl -u mesh -u mesh-workloads") for host in hosts)
 
