@@ -156,8 +156,7 @@ class ProjectWorld(World):
             return
         backend, targets = Backend(self, host), tuple(own.upstreams.values())
         await backend.ask(ClaimNamesCall(names=(), upstreams={name: targets}))
-        state = await set_callers(backend, LabelCallersSet(node=host, service=name, callers=own.callers))
-        warnings = state["Warnings"]
+        warnings = await set_callers(backend, LabelCallersSet(node=host, service=name, callers=own.callers))
         hosts = {other.host for other in self.running() if other.labels.service == name}
         self.promises.targets[host, name] = targets
         self.promises.set_callers(host, name, own.callers, is_sole_host=hosts == {host})

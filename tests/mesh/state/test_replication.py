@@ -474,3 +474,15 @@ def test_the_primarys_label_does_not_erase_a_secondarys_withdrawal(leaves):
     secondary.pull(primary)
     secondary.write(LABEL)
     assert secondary.actions() == {}
+
+
+@pytest.mark.parametrize("allow", [LABEL, FLAG])
+@pytest.mark.parametrize("pair", [("*", "pay"), ("web", "*")])
+def test_a_flag_or_label_precedes_the_primarys_wildcard_deny_and_is_reported(allow, pair):
+    primary, secondary = federation()
+    secondary.write(allow)
+    primary.write(rule(*pair))
+    secondary.pull(primary)
+    (hidden,) = overrides.hidden_restrictions(secondary.store)
+    assert hidden.name == pair[1]
+    assert hidden.text.startswith("the local web => pay (allow) applies in place of the primary's")

@@ -65,10 +65,15 @@ class LabelCallersApi(Endpoints):
         )
         if not all(site.startswith(SITE) for site in command.sites or ()):
             raise InvalidRequest(f"each of Sites must be in the form {SITE}shop.example")
-        return json_response(await set_callers(self._backend_of(request.token), command))
+        return json_response(await set_labels(self._backend_of(request.token), command))
 
 
-async def set_callers(backend: Backend, command: LabelCallersSet) -> LabelCallers:
+async def set_callers(backend: Backend, command: LabelCallersSet) -> list[str]:
+    """Do as `set_labels`, but return only the warnings, as in 0.7.0."""
+    return (await set_labels(backend, command))["Warnings"]
+
+
+async def set_labels(backend: Backend, command: LabelCallersSet) -> LabelCallers:
     """Store a host's list, log its effects, and return the state of its callers and sites."""
     before = await _intentions_of(backend, command.service)
     listed = command.withdrawn if command.sites is None else command.sites
@@ -77,7 +82,7 @@ async def set_callers(backend: Backend, command: LabelCallersSet) -> LabelCaller
         require_applied(await backend.apply(command))
     except TooNew:
         if command.sites is not None or command.withdrawn:  # with servers of 0.7.0, only the host knows its sites
-            result = await set_callers(backend, replace(command, sites=None, withdrawn=()))
+            result = await set_labels(backend, replace(command, sites=None, withdrawn=()))
             result["Withdrawn"] += sites
             return result
         await _set_without_hosts(backend, command, before)

@@ -33,7 +33,7 @@ from agent.common.rpc.calls import (
     SignLeafCall,
 )
 from agent.interfaces.api.acl.owners import NameOwnersApi
-from agent.interfaces.api.service_mesh.label_callers import set_callers
+from agent.interfaces.api.service_mesh.label_callers import set_labels
 from agent.server.ca import revocations
 from agent.server.ca.leaf_terms import leaf_terms
 from agent.server.ca.name_owners import NameOwners
@@ -674,6 +674,6 @@ async def test_labels_write_single_intentions_while_a_server_is_older():
         await good.token.apply(IntentionUpsert(Intention("ops", "db")))
         older = SimpleNamespace(apply=apply, read=good.token.read)
         for callers in (("jobs", "web"), ("web",)):
-            state = await set_callers(older, LabelCallersSet(node="good", service="db", callers=callers, sites=()))
+            state = await set_labels(older, LabelCallersSet(node="good", service="db", callers=callers, sites=()))
             assert state["Warnings"] == []
             assert {rule.source for rule in good.store.intentions.all()} == {"ops", *callers}
