@@ -7,6 +7,7 @@ Local callers of the service's ports go to the sidecar like remote ones, unless 
 """
 
 import re
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import (
     IPv4Address,
@@ -23,6 +24,7 @@ import msgspec
 
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK
+from mesh.names import fold
 from mesh.nftables import (
     BEFORE_CONNTRACK,
     IS_FOREIGN,
@@ -138,11 +140,12 @@ class Redirection(msgspec.Struct, frozen=True, kw_only=True):
     agent_users: frozenset[int] = frozenset()
     sidecar_users: frozenset[int] = frozenset()
     local_users: frozenset[int] = frozenset()
+    upstream_ports: frozenset[int] = frozenset()  # at 127.0.0.1, only for `local_users`
 
     def __post_init__(self) -> None:
         table_name(self.proxy_id)
         require_between("port", (self.outbound_port, self.service_port, self.inbound_port), 0, 65535)
-        require_between("port", self.other_service_ports, 1, 65535)
+        require_between("port", self.other_service_ports | self.upstream_ports, 1, 65535)
         require_between("excluded port", self.excluded_ports, 1, 65535)
         users = self.only_users | self.excluded_users | self.agent_users | self.sidecar_users | self.local_users
         require_between("user ID", users, 0, USER_ID_MAX)
@@ -262,6 +265,7 @@ def nftables_script(
         body += source_ip_chains("meta skuid @sidecar_users")
     if redirection.local_users:
         body += f"    set local_users {{ type uid; {_elements(sorted(redirection.local_users))} }}\n"
+        body += f"    set upstream_ports {{ type inet_service; {_elements(sorted(redirection.upstream_ports))} }}\n"
         body += _local_guard(redirection, virtual_network)
     return table_script(table_name(redirection.proxy_id), body)
 
@@ -269,6 +273,12 @@ def nftables_script(
 def probe_address(port: int) -> str:
     """Return the address to which no datagram can be sent while a port is guarded. The agent cannot run nft."""
     return f"127.14.{port >> 8}.{port & 255}"
+
+
+def claim_address(port: int, proxy_id: str = "") -> str:
+    """Return the like of `probe_address` for a port to which rules redirect. 0 is any port, and "" any sidecar."""
+    digest = zlib.crc32(fold(proxy_id).encode(errors="surrogatepass"))
+    return str(IPv4Address(0x7F0D0000 ^ (digest & 0xF0FFFF) ^ port))
 
 
 def _local_calls(redirection: Redirection, virtual_network: str) -> Iterator[str]:
@@ -285,7 +295,12 @@ def _local_calls(redirection: Redirection, virtual_network: str) -> Iterator[str
 def _local_guard(redirection: Redirection, virtual_network: str) -> str:
     """Return the chains for local callers. The outbound chains of all sidecars come first, and may use the mesh."""
     ports, redirect = redirection.service_ports, f"{_BEGINS} redirect to :{redirection.inbound_port}"
-    guards = set_rule("meta l4proto udp ip daddr {} drop", map(probe_address, ports))
+    inbound, owner = redirection.inbound_port, redirection.proxy_id
+    claims = (claim_address(inbound), claim_address(0, owner), claim_address(inbound, owner)) if inbound else ()
+    guards = set_rule("meta l4proto udp ip daddr {} drop", (*map(probe_address, ports), *claims))
+    if redirection.upstream_ports:
+        upstreams = f"ip daddr 127.0.0.1 tcp dport @upstream_ports {_BEGINS}"
+        guards.append(f"{upstreams} meta skuid != @local_users reject with tcp reset")
     if redirection.outbound_port:  # while the sidecar is down, another user could listen there
         guards.append(f"{SYN_ACK} tcp sport {redirection.outbound_port} meta skuid != @local_users drop")
     rules = ["oif != lo return", f"ip daddr {virtual_range(virtual_network)} return"]
@@ -375,6 +390,7 @@ def redirection_of(proxy_id: str, listing: bytes) -> Redirection:
             agent_users=_numbers(elements.get("agent_users", ())),
             sidecar_users=_numbers(elements.get("sidecar_users", ())),
             local_users=_numbers(elements.get("local_users", ())),
+            upstream_ports=_numbers(elements.get("upstream_ports", ())),
         )
     except (msgspec.MsgspecError, ValueError, ConfigError) as error:
         raise ConfigError(f"the nftables table of {proxy_id} was changed by hand: {error}") from error

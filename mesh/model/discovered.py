@@ -14,6 +14,7 @@ from typing import Final
 
 from mesh.model.catalog import Node, Service
 
+AUTO_SIDECAR_KEY: Final = "mesh-auto-sidecar"  # in the metadata of a sidecar from `connect.auto_sidecars`
 DISCOVERED_KEY: Final = "consul-discovered"  # the port, and then any loopback addresses, separated by spaces
 
 Address = tuple[str, int]

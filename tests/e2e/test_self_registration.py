@@ -1,12 +1,15 @@
 """Applications that register themselves, on a real client and server that enforce ACLs."""
 
 import json
+import os
 import socket
 import time
 from contextlib import suppress
 
 import pytest
+from click.testing import CliRunner
 
+from agent.cli.main import cli
 from agent.host.sidecars.departures import OUTBOUND_S
 from tests.e2e.route_samples import ROOT, SETTINGS
 from tests.support.agents.processes import AgentProcess, wait_until
@@ -74,3 +77,18 @@ def test_a_sidecar_fails_until_it_has_its_upstream_port_and_returns_after_a_rebo
 def _accepts(agent):
     with socket.socket() as probe:
         return not probe.connect_ex((agent.address, agent.http))
+
+
+def test_only_inbound_traffic_can_be_redirected_to_a_sidecar_that_leaves_with_its_application(tmp_path):
+    settings = {"connect": {"auto_sidecars": ["cart"]}}
+    agent = AgentProcess("server", tmp_path, "-server", "-bootstrap-expect=1", "-proxy-workers=1", settings=settings)
+    try:
+        agent.start()
+        agent.wait_ready()
+        agent.put("/v1/agent/service/register", {"name": "cart", "port": 19001})
+        command = f"redirect-traffic -dry-run -service=cart -proxy-uid={os.getuid()} -http-addr={agent.http_address}"
+        assert "only while its application is registered" in CliRunner().invoke(cli, command).stderr
+        assert "redirect to" in CliRunner().invoke(cli, f"{command} -proxy-outbound-port=0").stdout
+    finally:
+        agent.kill()
+        agent.kill_workers()

@@ -13,6 +13,7 @@ from click.testing import CliRunner, Result
 from agent.cli.diagnosis.host_findings import check_redirections
 from agent.cli.local import nftables, stored_redirections
 from agent.cli.main import cli
+from agent.host.services.local_state import SidecarPorts
 from agent.system.net import nft as nft_program
 from mesh.redirection import Redirection
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
@@ -293,3 +294,10 @@ def test_the_agents_user_is_found_at_the_gossip_port_that_it_reports(host: Host,
         run(host, "-service=web", "-proxy-uid=998", *_PORTS, "-only-uid=1000")
         responded.result()
     assert show(host)[0]["LocalUsers"] == boot(host)[0]["LocalUsers"] == [997, 998, 1000]
+
+
+def test_only_its_own_sidecar_gets_a_port_to_which_rules_redirect(host: Host) -> None:
+    run(host, "-service=Web", "-proxy-uid=998", *_PORTS)
+    with host.entered():
+        assert SidecarPorts((21000, 21009), lambda _: False).lowest_free("cart-sidecar-proxy") == 21001
+        assert SidecarPorts((20990, 21009), lambda _: False).lowest_free("web-sidecar-proxy") == 21000

@@ -46,6 +46,7 @@ def register(server, host, name, port, sidecar):
 
 def redirect(server, host, name, user, port):
     proxy = {"mode": "transparent", "transparent_proxy": {"outbound_listener_port": port + 7000}}
+    proxy["upstreams"] = [{"destination_name": "plain-near", "local_bind_port": port + 8000}]
     register(server, host, name, port, {"proxy": proxy})
     host.eventually(f"mesh redirect-traffic -service={name} -only-uid={user}")
     host.require(f"systemctl enable --now mesh-redirect@{name}")
@@ -188,6 +189,8 @@ def test_each_cell_holds_or_is_reported_as_open(hosts, reboots):
 
     wait_until(lambda: not failing(), timeout_s=60, interval_s=2, why=failing)  # for the health checks
     assert unexpected(through_mesh(hosts, "/secret"), 403) == {}
+    for caller, status in {"redirected": 200, "plain": 0, "other redirected": 0, "other unit": 0}.items():
+        assert statuses(near, caller, {"upstream": "127.0.0.1:17004"}) == {"upstream": status}, caller
     intend(near, "deny")
     assert unexpected(through_mesh(hosts, "/"), 0, 403) == {}
 
@@ -211,7 +214,7 @@ def test_an_upgrade_adopts_a_redirection_that_then_returns_without_the_agent():
     with workload_hosts("host", release="cc2c5015") as (host,):
         redirect(host, host, "shop", "nobody", 9004)
         before = host.require("mesh redirect-traffic -service=shop -only-uid=nobody -exclude-outbound-port=25")
-        assert "Local callers of port 9004" in host.require(INSTALL)
+        assert re.search(r"Local callers of port 9004.*\sThe upstream at port 17004", host.require(INSTALL))
         show = "mesh redirect-traffic -show"
         assert "shop" not in host.require(f"systemctl stop mesh-redirect@shop && {show}")
         assert host.require(f"systemctl start mesh-redirect@shop && {show}") == before

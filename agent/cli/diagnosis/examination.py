@@ -396,4 +396,4 @@ def _check_redirections(queries: Queries, services: dict[str, Any]) -> Iterable[
     )
     own, members = queries.cached("/v1/agent/self", cluster.AgentSelf), queries.optional("/v1/agent/members", list)
     gossip_port = own.debug_config.get("SerfPortLAN", 0) if own else 0
-    return host_findings.check_redirections(frozenset(transparent), gossip_port, members)
+    return host_findings.check_redirections(frozenset(transparent), gossip_port, members, services)

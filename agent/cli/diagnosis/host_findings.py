@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 from cryptography.x509 import load_der_x509_certificate
@@ -111,20 +111,25 @@ def _name(user_id: int) -> str:
         return f"user {user_id}"
 
 
-def _guard_problem(rules: Redirection, listening: dict[int, int]) -> str:
+def _guard_problem(rules: Redirection, listening: dict[int, int], sidecar: dict[str, Any] | None) -> str:
     if not rules.local_users:
         return "are from an earlier release, so local callers bypass its sidecar"
+    if sidecar and rules.only_users and rules.upstream_ports != nftables.upstream_ports(sidecar):
+        return "guard other upstream ports than it has now"
     sidecar_user = listening.get(rules.inbound_port or rules.outbound_port)
     return "" if sidecar_user in (None, *rules.local_users) else "block its sidecar, which now runs as another user"
 
 
 def check_redirections(
-    transparent: frozenset[str] | None, gossip_port: int = 8301, members: object = None
+    transparent: frozenset[str] | None,
+    gossip_port: int = 8301,
+    members: object = None,
+    services: dict[str, Any] | None = None,
 ) -> Iterator[Finding]:
     """Check that the rules of `mesh redirect-traffic` match the transparent proxies.
 
     `transparent` holds the IDs of those proxies, or is None if they are unknown. `gossip_port` is the local agent's,
-    and `members` is its response to /v1/agent/members.
+    and `members` and `services` are its responses to /v1/agent/members and /v1/agent/services.
     """
     try:
         installed = nftables.installed_redirections()
@@ -142,6 +147,8 @@ def check_redirections(
                 "nothing listens"
             )
             fix = f"start the agent or the sidecar's Envoy, or run: mesh redirect-traffic -remove -proxy-id={proxy_id}"
+            if services is not None and proxy_id not in services:
+                fix = f"register {service}, or run: mesh redirect-traffic -remove -proxy-id={proxy_id}"
             yield Finding("host", "redirection", "failure", text, fix)
         elif rules is not None and agent_user is not None and (ports := rules.redirected_ports(agent_user, needed)):
             text = f"the agent's own connections to port {ports[0]} are redirected to the sidecar of {service}"
@@ -151,7 +158,7 @@ def check_redirections(
             text = f"{service} bypasses its sidecar on port 22 and the agents' ports, as earlier releases set it up"
             fix = "run its `mesh redirect-traffic` command again, after you have allowed the hosts that it needs there"
             yield Finding("host", "redirection", "warning", text, fix)
-        elif rules is not None and (problem := _guard_problem(rules, listening)):
+        elif rules is not None and (problem := _guard_problem(rules, listening, (services or {}).get(proxy_id))):
             fix = "run its `mesh redirect-traffic` command again"
             yield Finding("host", "redirection", "warning", f"the rules of {service} {problem}", fix)
         else:

@@ -6,6 +6,7 @@ Failures raise click.ClickException with a message for the user.
 import re
 import socket
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -104,3 +105,10 @@ def _nft(*arguments: str, script: str = "") -> str:
         return run_nft(*arguments, script=script)
     except ConfigError as error:
         raise click.ClickException(str(error)) from error
+
+
+def upstream_ports(sidecar: dict[str, Any]) -> frozenset[int]:
+    """Return the ports of a registered sidecar's upstreams at 127.0.0.1. Another address is meant for other callers."""
+    upstreams = (sidecar.get("Proxy") or {}).get("Upstreams") or ()
+    local = (upstream for upstream in upstreams if upstream.get("LocalBindAddress", "") in ("", "127.0.0.1"))
+    return frozenset(upstream.get("LocalBindPort", 0) for upstream in local) - {0}

@@ -18,6 +18,7 @@ from agent.cli.local.stored_redirections import Flags, Stored
 from agent.system.net.addresses import has_ipv6
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK
+from mesh.model.discovered import AUTO_SIDECAR_KEY
 from mesh.proxy_settings import ProxySettings
 from mesh.redirection import AGENT_PORTS, OUTBOUND_PORT, Redirection
 
@@ -194,6 +195,8 @@ def _build(proxy_id: str, flags: Flags, stored: Stored, *, asks_agent: bool = Tr
     agent_user = listening.get(_number(_field(agent, "Member"), "Port") or _GOSSIP_PORT, stored.agent_user)
     agents = frozenset(() if agent_user is None else (agent_user,))
     owners = stored.application_users or frozenset(listening[port] for port in own_ports if port in listening)
+    if asks_agent and isinstance(sidecar := connect(answer_timeout_s=5).aside(_path(proxy_id)), dict):
+        stored = replace(stored, upstream_ports=nftables.upstream_ports(sidecar))
     wanted = Redirection(
         proxy_id=proxy_id,
         outbound_port=outbound_port,
@@ -207,6 +210,7 @@ def _build(proxy_id: str, flags: Flags, stored: Stored, *, asks_agent: bool = Tr
         inbound_port=inbound_port,
         sidecar_users=frozenset({sidecar_user} if inbound_port else ()),
         local_users=exempt_users | agents | (only_users or owners),  # the agent runs the health checks
+        upstream_ports=stored.upstream_ports if only_users else frozenset(),
     )
     # The agent may run as another user than an Envoy, and must reach its servers whatever the sidecar allows.
     wanted = replace(wanted, agent_users=frozenset(filter(wanted.redirects, agents)))
@@ -230,7 +234,7 @@ def _adopt(rules: Redirection) -> Stored:
     found = ports = _port_flags(rules.outbound_port, rules.inbound_port, rules.service_ports)
     off = Flags(proxy_outbound_port=None if rules.outbound_port else 0)
     with suppress(SystemExit):  # the lookup has printed its error
-        if connect().aside(f"/v1/agent/service/{segment(rules.proxy_id)}"):
+        if connect().aside(_path(rules.proxy_id)):
             outbound, inbound, own = _ports(rules.proxy_id, off)
             ports = off if found == _port_flags(outbound, inbound, sorted(own)) else found
     sidecar = min(
@@ -262,6 +266,8 @@ def _upgrade(proxy_id: str, rules: Redirection) -> None:
     stored_redirections.store(proxy_id, stored)
     for port in wanted.service_ports:
         click.echo(f"Local callers of port {port} now need {printable(proxy_id)}, too. -exclude-uid exempts a user.")
+    for port in sorted(wanted.upstream_ports):
+        click.echo(f"The upstream at port {port} now admits only its service's users. -exclude-uid exempts a user.")
 
 
 def _port_flags(outbound: int, inbound: int, own: Sequence[int]) -> Flags:
@@ -304,13 +310,18 @@ def _ports(proxy_id: str, flags: Flags) -> tuple[int, int, Sequence[int]]:
     if outbound is not None and inbound is not None and own:
         return outbound, inbound, own
     api = connect()
-    sidecar = api.get_or_none(f"/v1/agent/service/{segment(proxy_id)}")
+    sidecar = api.get_or_none(_path(proxy_id))
     if sidecar is None:
         known = api.get("/v1/agent/services", {"filter": 'Kind == "connect-proxy"'})
         listed = ", ".join(sorted(known)) if isinstance(known, dict) else ""
         api.fail(f"the local agent has no sidecar {proxy_id!r}; it has {printable(listed) or 'none'}")
     proxy = _field(sidecar, "Proxy")
     if outbound is None:
+        if _field(_field(sidecar, "Meta"), AUTO_SIDECAR_KEY):
+            api.fail(
+                f"{proxy_id} exists only while its application is registered, so every call during a start would "
+                "fail. Use `mesh service add -unit`, or redirect only inbound traffic with -proxy-outbound-port=0"
+            )
         if _field(proxy, "Mode") != "transparent":
             api.fail(
                 f"{proxy_id} is not in transparent mode, so it cannot accept redirected connections. "
@@ -325,6 +336,10 @@ def _ports(proxy_id: str, flags: Flags) -> tuple[int, int, Sequence[int]]:
         own = [_number(proxy, "LocalServicePort")]
         own += [_number(one, "Port") for one in named] if isinstance(named, list) else []
     return outbound, inbound, own
+
+
+def _path(proxy_id: str) -> str:
+    return f"/v1/agent/service/{segment(proxy_id)}"
 
 
 def _field(value: Json, name: str) -> Json:
@@ -470,6 +485,7 @@ def _json(proxy_id: str, redirection: Redirection | None) -> dict[str, object]:
         "ExcludedNetworks": sorted(map(str, redirection.excluded_networks)),
         "AgentUsers": sorted(redirection.agent_users),
         "LocalUsers": sorted(redirection.local_users),
+        "UpstreamPorts": sorted(redirection.upstream_ports),
         "IPv6": redirection.v6,
         "ServicePort": redirection.service_port,
         "ServicePorts": redirection.service_ports,

@@ -45,6 +45,7 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
     found: Flags = Flags()
     agent_user: int | None = None
     application_users: frozenset[int] = frozenset()
+    upstream_ports: frozenset[int] = frozenset()
 
 
 def is_restorable() -> bool:

@@ -20,7 +20,7 @@ from agent.host.services.own_addresses import is_this_host
 from agent.system.net.listening import listeners
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import SIDECAR_KIND, Node
-from mesh.model.discovered import DISCOVERED_KEY
+from mesh.model.discovered import AUTO_SIDECAR_KEY, DISCOVERED_KEY
 from mesh.names import fold, is_service_label
 from mesh.proxy.external_match import is_ip_address
 
@@ -68,7 +68,8 @@ class AutoSidecars:
             )
         settings = {"Proxy": {"LocalServiceAddress": service.address if is_ip_address(service.address) else ""}}
         sidecar = sidecar_definition(settings, replace(service, address="", tagged_addresses={}))
-        return replace(definition, sidecar=replace(sidecar, service=replace(sidecar.service, weights=service.weights)))
+        proxy = replace(sidecar.service, weights=service.weights, meta={**sidecar.service.meta, AUTO_SIDECAR_KEY: "1"})
+        return replace(definition, sidecar=replace(sidecar, service=proxy))
 
     async def follow_listeners(self) -> None:
         """Keep the claims up to date, until cancelled."""

@@ -30,7 +30,7 @@ from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck,
 from agent.host.services.stored_upgrade import migrate
 from agent.host.services.unit_entries import check_aside, part_aside, yields_id
 from agent.system.net.addresses import LOOPBACK, join_address
-from agent.system.net.listening import is_local
+from agent.system.net.listening import is_dropped, is_local
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
@@ -43,6 +43,7 @@ from mesh.model.check import Check, CheckDefinition, CheckStatus, GatewayReport
 from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY, LISTED_AS_KEY
 from mesh.model.workload_ports import only_calls
 from mesh.names import fold
+from mesh.redirection import claim_address
 
 SERVICES_MAX = 16384  # per host; each costs memory on every server
 CHECKS_MAX = 4 * SERVICES_MAX
@@ -780,6 +781,10 @@ def _of_service(row: Check, service: Service) -> Check:
     return replace(row, service_name=service.service, service_tags=service.tags)
 
 
+def _is_claimed(port: int, key: str = "") -> bool:
+    return is_dropped(claim_address(port, key)) and not is_dropped(claim_address(0))  # another firewall may drop all
+
+
 class SidecarPorts:
     """An allocator of the lowest free port in a range, for sidecars that are registered without a port."""
 
@@ -806,6 +811,9 @@ class SidecarPorts:
     def is_free(self, port: int) -> bool:
         return self._low <= port <= self._high and not self._is_used(port)
 
+    def _is_vacant(self, port: int) -> bool:
+        return not (self._is_used(port) or _is_claimed(port))
+
     def hold(self, port: int, key: str) -> None:
         """Keep the port of a deregistered sidecar from other sidecars while it drains."""
         if self._low <= port <= self._high:
@@ -815,7 +823,11 @@ class SidecarPorts:
         """Return the lowest unused port for the sidecar `key`. Raises InvalidRequest if all are in use.
 
         A sidecar gets its reserved port. The port of another sidecar that drains, or has reserved it, is used last.
+        The rules of `mesh redirect-traffic` outlast a registration, so their port is only for their own sidecar.
         """
+        for port in range(self._low, self._high + 1) if _is_claimed(0, key) else ():
+            if _is_claimed(port, key) and not self._is_used(port):
+                return port
         if key in self._reserved and not self._is_used(self._reserved[key]):
             return self._reserved[key]
         now_s, reserved = self._now_s(), {*self._reserved.values(), *filter(self.is_free, self._recorded())}
@@ -828,11 +840,11 @@ class SidecarPorts:
         # The second search finds ports that were freed without `release`: those of config entries.
         for start in (self._free_from, self._low):
             for port in range(start, self._high + 1):
-                if port not in self._draining and port not in reserved and not self._is_used(port):
+                if port not in self._draining and port not in reserved and self._is_vacant(port):
                     self._free_from = port
                     return port
         for port in (*self._draining, *sorted(reserved)):
-            if not self._is_used(port):
+            if self._is_vacant(port):
                 return port
         raise InvalidRequest(
             f"Invalid SidecarService: none of the ports {self._low} to {self._high} is free; set a Port or raise "
