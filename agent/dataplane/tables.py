@@ -416,6 +416,10 @@ class Tables:
                 continue
             if isinstance(listener, OutboundListener):
                 successor = outbound.get((sidecar.proxy_id, item.key))
+                denied = (service for other in sidecar.outbound for _, service in other.denied_services)
+                if successor is None and listener.service in denied:
+                    acceptor.target.deny_at_envoys()
+                    acceptor.enforce_policy()
             elif not isinstance(listener, InboundListener):
                 successor = self._gateways.successor(item, served)
             elif sidecar.inbound is None:

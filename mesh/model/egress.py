@@ -27,6 +27,7 @@ HOST_FORM: Final = (
     "a wildcard works only at the ports 80, 443 and 8443"
 )
 WEB_PROTOCOLS: Final = {80: "http", 443: "tls", 8443: "tls"}  # by port; their clients name the host
+HTTPS_PORTS: Final = (443, 8443)
 
 _ITEM: Final = re.compile(r"(?:\[([0-9a-f:]+)\]|([^:]{1,253}))(?::([1-9][0-9]{0,4}))?")
 _NAME: Final = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)+[a-z][a-z0-9-]{0,62}")
@@ -35,7 +36,7 @@ _NAME: Final = re.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)+[a-z][a-z0-9-]{0,62}")
 class RoutedPorts(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """The ports of the external hosts that have routes or policies."""
 
-    encrypted: Annotated[tuple[int, ...], msgspec.Meta(description="With TLS origination, so never direct")] = ()
+    encrypted: Annotated[tuple[int, ...], msgspec.Meta(description="With TLS origination, so never plain")] = ()
     others: Annotated[tuple[int, ...], msgspec.Meta(description="Direct while the sidecar does not listen")] = ()
     networks: Annotated[tuple[tuple[int, str], ...], msgspec.Meta(description="Limits of ports in `Encrypted`")] = ()
 

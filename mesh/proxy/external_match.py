@@ -120,8 +120,9 @@ class PortHosts(Generic[ItemT]):
             if self._hosts[number][0].owns_addresses or may_name(name, self._hosts[number][0].host)
         ]
         if not fitting and name == HTTP2_CLIENT:
-            # Its listener rejects requests for other hosts, but relaying might send plaintext.
-            fitting = [number for number in self._encrypted if not self._hosts[number][0].shares_port]
+            # Relaying might send plaintext. Only a wildcard's listener at a shared port serves other hosts too.
+            matches = [(number, self._hosts[number][0]) for number in self._encrypted]
+            fitting = [number for number, match in matches if match.is_encrypted_wildcard or not match.shares_port]
         return self._hosts[fitting[0]][1] if fitting else None
 
     def reserved_for(self, name: str) -> str:

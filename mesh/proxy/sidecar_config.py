@@ -326,7 +326,12 @@ class ExternalMatch(msgspec.Struct, frozen=True):
     intentions: tuple[SourceRule, ...] = ()
     default_allow: bool = True
     reserves_port: bool = False  # its connections must be encrypted, and only DNS results identify them
-    shares_port: Annotated[bool, HARMLESS_0_8] = False  # a connection that does not match it is never taken or closed
+    shares_port: Annotated[bool, HARMLESS_0_8] = False  # a connection that does not match it is never closed
+
+    @property
+    def is_encrypted_wildcard(self) -> bool:
+        """True if only a request's host shows that it needs TLS origination."""
+        return self.originates_tls and not self.addresses and self.host.startswith("*.")
 
 
 class OutboundListener(msgspec.Struct, frozen=True):

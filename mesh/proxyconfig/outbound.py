@@ -22,7 +22,7 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.discovered import with_local_denials, without_own_instance
 from mesh.proxyconfig.endpoints import LOOPBACK
-from mesh.proxyconfig.external_listeners import ExternalListeners
+from mesh.proxyconfig.external_listeners import ExternalListeners, sharing_ports
 from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.neighbours import with_neighbours
 from mesh.proxyconfig.upstreams import UpstreamInputs, outbound_listener
@@ -103,7 +103,7 @@ def outbound_listeners(
         listeners = [with_local_denials(listener, facts.host.address) for listener in listeners]
         entries = tuple(external.virtual(hosts, listeners, virtual.external))
         if proxy.is_host_workload and (mode not in RULED_MODES or ruled_ports):  # a route restricts no other call
-            entries = tuple(entry if entry.bind_port in ruled_ports else _sharing_port(entry) for entry in entries)
+            entries = tuple(sharing_ports(entries, ruled_ports))
         listeners = [*without_listed_claims(listeners, entries, warnings), *entries]
     # A listener for one port would precede the cluster IP's own, and so take the calls to another namespace's Service.
     kept = (
@@ -114,10 +114,6 @@ def outbound_listeners(
         )
     )
     return tuple(with_neighbours(kept, facts, virtual, warnings) if facts.neighbours else kept)
-
-
-def _sharing_port(listener: OutboundListener) -> OutboundListener:
-    return replace(listener, external=listener.external and replace(listener.external, shares_port=True))
 
 
 def _with_cluster_ips(listener: OutboundListener) -> OutboundListener:

@@ -16,6 +16,8 @@ from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.ports import TlsPolicy, policy_at
 
 _HTTPS_PORT: Final = 443
+# FTP, SMTP, POP3, IMAP, LDAP, submission, SQL Server, MySQL, XMPP, PostgreSQL and PgBouncer
+_STARTTLS_PORTS: Final = frozenset({21, 25, 110, 143, 389, 587, 1433, 3306, 5222, 5432, 6432})
 
 
 class RoutedHost(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,6 +27,7 @@ class RoutedHost(msgspec.Struct, frozen=True, kw_only=True):
     is_encrypted: bool  # the sidecar originates TLS
     is_for_exports: bool  # a collector's HTTPS port; its redirection would make all HTTPS calls depend on Mesh
     has_only_defaults: bool  # from a DestinationRule for `*`, which would redirect the ports of all entries
+    negotiates_tls: bool  # its server expects a plaintext exchange first, so TLS origination would fail every call
 
     @property
     def only_network(self) -> str:
@@ -35,7 +38,7 @@ class RoutedHost(msgspec.Struct, frozen=True, kw_only=True):
     def is_redirected(self, settings: ProxySettings) -> bool:
         """Return whether its rules alone redirect a container or unit. Plaintext must not wait for an opt-in."""
         is_routed = settings.workload_external_routes and not self.has_only_defaults
-        return not self.is_for_exports and (self.is_encrypted or is_routed)
+        return not self.is_for_exports and ((self.is_encrypted and not self.negotiates_tls) or is_routed)
 
 
 def routed_hosts(
@@ -63,8 +66,13 @@ def routed_hosts(
                     has_only_defaults = _has_default_policy(config, egress.workload.namespace, fold(host.label))
         if has_rules or is_moved:
             is_encrypted = originates and outside.protocol != "tls"
+            ports = {place.port for place in host.places} or {outside.target_port}
             yield RoutedHost(
-                host=host, is_encrypted=is_encrypted, is_for_exports=is_for_exports, has_only_defaults=has_only_defaults
+                host=host,
+                is_encrypted=is_encrypted,
+                is_for_exports=is_for_exports,
+                has_only_defaults=has_only_defaults,
+                negotiates_tls=is_encrypted and outside.protocol == "tcp" and ports <= _STARTTLS_PORTS,
             )
 
 

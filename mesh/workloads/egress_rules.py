@@ -7,20 +7,23 @@ the units' ports, which admit the sidecar's user.
 
 A route must not make other hosts at its port depend on Mesh. If the kernel refuses a redirected connection, a third
 chain therefore suspends that redirection and drops the reset. Conntrack has then forgotten the connection, and the
-repeated SYN leaves directly. This needs no running process.
+repeated SYN leaves directly. This needs no running process. With TLS origination, only the HTTPS ports are suspended,
+and a direct connection is reset unless its first data is a TLS handshake.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from ipaddress import ip_network
 from typing import Final
 
 import msgspec
 
-from mesh.model.egress import UNROUTED, EgressMode, RoutedPorts
+from mesh.model.egress import HTTPS_PORTS, UNROUTED, EgressMode, RoutedPorts
 from mesh.nftables import REFUSED, SYN, by_family, chain, set_rule
 
 DESTINATIONS_MAX: Final = 8  # of one workload, in a set and in a warning
 SUSPENDED_S: Final = 10  # a call waits for one repeated SYN this often, and routes return this late
+_UNVERIFIED: Final = 0x5D000000  # the top byte of the conntrack mark, until a direct connection has begun TLS
+_SUSPENDING: Final = "0:5"  # the packet priority of a reset that is dropped once both tables of units have seen it
 _NEIGHBOUR_DISCOVERY: Final = "icmpv6 type { 131, 132, 133, 135, 136, 143 } accept"  # with its multicast reports
 
 
@@ -61,21 +64,28 @@ def egress_chains(
             guards += (f"{match} {verdict}" for verdict in verdicts)
         elif one.mode == "redirect" and not one.port:
             guards.append(f"{match} {SYN} reject with tcp reset")
-    refusals = []
+    refusals, marks = [], []
     for caller in callers:
-        action = f"meta skuid >= 0 redirect to :{caller.port}" if caller.port else "reject with tcp reset"
-        rule = f"{SYN} tcp dport {{}} {caller.match} {action}"
-        rules, networks = redirects if caller.port else guards, caller.routed_ports.networks
-        rules += set_rule(rule, sorted(set(caller.routed_ports.encrypted) - {port for port, _ in networks}))
-        for port, text in networks:  # root runs this script, and an IPv6 zone may be any text
-            network = ip_network(text.partition("%")[0], strict=False)
-            rules.append(f"{'ip' if network.version == 4 else 'ip6'} daddr {network} {rule.format(port)}")
-        if caller.port and caller.routed_ports.others and caller.mode != "enforce":
-            name = f"suspended_{caller.number}"
+        name, redirect = f"suspended_{caller.number}", f"meta skuid >= 0 redirect to :{caller.port}"
+        optional = set_rule(f"{SYN} tcp dport {{}} {caller.match}", caller.routed_ports.others)
+        for port, match in _encrypted_matches(caller):
+            if port in HTTPS_PORTS:
+                optional.append(match)
+                marks.append(f"{match} ct mark set ct mark & 0xffffff | {_UNVERIFIED}")
+            elif caller.port:
+                redirects.append(f"{match} {redirect}")
+            else:
+                guards.append(f"{match} reject with tcp reset")
+        if caller.port and optional and caller.mode != "enforce":
             sets += f"    set {name} {{ type inet_proto; flags dynamic, timeout; timeout {SUSPENDED_S}s; size 8; }}\n"
-            redirects += set_rule(f"meta l4proto != @{name} {rule}", caller.routed_ports.others)
-            suspend = f"meta l4proto != @{name} add @{name} {{ meta l4proto }} drop"
+            redirects += (f"meta l4proto != @{name} {match} {redirect}" for match in optional)
+            suspend = f"meta l4proto != @{name} add @{name} {{ meta l4proto }} meta priority set {_SUSPENDING}"
             refusals.append(f"oif lo tcp sport {caller.port} {REFUSED} {suspend}")
+    guards += (*marks, *_tls_only_rules()) if marks else ()
+    if refusals:
+        drop = f"oif lo {REFUSED} meta priority {_SUSPENDING} drop"
+        sets += chain("egress_refusals", "type filter hook output priority -150", *refusals)
+        sets += chain("egress_resets", "type filter hook output priority -149", drop)
     if not (redirects or guards):
         return ""
     common = "oif lo accept", *exempt, *by_family("daddr {} meta l4proto {{ tcp, udp }} th dport 53 accept", resolvers)
@@ -83,7 +93,26 @@ def egress_chains(
     allowed = "ct direction reply accept", *redirected, *common, _NEIGHBOUR_DISCOVERY
     return (
         sets
-        + (chain("egress_refusals", "type filter hook output priority -150", *refusals) if refusals else "")
         + chain("egress", "type nat hook output priority -102", *common, "ip6 daddr fe80::/10 accept", *redirects)
         + chain("egress_guard", f"type filter hook output priority {priority}", *allowed, *guards)
     )
+
+
+def _encrypted_matches(caller: Caller) -> Iterator[tuple[int, str]]:
+    """Yield each port with TLS origination, and a match for new connections that may need it."""
+    networks = caller.routed_ports.networks
+    for port in sorted(set(caller.routed_ports.encrypted) - {port for port, _ in networks}):
+        yield port, f"{SYN} tcp dport {port} {caller.match}"
+    for port, text in networks:  # root runs this script, and an IPv6 zone may be any text
+        network = ip_network(text.partition("%")[0], strict=False)
+        yield port, f"{'ip' if network.version == 4 else 'ip6'} daddr {network} {SYN} tcp dport {port} {caller.match}"
+
+
+def _tls_only_rules() -> Iterator[str]:
+    """Yield the last rules of a chain. Before Linux 5.16, each length of the TCP header needs its own."""
+    yield f"ct mark & 0xff000000 != {_UNVERIFIED} accept"
+    yield from set_rule("tcp dport != {} accept", HTTPS_PORTS)
+    for words in range(5, 16):
+        data = f"tcp doff {words} @th,{words * 32}"
+        yield f"{data},16 0x1603 ct mark set ct mark & 0xffffff accept"
+        yield f"{data},8 >= 0 reject with tcp reset"

@@ -152,10 +152,29 @@ def test_without_a_sidecar_a_routed_port_is_direct_unless_it_needs_tls(family):
 
 
 def test_without_a_sidecar_tls_for_fixed_addresses_blocks_no_other_host():
-    with hosts(2) as (own, other), other.listen("::", 443):
+    with hosts(2) as (own, other), other.listen("::", 80):
         for listed, unrelated in ((other.address, other.address_v6), (other.address_v6, other.address)):
-            networks = (443, listed), (443, "192.0.2.1/24"), (443, "fd00::1%; text")
-            load(own, rules("direct", routed_ports=RoutedPorts(encrypted=(443,), networks=networks)))
-            own.connect(unrelated, 443).close()
+            networks = (80, listed), (80, "192.0.2.1/24"), (80, "fd00::1%; text")
+            load(own, rules("direct", routed_ports=RoutedPorts(encrypted=(80,), networks=networks)))
+            own.connect(unrelated, 80).close()
             with pytest.raises(ConnectionRefusedError):
-                own.connect(listed, 443)
+                own.connect(listed, 80)
+
+
+@pytest.mark.parametrize("family", ["address", "address_v6"])
+def test_without_a_sidecar_only_tls_leaves_at_an_https_port_with_tls_origination(family):
+    with hosts(2) as (own, other), other.listen("::", 443) as server:
+        script = rules("direct", routed_ports=RoutedPorts(encrypted=(443,)))
+        load(own, script)
+        with own.connect(getattr(other, family), 443) as client, server.accept()[0] as accepted:
+            for data in (b"\x16\x03\x01", b"any later bytes"):
+                client.sendall(data)
+                assert accepted.recv(99) == data
+        for plain in (b"G", b"\0" * 9000):
+            with own.connect(getattr(other, family), 443) as client, server.accept()[0] as accepted:
+                load(own, script)  # replacing the rules must not release an open connection
+                with pytest.raises(ConnectionError):
+                    client.sendall(plain), client.recv(1)
+                accepted.setblocking(False)
+                with pytest.raises(BlockingIOError):
+                    accepted.recv(1)

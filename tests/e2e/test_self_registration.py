@@ -86,7 +86,7 @@ def test_only_inbound_traffic_can_be_redirected_to_a_sidecar_that_leaves_with_it
         agent.start()
         agent.wait_ready()
         agent.put("/v1/agent/service/register", {"name": "cart", "port": 19001})
-        command = f"redirect-traffic -dry-run -service=cart -proxy-uid={os.getuid()} -http-addr={agent.http_address}"
+        command = f"redirect-traffic -dry-run -service=cart -proxy-uid={os.getuid()} -http-addr={agent.address}:8500"
         assert "only while its application is registered" in CliRunner().invoke(cli, command).stderr
         assert "redirect to" in CliRunner().invoke(cli, f"{command} -proxy-outbound-port=0").stdout
     finally:

@@ -101,8 +101,8 @@ def intend(agent, service, *sources):
     agent.put("/v1/config", {"Kind": "service-intentions", "Name": service, "Sources": sources})
 
 
-def status(agent, path):
-    with contextlib.closing(HTTPConnection(agent.address, API, timeout=LIMIT_S)) as connection:
+def status(agent, path, port=API):
+    with contextlib.closing(HTTPConnection(agent.address, port, timeout=LIMIT_S)) as connection:
         connection.request("GET", path)
         return connection.getresponse().status
 
@@ -332,3 +332,22 @@ def test_a_built_in_caller_drops_only_the_connections_that_envoy_now_denies(mesh
             agent.wait_for_proxies()
             assert echoes(sock) == is_open
     agent.put("/v1/agent/service/deregister/job", None)
+
+
+def test_a_built_in_caller_ends_a_stream_that_envoy_now_denies(mesh, monkeypatch):
+    agent, proxy = mesh.agent, {"local_service_address": "127.0.0.1", "config": {"owner": "external"}}
+    agent.put("/v1/config", {"Kind": "service-defaults", "Name": "feed", "Protocol": "http"})
+    intend(agent, "feed", {"Name": "reader", "Action": "allow"})
+    agent.register("reader", 1, sidecar_port=21018, upstreams={"feed": 9020})
+    agent.register("feed", read(agent, "/v1/agent/service/api", "Port"), sidecar_port=21019, proxy=proxy)
+    monkeypatch.setattr(mesh.envoys, "drain_s", 600)
+    mesh.envoys.run([(agent, "feed")])
+    agent.wait_for_proxies()
+    wait_until(lambda: status(agent, "/200", 9020) == 200)
+    with socket.create_connection((agent.address, 9020), LIMIT_S) as sock:
+        sock.sendall(b"GET /200/stream HTTP/1.1\r\nhost: feed\r\n\r\n")
+        assert sock.recv(4096).startswith(b"HTTP/1.1 200")
+        intend(agent, "feed", {"Name": "reader", "Action": "deny"})
+        with pytest.raises(ConnectionResetError):
+            sock.recv(1)
+    agent.put("/v1/agent/service/deregister/reader", None)

@@ -275,5 +275,14 @@ def test_an_application_keeps_its_own_tls_to_a_host_with_tls_origination(host):
     rules = service_entry("www.example", port=443), manifest("DestinationRule", "www", tls)
     write(host, "rules.yaml", "\n---\n".join(map(json.dumps, rules)))
     host.require("mesh apply -f rules.yaml")
-    expect(unit(host, "encrypting"), (WWW, OTHER, f"{CURL} http://www.example:443"))
-    host.require("mesh delete -f rules.yaml")
+    runs, plain = (unit(host, "encrypting"), container(host, "encrypting-web")), f"{CURL} http://www.example:443"
+    for run in runs:
+        expect(run, (WWW, OTHER, plain))
+    assert "pass the sidecar" not in host.require("mesh diff -f rules.yaml")
+    try:
+        host.run("systemctl stop mesh; systemctl kill -s KILL mesh")  # the workers too
+        for run in runs:
+            expect(run, (WWW, OTHER), [plain])
+    finally:
+        host.require("systemctl start mesh")
+        host.eventually("mesh delete -f rules.yaml && docker rm -f encrypting-web")

@@ -62,6 +62,11 @@ REVOCATION_GRACE_S: Final = 15.0
 _PROVIDER_ADDED: Final = Reply(503, b"", "UAEX", (), "ext_authz_error")
 
 
+def _is_denied_by_envoy(exchange: Exchange) -> bool:
+    target = exchange.plan.target
+    return isinstance(target, PooledTarget) and target.now_denies(exchange.chosen)
+
+
 class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
     """The acceptor of an HTTP listener. Each request is authorized and routed by the configuration of that moment."""
 
@@ -143,6 +148,10 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
                     accepted.last()
         providers = self._providers()
         super().update(config, identity)
+        if self.authorizer is None and any(
+            _is_denied_by_envoy(exchange) for accepted in self.accepted for exchange in accepted.exchanges
+        ):
+            self.enforce_policy()
         if self._providers() - providers:
             self._provider_added_at = self.reactor.now
         self._callouts = ListenerCallouts(self.reactor, self.router.find, identity.spiffe_id, self._headers)
@@ -212,7 +221,11 @@ class HttpAcceptor(BaseAcceptor, Acceptor, Tunnels):
             has_grace = relays_only and not isinstance(accepted.caller, UserRef)
             for exchange in accepted.exchanges:
                 is_held = self.target.hold is not None and exchange.channel is None and not exchange.response_started
-                if authorizer is None or (has_grace and not exchange.relaying and not is_held):
+                if has_grace and not exchange.relaying and not is_held:
+                    continue
+                if authorizer is None:
+                    if _is_denied_by_envoy(exchange):
+                        exchange.revoke("")
                     continue
                 if exchange.wait is not None and not exchange.decision:
                     continue  # it is authorized when it resumes

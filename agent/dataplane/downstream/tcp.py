@@ -92,9 +92,9 @@ class TcpAccepted(Accepted):
     __slots__ = (
         "_awaits_first_bytes", "_counted_in", "_counted_out", "_ends_at", "_failure", "_idle_s", "_is_counted",
         "_moves", "_owes_status", "_protocol", "_relay", "_retained", "_started_at", "_taken", "_tried", "_upstream",
-        "acceptor", "decision", "drain", "first_service", "flags", "has_finished", "has_given_up", "has_stalled",
-        "held", "hello_random", "imported", "is_returned", "named_endpoint", "on_response", "progressed_at",
-        "server_name", "target", "termination", "waited_s",
+        "acceptor", "decision", "divert_tls", "drain", "first_service", "flags", "has_finished", "has_given_up",
+        "has_stalled", "held", "hello_random", "imported", "is_returned", "named_endpoint", "on_response",
+        "progressed_at", "server_name", "target", "termination", "waited_s",
     )  # fmt: skip
 
     def __init__(
@@ -115,6 +115,7 @@ class TcpAccepted(Accepted):
         self._owes_status = False  # to the calling sidecar
         self.is_returned = False  # that status was a rejection
         self.on_response: Callable[[TcpAccepted, float], None] | None = None  # for the server's first bytes
+        self.divert_tls: Callable[[TcpAccepted, bytes], bool] | None = None  # may take over a client with its own TLS
         self._awaits_first_bytes = True
         self._failure = ""  # of the last attempt
         self._started_at = reactor.now
@@ -480,6 +481,9 @@ class TcpAccepted(Accepted):
         if self._awaits_first_bytes:
             self._awaits_first_bytes = False
             protocol = self._protocol = detect_protocol(data)
+            divert = self.divert_tls if protocol == "tls" and self.is_unanswered else None
+            if divert is not None and divert(self, data):
+                return
             if protocol != "http2":
                 self.drain = None
             metrics.protocols[protocol] = metrics.protocols.get(protocol, 0) + 1

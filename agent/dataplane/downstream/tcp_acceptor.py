@@ -1,6 +1,7 @@
 """A TCP listener: passes each connection through the listener's parts, and starts its relay."""
 
 import ssl
+from collections.abc import Callable
 
 from agent.dataplane.downstream.accepted import Accepted, Client
 from agent.dataplane.downstream.acceptor import LISTENER_CLOSED, NO_LONGER_ALLOWED, BaseAcceptor
@@ -41,6 +42,7 @@ class TcpAcceptor(BaseAcceptor):
         self.router = router
         self.accepted: set[TcpAccepted] = set()
         self.connection_defaults = PoolPolicy()
+        self.divert_tls: Callable[[TcpAccepted, bytes], bool] | None = None
         self.loops = LoopGuard()
         self.unanswered = UnansweredConnections()
         self._idle = IdleCallers(tls, self._reopen)
@@ -57,12 +59,8 @@ class TcpAcceptor(BaseAcceptor):
         super().update(config, identity)
         self._idle.close_outdated()
         for accepted in tuple(self.accepted):
-            used = accepted.endpoint
-            current = accepted.target.endpoint_with(used.key) if used is not None and used.removed else None
-            if current is not None and current.denies_caller:
-                text = "a connection to %s was reset, because intentions now deny it"
-                self.reactor.repeats.warning("denied", text, accepted.target.name)
-                accepted.abort()
+            if accepted.target.now_denies(accepted.endpoint):
+                accepted.cut(NO_LONGER_ALLOWED)
             elif accepted.carries_http and not self.is_routed(accepted):
                 accepted.request_reconnect()
 
@@ -95,7 +93,7 @@ class TcpAcceptor(BaseAcceptor):
                 accepted.cut(NO_LONGER_ALLOWED)
 
     def _is_still_allowed(self, accepted: TcpAccepted) -> bool:
-        if not self.tls.allows(accepted):
+        if not self.tls.allows(accepted) or accepted.target.now_denies(accepted.endpoint):
             return False
         authorizer = self.authorizer
         if authorizer is None:
@@ -184,6 +182,7 @@ class TcpAcceptor(BaseAcceptor):
             accepted.hello_random = random
             self.loops.opened(random)
         if context is None:
+            accepted.divert_tls = self.divert_tls
             self._start_plain(accepted)
         else:
             accepted.keeper = self._idle.keep

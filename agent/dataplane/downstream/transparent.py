@@ -272,8 +272,25 @@ class TransparentAcceptor(TcpAcceptor):
         if virtual is None and (hosts := self._external.get(original[1])) is not None:
             at_address = hosts.at(original[0], self.target.names.has)
             virtual = None if hosts.needs_name(at_address) else hosts.choose(at_address, "")
-        is_relayed = _relays_tls(virtual) and original[0] != UNIT_ADDRESS and original not in self._denied_instances
-        return is_relayed and ip_address(original[0]) not in self._virtual_network
+        return _relays_tls(virtual) and self._is_outside(original)
+
+    def _is_outside(self, original: Address) -> bool:
+        is_guarded = original[0] == UNIT_ADDRESS or original in self._denied_instances
+        return not is_guarded and ip_address(original[0]) not in self._virtual_network
+
+    def _relay_late_hello(self, former: TcpAccepted, first: bytes) -> bool:
+        """Undo the TLS origination for a client that was silent, if it now sends a ClientHello."""
+        original, is_hello = original_destination(former.sock), first[1:2] == b"\x03" and first[5:6] == b"\x01"
+        if original is None or not is_hello or not self._is_outside(original):
+            return False
+        accepted = PassedThrough(self, former.sock, former.client, original)
+        accepted.take_over(former)
+        former.finished()
+        self.metrics.active += 1
+        self.accepted.add(accepted)
+        accepted.data_received(first)
+        accepted.start()
+        return True
 
     def _detect_tls(self, sock: Socket, client: Client, original: Address) -> None:
         def decided(sniffer: Sniffer, sock: Socket, outcome: Outcome) -> None:
@@ -428,6 +445,8 @@ class TransparentAcceptor(TcpAcceptor):
             self._reject(sock, "refused", text, *original)
             return
         self._outcomes["mesh" if service.authorizer is None else "outside"] += 1  # only external hosts have one
+        if isinstance(service, TcpAcceptor):
+            service.divert_tls = self._relay_late_hello if _relays_tls(virtual) else None
         self.metrics.active -= 1  # from here on the service counts it
         if admit(service, self.reactor, original[1], client[0]):
             service.accept(sock, client)

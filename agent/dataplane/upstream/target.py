@@ -22,6 +22,7 @@ from agent.dataplane.upstream.target_base import TargetBase
 from mesh.filters.session_persistence.filter import endpoint_token
 from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.model.owners import AUDITED
 from mesh.proxy.attempts import UpstreamAttempt
 from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer, select
 from mesh.proxy.balancing.load import STREAK
@@ -140,6 +141,16 @@ class PooledTarget(TargetBase, ExchangeTarget):
     def endpoint_with(self, key: str) -> PooledEndpoint | None:
         """Return the configured endpoint with this key, or None."""
         return self._endpoints.get(key)
+
+    def deny_at_envoys(self) -> None:
+        """Record a denial in a closed target, which receives no more configuration."""
+        for endpoint in self._endpoints.values():
+            endpoint.denies_caller = endpoint.envoy_rules not in ("", AUDITED)
+
+    def now_denies(self, used: object) -> bool:
+        """Return whether an open call's endpoint is an Envoy that now denies the caller, but would only drain it."""
+        current = self._endpoints.get(used.key) if isinstance(used, Endpoint) and used.removed else None
+        return current is not None and current.denies_caller
 
     def session_endpoint(self, token: bytes) -> PooledEndpoint | None:
         """Return the endpoint that a session's token names, unless it is ejected or excluded."""

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from h2.connection import H2Connection
 from msgspec.structs import replace
 
 from agent.dataplane.control import Ack, Describe, Usage
@@ -25,10 +26,12 @@ from mesh.proxy.sidecar_config import (
 from mesh.traffic.policy import PoolPolicy
 from mesh.traffic_metrics.egress import server_name_in
 from tests.agent.dataplane.redirection import APPLICATION_USER, RULES, TRANSPARENT
+from tests.agent.host.sidecars.egress_listeners import rendered
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority, WorkerProcess, protocols
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
+from tests.support.resources.egress_manifests import service_entry, tls_rule
 
 pytestmark = [pytest.mark.slow, needs_namespaces]
 
@@ -448,7 +451,7 @@ def test_a_service_that_is_released_keeps_its_open_connections(world, is_listed)
         (API, API, "tcp"),
     ],
 )
-def test_tls_is_originated_for_plaintext_and_at_virtual_addresses_only(world, key, address, protocol):
+def test_tls_is_originated_for_plaintext_and_at_virtual_addresses_only(world, tmp_path, key, address, protocol):
     match = ExternalMatch("a.example", (address,), by_name=protocol != "tcp", shares_port=True)
     tls = OriginatedTls("originated.example", verification="none")
     target = TargetConfig("entry", (), (EndpointConfig("entry", OUTSIDE, 443),), plain=True, tls=tls)
@@ -464,3 +467,51 @@ def test_tls_is_originated_for_plaintext_and_at_virtual_addresses_only(world, ke
         for first, name in names.items():
             world.dial(address, 443).send(first)
             assert server_name_in(world.accept(server).sock.recv(4096)) == name
+        if b"" in names:
+            late, own_hello = world.dial(address, 443), next(iter(names))
+            with server_context(tmp_path).wrap_socket(server.accept()[0], server_side=True):
+                late.send(own_hello)
+                relayed = world.accept(server)
+                assert relayed.read(len(own_hello)) == own_hello
+            relayed.send(b"reply")
+            assert late.read(5) == b"reply"
+
+
+def server_context(folder):
+    create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=a -keyout key -out cert"
+    subprocess.run(create.split(), cwd=folder, check=True, capture_output=True)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(folder / "cert", folder / "key")
+    return context
+
+
+def test_grpc_gets_tls_under_each_wildcard_and_reaches_other_hosts_unchanged(world):
+    wildcards = "*.a.example", "*.b.example"
+    rules = [tls_rule(host, insecureSkipVerify=True) for host in wildcards]
+    world.serve(*rendered(*rules, *(service_entry(host, "GRPC", 443) for host in wildcards))[2].values())
+    with listen(OUTSIDE, 443) as server:
+        for host in ("x.a.example", "x.y.b.example", "X.B.example.", "other.example"):
+            client = H2Connection()
+            client.initiate_connection()
+            headers = {":method": "POST", ":scheme": "http", ":path": "/a/b", ":authority": f"{host}:443"}
+            client.send_headers(1, [*headers.items(), ("content-type", "application/grpc")])
+            world.dial(OUTSIDE, 443).send(client.data_to_send())
+            first = world.accept(server).sock.recv(4096)
+            if host == "other.example":
+                assert first.startswith(b"PRI * HTTP/2.0")
+            else:
+                assert server_name_in(first) == host.lower().rstrip(".")
+
+
+def test_a_deny_that_removes_a_listener_resets_its_connections_to_an_envoy(world):
+    api = replace(world.virtual("api", API, "tcp"), service="api")
+    endpoints = tuple(replace(endpoint, envoy_rules="digest") for endpoint in api.target.endpoints)
+    world.serve(replace(api, target=replace(api.target, endpoints=endpoints)))
+    with listen("127.0.0.1", 8001) as server:
+        client, application = world.dial(API, 80), world.accept(server)
+        world.serve()
+        application.send(b"x")
+        assert client.read(1) == b"x"
+        world.serve(denied_services=((API, "api"),))
+        with pytest.raises(ConnectionResetError):
+            client.sock.recv(1)

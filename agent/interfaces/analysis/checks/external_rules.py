@@ -15,6 +15,7 @@ from mesh.agent_levels import LEVEL_0_8
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK, Service
+from mesh.model.egress import HTTPS_PORTS
 from mesh.proxyconfig.external import Egress, ExternalHost, egress_of
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.routed_hosts import RoutedHost, routed_hosts
@@ -34,15 +35,10 @@ _OLDER: Final = NO_EFFECT, _BYPASSED, "upgrade their agents"
 _PLAIN: Final = "plain-caller", _BYPASSED, f"if they call it, declare an upstream, {_REDIRECT}"
 _EXPORTS: Final = "collector", _BYPASSED, "exports use them; if applications need them too, add a VirtualService"
 _DEFAULTS: Final = "mesh-wide", _BYPASSED, "a rule for `*` redirects no port; add a DestinationRule for this host"
-_UNMATCHED: Final = (
-    NO_EFFECT,
-    "HTTP/2 calls from {callers} to port {port} get no TLS, because the sidecar cannot match them to a wildcard",
-    "list each host, or give the entry `addresses`",
-)
+_STARTTLS: Final = "TLS origination fails if the server expects plaintext first, as with PostgreSQL, MySQL or STARTTLS"
+_NEGOTIATED: Final = NO_EFFECT, _BYPASSED, f"{_STARTTLS}; enable TLS in the application, and remove it from the rule"
 _UNBLOCKED: Final = NO_EFFECT, "it blocks no call from {callers}, whose connections are not redirected", _REDIRECT
 _ROUTED: Final = "redirected", _REDIRECTED, "while no worker runs, they are direct"
-_ENCRYPTED: Final = "redirected", _REDIRECTED, "while no worker runs, they are refused, so that none leaves without TLS"
-_AT_ADDRESSES: Final = "redirected", _REDIRECTED.replace("any host", "its addresses"), _ENCRYPTED[2]
 
 
 def external_effects(workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
@@ -100,14 +96,15 @@ def _effect(service: Service, egress: Egress, routed: RoutedHost, *, is_older: b
     if is_enforced or routed.host.is_in(VIRTUAL_NETWORK):
         return None
     if not routed.is_redirected(settings):
+        if routed.negotiates_tls:
+            return _NEGOTIATED
         return _EXPORTS if routed.is_for_exports else _DEFAULTS if routed.has_only_defaults else _NOT_ADOPTED
+    return _OLDER if is_older else _encrypted(routed) if routed.is_encrypted else _ROUTED
+
+
+def _encrypted(routed: RoutedHost) -> _Effect:
     outside = routed.host.outside
-    if (
-        routed.is_encrypted
-        and routed.host.is_wildcard
-        and outside.protocol in ("http2", "grpc")
-        and not outside.address
-    ):
-        return _UNMATCHED
-    encrypted = _AT_ADDRESSES if routed.only_network else _ENCRYPTED
-    return _OLDER if is_older else encrypted if routed.is_encrypted else _ROUTED
+    text = _REDIRECTED.replace("any host", "its addresses") if routed.only_network else _REDIRECTED
+    fate = "those in plaintext are reset" if outside.port in HTTPS_PORTS else "they are refused"
+    advice = f"while no worker runs, {fate}, so that none leaves without TLS"
+    return "redirected", text, f"{advice}; {_STARTTLS}" if outside.protocol == "tcp" else advice

@@ -261,7 +261,7 @@ class ResourcesApi(StateFamily):
         subsets = await undefined_subsets(self._backend(request), written)
         route_notes = await self._route_notes(request, written)
         kept = [accepted.entry for accepted, change in changes if change not in ("skipped", "deleted")]
-        effects = await self._effects(request, kept)
+        effects = await self._effects(request, kept, written)
         previews = await self._ingress_notes(request, kept) if request.params.flag("dry-run") else {}
         pruned = [accepted.entry for accepted, change in changes if change == "deleted"]
         cuts = await self._cuts(request, Proposal(written, pruned))
@@ -360,7 +360,9 @@ class ResourcesApi(StateFamily):
             ]
         return await self._validate_changes(rest, is_lenient=False)
 
-    async def _effects(self, request: ApiRequest, proposed: Sequence[ConfigEntry]) -> dict[str, tuple[str, ...]]:
+    async def _effects(
+        self, request: ApiRequest, proposed: Sequence[ConfigEntry], changed: Sequence[ConfigEntry]
+    ) -> dict[str, tuple[str, ...]]:
         """Return warnings about policies that would have no effect if the config entries in `proposed` were applied.
 
         The result maps the display name of a proposed entry to its warnings.
@@ -376,8 +378,8 @@ class ResourcesApi(StateFamily):
             first = next(entry for entry in proposed if entry.kind in DEFAULTS_KINDS)
             name = name_of(first.kind, first.name)
             notes[name] = (*notes.get(name, ()), *(f"{one.subject}: {one.text}; {one.advice}" for one in caused))
-        for effect in await self._checks.of_external_calls(backend, proposed) if proposed else ():
-            name = name_of(proposed[-1].kind, proposed[-1].name)
+        for effect in await self._checks.of_external_calls(backend, changed) if changed else ():
+            name = name_of(changed[-1].kind, changed[-1].name)
             notes[name] = (*notes.get(name, ()), f"{effect.subject}: {effect.text}; {effect.advice}")
         return notes
 

@@ -1,26 +1,17 @@
 """The egress mode of a container's sidecar, and the intersection of its label with the cluster's rules."""
 
-import json
 from types import SimpleNamespace
 
 import pytest
-from msgspec.structs import replace
 
-from agent.common.definitions.resources import read_resources
 from agent.dataplane.downstream.transparent import _relays_tls
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.egress import RoutedPorts
 from mesh.model.intention import Intention
 from mesh.proxy.external_match import HTTP2_CLIENT, PortHosts, is_among
-from mesh.proxyconfig.external import egress_of
 from mesh.proxyconfig.plain_names import awaited_services
-from mesh.proxyconfig.render import render
-from mesh.proxyconfig.upstreams import UpstreamInputs
-from mesh.proxyconfig.validation import check_outbound
 from mesh.proxyconfig.workload_egress import RULES_IGNORED
-from mesh.traffic.chain import compile_chain
-from tests.agent.host.sidecars.sidecar_inputs import PROXY, facts
-from tests.support.resources.effective import effective
+from tests.agent.host.sidecars.egress_listeners import rendered
 from tests.support.resources.egress_manifests import collector_settings, manifest, service_entry, tls_rule
 
 ONLY_LISTED = manifest("Sidecar", "default", {"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}})
@@ -28,22 +19,6 @@ ONLY_LISTED["apiVersion"] = "networking.istio.io/v1"
 PAY = service_entry("pay.example")
 DENY = (Intention(source="*", destination="pay.example", action="deny"),)
 LEARNING = {CLUSTER_DEFAULTS: ConfigEntry(*CLUSTER_DEFAULTS, {}, meta={"mesh-learn/mesh": "4000000000 egress"})}
-
-
-def rendered(*manifests, calls=(), general=None, **settings):
-    """Return the result, its transparent listener, and its listeners for external hosts by host and port."""
-    proxy = replace(PROXY.proxy, upstreams=(), mode="transparent", config={"host_workload": True, **settings})
-    reading = read_resources({str(at): json.dumps(one).encode() for at, one in enumerate(manifests)})
-    assert not reading.faults
-    config, service = effective(general or {}, [one.entry for one in reading.accepted]), replace(PROXY, proxy=proxy)
-    labels = [host.label for host in egress_of(service, config, calls).dialable(config.resources)]
-    seen = config.seen_from("default")
-    upstreams = {one: UpstreamInputs(compile_chain(one, seen, datacenter="dc1")) for one in labels}
-    result = render(facts(service=service, config=config, upstreams=upstreams, calls=calls))
-    transparent, *others = result.config.outbound
-    for listener in others:
-        check_outbound(listener)
-    return result, transparent, {(one.external.host, one.bind_port): one for one in others}
 
 
 @pytest.mark.parametrize(

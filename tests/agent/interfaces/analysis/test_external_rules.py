@@ -65,11 +65,14 @@ async def test_a_new_provider_names_the_workloads_that_now_call_its_host_directl
     assert (effect.code, "do not apply to calls from web to port 443" in effect.text) == ("collector", True)
 
 
-@pytest.mark.parametrize(("protocol", "code"), [("GRPC", "no-effect"), ("HTTP", "redirected")])
-async def test_a_write_promises_no_tls_for_grpc_under_a_wildcard(protocol, code):
-    rules = entries(service_entry("*.bank.example", protocol), tls_rule("*.bank.example"))
-    (effect,) = await PolicyChecks(dict).of_external_calls(await backend_with(UNIT), rules)
-    assert effect.code == code
+@pytest.mark.parametrize(
+    ("proxy", "ports", "code"),
+    [(UNIT, (5432,), "no-effect"), (UNIT, (25, 465), "redirected"), (OPTED_IN, (5432,), "redirected")],
+)
+async def test_tls_origination_to_a_starttls_port_needs_the_opt_in_and_is_never_silent(proxy, ports, code):
+    rules = entries(service_entry("bank.example", "TCP", *ports), TLS)
+    (effect,) = await PolicyChecks(dict).of_external_calls(await backend_with(proxy), rules)
+    assert (effect.code, "STARTTLS" in effect.advice) == (code, True)
 
 
 async def test_a_write_names_the_calls_that_bypass_a_mesh_wide_rule():
