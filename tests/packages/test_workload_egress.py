@@ -281,6 +281,7 @@ def test_an_application_keeps_its_own_tls_to_a_host_with_tls_origination(host):
     assert "pass the sidecar" not in host.require("mesh diff -f rules.yaml")
     try:
         host.run("systemctl stop mesh; systemctl kill -s KILL mesh")  # the workers too
+        host.eventually(f"docker exec encrypting-web {OTHER}")  # its listener waits a minute for the next agent
         for run in runs:
             expect(run, (WWW, OTHER), [plain])
     finally:

@@ -38,7 +38,8 @@ _DEFAULTS: Final = "mesh-wide", _BYPASSED, "a rule for `*` redirects no port; ad
 _STARTTLS: Final = "TLS origination fails if the server expects plaintext first, as with PostgreSQL, MySQL or STARTTLS"
 _NEGOTIATED: Final = NO_EFFECT, _BYPASSED, f"{_STARTTLS}; enable TLS in the application, and remove it from the rule"
 _UNBLOCKED: Final = NO_EFFECT, "it blocks no call from {callers}, whose connections are not redirected", _REDIRECT
-_ROUTED: Final = "redirected", _REDIRECTED, "while no worker runs, they are direct"
+_OUTAGE: Final = "while no worker runs, a container's connections wait during the first minute; otherwise"
+_ROUTED: Final = "redirected", _REDIRECTED, f"{_OUTAGE} they are direct"
 
 
 def external_effects(workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
@@ -106,5 +107,5 @@ def _encrypted(routed: RoutedHost) -> _Effect:
     outside = routed.host.outside
     text = _REDIRECTED.replace("any host", "its addresses") if routed.only_network else _REDIRECTED
     fate = "those in plaintext are reset" if outside.port in HTTPS_PORTS else "they are refused"
-    advice = f"while no worker runs, {fate}, so that none leaves without TLS"
+    advice = f"{_OUTAGE} {fate}, so that none leaves without TLS"
     return "redirected", text, f"{advice}; {_STARTTLS}" if outside.protocol == "tcp" else advice
