@@ -301,3 +301,14 @@ def test_only_its_own_sidecar_gets_a_port_to_which_rules_redirect(host: Host) ->
     with host.entered():
         assert SidecarPorts((21000, 21009), lambda _: False).lowest_free("cart-sidecar-proxy") == 21001
         assert SidecarPorts((20990, 21009), lambda _: False).lowest_free("web-sidecar-proxy") == 21000
+
+
+def test_only_the_service_reaches_its_upstream_after_a_boot(host: Host, stored: Path) -> None:
+    run(host, "-service=web", "-proxy-uid=998", *_PORTS, "-only-uid=1000")
+    path = next(stored.iterdir())
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"upstream_ports": [9191]}))
+    assert boot(host)[0]["UpstreamPorts"] == [9191]
+    with host.listen("127.0.0.1", 9191, user_id=998):
+        host.connect("127.0.0.1", 9191, user_id=1000).close()
+        with pytest.raises(ConnectionRefusedError):
+            host.connect("127.0.0.1", 9191, user_id=1001)
