@@ -73,7 +73,7 @@ def registered_services(chain: Chain, *, is_of_host: bool = False) -> tuple[str,
             if not target.instances[0].elsewhere
             and not is_external(service := target.instances[0].service)
             and (is_of_host or any(tls.mode != "mesh" or tls.sni for tls in _tls_of(chain, target)))
-            for name in (service, gateway_service(service))
+            for name in gateway_names(service, target.instances[0].namespace)
         )
     )
 
@@ -95,6 +95,12 @@ def gateway_service(name: str) -> str:
     return name.removesuffix("-istio")
 
 
+def gateway_names(name: str, namespace: str) -> tuple[str, ...]:
+    """Return the names that a backend may have as a gateway. Without sidecars, its qualified name is not resolved."""
+    plain = name, gateway_service(name)
+    return tuple(dict.fromkeys((*(qualified_name(short, namespace) for short in plain if namespace), *plain)))
+
+
 class OffMesh:
     """The targets of one chain that have no sidecar. `instances` have sidecars, and `registered` are all others."""
 
@@ -114,8 +120,8 @@ class OffMesh:
 
     def gateway_rows(self, target: ChainTarget) -> list[ServiceHealth]:
         """Return the target's instances if it is a gateway."""
-        service = target.instances[0].label
-        rows = self._registered.get(service) or self._registered.get(gateway_service(service), ())
+        group = target.instances[0]
+        rows = next(filter(None, map(self._registered.get, gateway_names(group.label, group.namespace))), ())
         return [row for row in rows if row.service.kind in EDGE_KINDS]
 
     def at_port(self, target: ChainTarget, dialed: Port, number: int) -> PortTarget | None:

@@ -417,3 +417,32 @@ def test_a_backend_tls_policy_verifies_the_backend_and_never_falls_back_to_plain
         world.apply(intentions("legacy", "out", Action="deny"))
         mesh.wait(80, until=403)
     assert all(first[0] == 0x16 for first in server.first_bytes)
+
+
+@pytest.mark.parametrize("has_mtls", [False, True])
+def test_istios_routes_reach_an_egress_gateway_with_the_qualified_name_of_a_pod(world, has_mtls):
+    name, host = "istio-egressgateway_istio-system", "istio-egressgateway.istio-system.svc.cluster.local"
+    world.mesh.gateway(name, namespace="istio-system", istio="egressgateway")
+    tls = {"mode": "ISTIO_MUTUAL"}
+    server = {"port": {"number": 80, "name": "out", "protocol": "HTTPS" if has_mtls else "HTTP"}, "hosts": ["pay.test"]}
+    subset = {"name": "pay"}
+    if has_mtls:
+        server["tls"], subset["trafficPolicy"] = tls, {"tls": tls | {"sni": "pay.test"}}
+    rules = [
+        {"match": [{"gateways": [proxy]}], "route": [{"destination": {**to, "port": {"number": 80}}}], **more}
+        for proxy, to, more in (
+            ("mesh", {"host": host, "subset": "pay"}, {}),
+            ("egress", {"host": "pay.test"}, {"rewrite": {"uri": "/through"}}),
+        )
+    ]
+    specs = {
+        "ServiceEntry": {"hosts": ["pay.test"], "ports": [{"number": 80, "name": "http"}], "resolution": "DNS"},
+        "Gateway": {"selector": {"istio": "egressgateway"}, "servers": [server]},
+        "DestinationRule": {"host": host, "subsets": [subset]},
+        "VirtualService": {"hosts": ["pay.test"], "gateways": ["mesh", "egress"], "http": rules},
+    }
+    common = {"apiVersion": "networking.istio.io/v1", "metadata": {"name": "egress"}}
+    world.apply(*({**common, "kind": kind, "spec": spec} for kind, spec in specs.items()))
+    world.expect(200, "pay.test", seen={"path": "/through"})
+    assert b"no-instance" not in world.mesh.agent.request("POST", "/v1/resources/analysis", b"")[1]
+    world.mesh.deregister(name)

@@ -21,6 +21,9 @@ webhooks:
   - {operations: [CREATE, UPDATE], apiGroups: [{{ $group }}], apiVersions: ["*"], resources: [{{ rest $words | join ", " }}]}
   {{- end }}
   {{- end }}
+  {{- if has "istio" (include "mesh.apis" . | fromJsonArray) }}
+  - {operations: [CREATE, UPDATE], apiGroups: [networking.istio.io, extensions.istio.io], apiVersions: ["*"], resources: [envoyfilters, proxyconfigs, trafficextensions, wasmplugins]}
+  {{- end }}
   matchConditions:
   - {name: not-being-deleted, expression: "!has(object.metadata.deletionTimestamp)"}
 - name: settings.validate.mesh

@@ -40,10 +40,15 @@ def unsupported_objects(
 ) -> Iterator[tuple[str, Resource, str]]:
     """Yield the kind, the object and a message for each of these objects that is not another controller's."""
     for kind, found in objects.items():
-        cause = f": {NOT_FOLLOWED[kind]}" if kind in NOT_FOLLOWED else ""
         for one in found.values():
             if UNSUPPORTED[kind].api != "gateway-api" or _is_for_mesh(one, own, backends):
-                yield kind, one, f"{kind} is not supported, so this object has no effect in Mesh{cause}"
+                yield kind, one, unsupported_message(kind)
+
+
+def unsupported_message(kind: str) -> str:
+    """Return the warning for an object of such a kind."""
+    cause = f": {NOT_FOLLOWED[kind]}" if kind in NOT_FOLLOWED else ""
+    return f"{kind} is not supported, so this object has no effect in Mesh{cause}"
 
 
 def _is_for_mesh(resource: Resource, own: GatewayObjects, backends: frozenset[Key]) -> bool:

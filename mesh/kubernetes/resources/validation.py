@@ -20,6 +20,7 @@ from mesh.kubernetes.resources.ingress import controller_annotations
 from mesh.kubernetes.resources.kinds import WATCHED, CustomKind, Resource
 from mesh.kubernetes.resources.pod_findings import pod_findings, unmatched_names
 from mesh.kubernetes.resources.selection import wanted_for
+from mesh.kubernetes.resources.unsupported import UNSUPPORTED, unsupported_message
 from mesh.kubernetes.resources.wanted import EntryKey
 from mesh.kubernetes.settings import MODE_LABEL
 from mesh.resources.annotations import configures_mesh
@@ -67,6 +68,8 @@ def validate(
         raise InvalidRequest(f"the object is not a custom resource: {error}") from error
     kind = _BY_TYPE.get((str(request.object.get("apiVersion")).partition("/")[0], str(request.object.get("kind"))))
     is_unchanged = old is not None and _content(old) == _content(resource)
+    if (other := UNSUPPORTED.get(str(request.object.get("kind")))) and other.api == "istio" and not is_unchanged:
+        return Verdict(warnings=(unsupported_message(other.name),))
     if kind is None or kind.api not in config.apis or is_unchanged or resource.metadata.deletion_timestamp:
         return Verdict()
     cluster = cluster._replace(

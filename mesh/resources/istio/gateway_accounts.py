@@ -24,8 +24,9 @@ def gateway_identity(gateway: str, suffix: str = "") -> ServiceRef:
 
 def with_gateway_accounts(spec: dict[str, Any], namespace: str, *, may_widen: bool) -> dict[str, Any]:
     """Return a policy's spec with both accounts. Unless `may_widen`, only the lists that keep callers out change."""
-    spec, is_allow = json.loads(json.dumps(spec)), spec.get("action", "ALLOW") == "ALLOW"
-    for values, has_principals, is_negated in _caller_lists(spec):
+    copy: dict[str, Any] = json.loads(json.dumps(spec))  # a YAML anchor may share one list between fields
+    is_allow = spec.get("action", "ALLOW") == "ALLOW"
+    for values, has_principals, is_negated in _caller_lists(copy):
         for text in tuple(values) if may_widen or is_negated == is_allow else ():
             with suppress(ValueError):  # the policy's validation reports it
                 value = read_principal(str(text)) if has_principals else read_service_account(str(text), namespace)
@@ -37,7 +38,7 @@ def with_gateway_accounts(spec: dict[str, Any], namespace: str, *, may_widen: bo
                     and not value.matches(gateway_identity(gateway), if_unknown=False)
                     and prefix + gateway not in values
                 ]
-    return spec
+    return copy
 
 
 def _caller_lists(spec: dict[str, Any]) -> Iterator[tuple[list[object], bool, bool]]:

@@ -19,7 +19,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import WILDCARD, Intention, wildcard_for
 from mesh.model.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
-from mesh.proxyconfig.off_mesh import gateway_service, originates, other_spellings
+from mesh.proxyconfig.off_mesh import gateway_names, originates, other_spellings
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
 from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances, compile_chain
@@ -48,11 +48,12 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     # Counting instances needs all of them.
     partly_hidden = {chain.service for chain in chains if not located.filtered.isdisjoint(_services_of(chain))}
     # An egress gateway has no sidecars to count.
-    names = {one.service: gateway_service(one.service.rpartition("/")[2]) for one in chains}
-    await located.read_registered(name for name in names.values() if not instances.get(name) and not is_external(name))
+    labels = ((chain.service, *chain.service.rpartition("/")) for chain in chains)
+    names = {(label, name) for label, namespace, _, short in labels for name in gateway_names(short, namespace)}
+    await located.read_registered(name for _label, name in names if not instances.get(name) and not is_external(name))
     gateways = {
         label
-        for label, name in names.items()
+        for label, name in names
         if any(row.service.kind in EDGE_KINDS for row in located.registered.get(name, ()))
     }
     intentions = (await backend.read(ListIntentions(), ReadOptions())).value

@@ -116,3 +116,9 @@ def test_an_invalid_object_can_change_in_all_that_mesh_does_not_read():
 def test_a_malformed_object_is_an_error_and_no_verdict():
     with pytest.raises(InvalidRequest):
         verdict({"spec": 1})
+
+
+def test_an_unsupported_kind_of_istio_is_admitted_with_a_warning():
+    plugin = {"apiVersion": "extensions.istio.io/v1alpha1", "kind": "WasmPlugin", "metadata": {"name": "auth"}}
+    rejection, (warning,) = verdict(plugin)
+    assert (rejection, "WasmPlugin is not supported" in warning) == ("", True)
