@@ -20,6 +20,7 @@ def find_service(url: str) -> apprise.NotifyBase | None:
     """Return the service of an Apprise URL or of a known service's own webhook URL, or None if it is neither."""
     logging.getLogger("apprise").propagate = False  # its messages may contain the URL
     asset = apprise.AppriseAsset(app_id="Mesh", app_desc="Mesh", app_url="", image_url_mask="", image_url_logo="")
+    asset.http_redirects = False  # a redirect to a login page would count as a delivery
     return apprise.Apprise.instantiate(url, asset=asset)
 
 
@@ -34,7 +35,7 @@ def send(service: apprise.NotifyBase, title: str, body: str, level: str, timeout
     )
     if not result:
         reasons = (
-            entry.message.removeprefix(_RESPONSE)
+            re.sub(rf"^{_RESPONSE}\s*b(['\"])(.*)\1$", r"\2", entry.message)
             for entry in result.logs()
             if entry.level in ("WARNING", "ERROR") or entry.message.startswith((_RESPONSE, "Socket Exception"))
         )

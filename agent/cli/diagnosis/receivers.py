@@ -151,6 +151,9 @@ def _send_with_apprise(receivers: Receivers, message: Message, level: str) -> No
     os.environ.update(receivers.proxies)
     if (service := find_service(receivers.url.removeprefix(_BY_APPRISE))) is None:
         raise Unreachable("-notify-url must begin with https:// or http://, or be a complete URL for Apprise")
+    if others := len(message.findings[1:]):  # a phone may show only the title
+        title = f"{message.title}, and {others} more"
+        message = replace(message, title=title, text=f"{title}\n{message.body}")
     fitted = _fitted(message, service.body_maxlen * 9 // 10)  # markup and escapes take the rest
     try:
         send(service, fitted.title, fitted.body, level, DELIVERY_S)

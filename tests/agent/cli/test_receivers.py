@@ -33,6 +33,7 @@ class Handler(BaseHTTPRequestHandler):
         status = 413 if len(body) > self.server.bytes_max else self.server.status
         self.server.received.append(json.loads(body))
         self.send_response(status)
+        self.send_header("location", "/login")
         self.end_headers()
         self.wfile.write(b"{}" if status == 200 else f"quota exceeded\x1b\nfor {self.path}".encode())
 
@@ -61,7 +62,7 @@ def test_a_webhook_that_rejects_a_large_message_gets_a_shorter_one_with_the_same
 def test_ntfy_gets_a_title_and_a_text(receiver):
     deliver(Receivers(url=f"ntfy://{receiver.address}/alerts?mode=private"), compose_message("h", problems(200), []))
     (sent,) = receiver.received
-    assert (sent["topic"], sent["title"]) == ("alerts", "Mesh on h: failure: s0")
+    assert (sent["topic"], sent["title"]) == ("alerts", "Mesh on h: failure: s0, and 199 more")
     assert sent["message"].endswith("and 190 more; run `mesh check`")
 
 
@@ -90,6 +91,12 @@ def test_an_error_has_the_receivers_reason_but_not_the_token(receiver, scheme):
         deliver(Receivers(url=f"{scheme}://{receiver.address}/secret-token"), compose_message("h", [], []))
     assert "secret" not in str(raised.value)
     assert str(raised.value).isprintable()
+
+
+def test_a_redirect_is_no_delivery(receiver):
+    receiver.status = 302
+    with pytest.raises(Unreachable, match=r"302\. quota"):
+        deliver(Receivers(url=f"gotify://{receiver.address}/token"), compose_message("h", [], []))
 
 
 def test_teams_gets_a_card_from_a_server_with_a_private_ca(receiver, tmp_path):
