@@ -14,6 +14,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from agent.cli.local import nftables
+from agent.dataplane.downstream.accepted import Accepted
+from agent.dataplane.io.reactor import Reactor
 from mesh.redirection import Redirection
 from tests.support.host.namespaces import TIMEOUT_S, Host, hosts, ip, needs_namespaces
 
@@ -100,6 +102,15 @@ def test_connections_go_to_the_sidecar_unless_excluded(listeners: Listeners) -> 
         with here.entered():
             nftables.remove("web-sidecar-proxy")
         assert listeners.taker(here, there.address, 80) == "application"
+
+
+async def test_the_access_log_gets_the_address_that_the_application_dialed() -> None:
+    with hosts(2) as (here, there), here.listen("127.0.0.1", 15001) as listener:
+        with here.entered():
+            nftables.install(outbound())
+        for address, port in ((there.address, 80), ("127.0.0.1", 15001)):
+            with here.connect(address, port, user_id=APPLICATION_USER), listener.accept()[0] as sock:
+                assert Accepted(Reactor(), sock, sock.getpeername()).local_address == f"{address}:{port}"
 
 
 def test_ipv6_goes_to_a_sidecar_that_supports_it_unless_excluded(listeners: Listeners) -> None:

@@ -3,10 +3,11 @@
 import logging
 from typing import Final
 
-from agent.dataplane.io.connection import NEVER, Connection, shown_address
+from agent.dataplane.io.connection import NEVER, Connection, shown_address, socket_address_of
 from agent.dataplane.io.connection_states import HANDSHAKING
 from agent.dataplane.io.memory_socket import Socket
 from agent.dataplane.io.reactor import Reactor
+from agent.dataplane.io.sockets import original_destination
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
 from mesh.gateways.client_certificates import ClientChain
 from mesh.names import ServiceRef
@@ -42,6 +43,15 @@ class Accepted(Connection):
     def source(self) -> str:
         """The name of the calling service, for access logs and taps."""
         return self.caller.name
+
+    @property
+    def local_address(self) -> str:
+        """The local address and port. As in Envoy, a redirected outbound call has those that the application dialed."""
+        if not self._local_address:
+            own = socket_address_of(self.sock.getsockname)
+            original = original_destination(self.sock) if own.startswith(("127.", "[::1]")) else None
+            self._local_address = own if original is None else shown_address(original)
+        return self._local_address
 
     @property
     def peer_names(self) -> tuple[str, str]:

@@ -237,13 +237,13 @@ class Connection(TransportOwner):
     def local_address(self) -> str:
         """Return the local address and port."""
         if not self._local_address:
-            self._local_address = _address_of(self.sock.getsockname)
+            self._local_address = socket_address_of(self.sock.getsockname)
         return self._local_address
 
     @property
     def remote_address(self) -> str:
         """Return the peer's address and port."""
-        return _address_of(self.sock.getpeername)
+        return socket_address_of(self.sock.getpeername)
 
     @property
     def tls_version(self) -> str:
@@ -905,7 +905,7 @@ class Connection(TransportOwner):
         """Handle the socket's closing, for any reason. Called exactly once. Use it for statistics, not decisions."""
 
 
-def _address_of(call: Callable[[], SocketAddress]) -> str:
+def socket_address_of(call: Callable[[], SocketAddress]) -> str:
     try:
         return shown_address(call()[:2])
     except OSError:
