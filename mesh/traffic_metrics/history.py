@@ -1,6 +1,7 @@
 """The trends of one agent's edges and routes, from its stored hour."""
 
 from collections.abc import Iterator, Sequence
+from statistics import median_high
 from typing import Final
 
 from msgspec.structs import replace
@@ -42,11 +43,13 @@ class _History:
     def trend(self, edge: Edge) -> Trend:
         """Return the trend of an edge."""
         minutes = [_period(minute, edge) for minute in self._sampled if edge in minute.edges]
-        normal = trends.total(trends.normal_minutes(minutes))
+        normal = trends.total(chosen := trends.normal_minutes(minutes))
+        # The traffic may have begun at the end of its first minute.
+        rate = median_high([m.counts.requests / m.seconds for m in chosen if m is not minutes[0]] or [0.0])
         recent = tuple(_period(poll, edge) for poll in self._polls)
         if not normal.counts.is_empty and not any(trends.is_degraded(poll, normal) for poll in recent):
-            return Trend(normal=normal, recent=())
-        return Trend(normal=normal, recent=recent, since_s=trends.onset(self._past(edge), normal))
+            return Trend(normal=normal, recent=(), normal_rate=rate)
+        return Trend(normal=normal, recent=recent, normal_rate=rate, since_s=trends.onset(self._past(edge), normal))
 
     def _past(self, edge: Edge) -> Iterator[tuple[float, Period]]:
         for reading in (*self._polls, *self._minutes):

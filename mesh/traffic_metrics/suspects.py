@@ -22,7 +22,7 @@ from mesh.names import fold
 from mesh.traffic_metrics import trends
 from mesh.traffic_metrics.counts import NOTHING, Counts
 from mesh.traffic_metrics.report import EdgeMetrics
-from mesh.traffic_metrics.symptoms import CALLS_MIN, Symptoms
+from mesh.traffic_metrics.symptoms import CALLS_MIN, Symptoms, pool_callers
 from mesh.traffic_metrics.trends import WINDOW_S, Period
 
 SUSPECTS_MAX: Final = 3
@@ -129,6 +129,7 @@ def rank(
 ) -> Ranking:
     """Rank the causes in the last minute's `edges`. The other arguments are as in `TrafficMetrics`."""
     compared = list(_compare([edge for edge in edges if fold(edge.source) != fold(edge.destination)]))
+    pool_callers(compared)
     if not any(edge.is_slow or edge.counts.failed >= CALLS_MIN or edge.failed for edge in compared):
         return Ranking(suspects=(), explained={}, unexplained=())
     return _Graph(compared, accounts, mix_ms).rank()
@@ -294,7 +295,7 @@ class _Graph:
         if service.returned:
             service.doubts.append("upstreams")
         calls = [edge.edge for edge in service.inbound if not edge.is_tcp]
-        normal_rate = sum(edge.trend.normal.counts.requests / edge.trend.normal.seconds for edge in calls)
+        normal_rate = sum(edge.trend.normal_rate for edge in calls)
         dated = [call for caller in toward for call in caller.inbound] if kind == "rejecting" else edges
         return Suspect(
             service=service.name,

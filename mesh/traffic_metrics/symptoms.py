@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from mesh.names import fold
 from mesh.traffic_metrics import trends
-from mesh.traffic_metrics.counts import Counts
+from mesh.traffic_metrics.counts import NOTHING, Counts
 from mesh.traffic_metrics.report import EdgeMetrics
-from mesh.traffic_metrics.trends import WINDOW_S, Period
+from mesh.traffic_metrics.trends import WINDOW_S, Period, Trend
 
 CALLS_MIN: Final = 3
 LASTING_POLLS: Final = 4  # of the last five; a restart or a pause for garbage collection is shorter
@@ -26,6 +26,7 @@ class Symptoms:
     def __init__(self, edge: EdgeMetrics, normal: Period) -> None:
         self.edge, self.normal = edge, normal
         self.source, self.destination = fold(edge.source), fold(edge.destination)
+        self.pool: Symptoms | None = None  # the calls of all callers, if those fail
         self.is_tcp = edge.protocol != "http"
         counts, usual, hanging = edge.counts, normal.counts, sum(edge.stalled.ages)
         if hanging:
@@ -38,7 +39,7 @@ class Symptoms:
             self.failed = counts.failed
         self.rejected = self._excess(max(counts.refused, counts.denied), max(usual.refused, usual.denied))
         self.extra_ms = trends.extra_ms(now, normal)
-        self.is_slow = self.extra_ms > 0 and trends.is_slower(now, normal)
+        self.is_slow = self.is_slower = self.extra_ms > 0 and trends.is_slower(now, normal)
         if self.is_tcp:  # a blocking read, as from a queue, is normally unanswered for most of the time
             self.is_slow = self.is_slow and usual.total_ms / normal.seconds < 500.0 * max(1, edge.open)
         elif self.is_slow:
@@ -59,7 +60,7 @@ class Symptoms:
 
         A rarely used edge needs them in each poll that has calls.
         """
-        if self.edge.trend.recent is None:
+        if self.edge.trend.recent is None or (self.pool and self.pool.lasts(delay_ms=math.inf, upstreams=upstreams)):
             return True
         polls = {}
         for age, poll in enumerate(self.edge.trend.recent):
@@ -79,6 +80,21 @@ class Symptoms:
         if count < CALLS_MIN or (usual and _z_score(count, self.calls, usual, total) < _Z_MIN):
             return 0.0
         return count - self.calls * usual / max(1, total)
+
+
+def pool_callers(edges: Sequence[Symptoms]) -> None:
+    """Confirm the symptoms that are more than chance only for all callers of a service together."""
+    groups: dict[str, list[Symptoms]] = {edge.destination: [] for edge in edges if edge.counts.failed or edge.is_slower}
+    for edge in edges:
+        if edge.destination in groups and not edge.is_tcp:
+            groups[edge.destination].append(edge)
+    for group in (group for group in groups.values() if len(group) > 1):
+        counts, trend = sum((e.counts for e in group), NOTHING), sum((e.edge.trend for e in group), Trend())
+        pool = Symptoms(EdgeMetrics("", "", "http", 0.0, counts, trend=trend), trend.normal)
+        for edge in group:
+            edge.is_slow |= edge.is_slower and pool.is_slow
+            if pool.failed and trends.fails_more(Period(counts=edge.counts), edge.normal):
+                edge.pool, edge.failed = pool, edge.failed or pool.failed * edge.counts.failed / counts.failed
 
 
 def _has_shifted(now: Counts, normal: Counts) -> bool:

@@ -46,13 +46,15 @@ class Trend(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     normal: Period = Period()
     recent: tuple[Period, ...] | None = None
     since_s: float = 0.0
+    normal_rate: float = 0.0  # in requests per second; 0 if it is unknown
 
     def __add__(self, other: "Trend") -> "Trend":
         if self.recent is None or other.recent is None:
             return other if self.recent is None else self
         recent = tuple(a + b for a, b in zip_longest(self.recent, other.recent, fillvalue=Period(seconds=0.0)))
         since_s = min(self.since_s, other.since_s) or max(self.since_s, other.since_s)
-        return Trend(normal=self.normal + other.normal, recent=recent, since_s=since_s)
+        rate = self.normal_rate + other.normal_rate
+        return Trend(normal=self.normal + other.normal, recent=recent, since_s=since_s, normal_rate=rate)
 
 
 def estimate_ms(latencies: Sequence[int]) -> float:

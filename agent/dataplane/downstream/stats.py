@@ -64,7 +64,7 @@ def target_labels(config: StatsConfig, target: TargetConfig, *, is_application: 
 
 
 def _count(metrics: TargetMetrics, exchange: Exchange, latency_ms: float, bucket: int) -> None:
-    """Count the outcome of a request to or from another cluster."""
+    """Count the outcome of a request to or from another cluster, or of one that its route has failed."""
     kind = status_class(exchange.status)
     metrics.classes[kind] += 1
     metrics.latency.observe(latency_ms, bucket)
@@ -94,12 +94,14 @@ class ListenerStats:
         self.tap: Watcher | None = None
         self.remote_callers: dict[str, TargetMetrics] = {}  # by label; no sidecar of this cluster counts their calls
         self._reactor = reactor
+        self._has_one_upstream = False
         self._logged_statuses: frozenset[int] | None = None  # None: all
 
     def update(self, config: ListenerConfig, access_log: AccessLog | None, tracer: Tracer) -> None:
         """Apply new settings, and drop the counters of routes that no longer exist."""
         statuses = config.stats.logged_statuses
         self.access_log = access_log
+        self._has_one_upstream = config.edge is None and len(config.router.routes.hosts) == 1
         self.metric_overrides = config.stats.metric_overrides
         self._span_tags = config.stats.span_tags
         self._resource, self._has_conventions = config.stats.resource, config.stats.otel_conventions
@@ -142,6 +144,12 @@ class ListenerStats:
             if called is None and kind != 2 and is_grpc(request):
                 called = b""
             routes.count(request.method, request.path, exchange.status, called, exchange.flags, latency_ms, bucket)
+
+    def _is_failed_by_route(self, exchange: Exchange) -> bool:
+        """Return whether a request without an attempt got an injected fault, or its route's own 5xx response."""
+        route = exchange.plan.route
+        is_direct = self._has_one_upstream and route is not None and not route.targets
+        return "FI" in exchange.flags or "DI" in exchange.flags or (is_direct and exchange.status >= 500)
 
     def record_request(self, exchange: Exchange) -> None:
         """Count, log and trace a finished request."""
@@ -201,6 +209,9 @@ class ListenerStats:
             target.metrics.unserved += 1
             if exchange.flags == "UO":
                 target.metrics.overflowed += 1
+        elif isinstance(target, PooledTarget) and self._is_failed_by_route(exchange):
+            by_route = target.metrics.by_route = target.metrics.by_route or TargetMetrics({})
+            _count(by_route, exchange, latency_ms, bucket)
         if self.remote_callers:
             accepted = exchange.caller
             if isinstance(accepted, Accepted) and accepted.remote_calls is not None:

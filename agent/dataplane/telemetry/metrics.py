@@ -284,11 +284,43 @@ class TargetMetrics:
     """
 
     __slots__ = (
-        "abandoned", "active", "bytes_received", "bytes_sent", "calls_failed", "calls_refused", "classes",
-        "connect_failures", "connections", "connections_active", "connections_in_process", "connections_reused",
-        "endpoints", "healthy", "identity_failures", "imported", "labels", "latency", "limited", "not_http", "number",
-        "overflow", "overflowed", "pending", "relays", "relays_failed", "relays_stalled", "relays_unanswered",
-        "requests", "resets", "retries", "retries_admitted", "retries_denied", "stalls", "total", "unserved",
+        "abandoned",
+        "active",
+        "by_route",
+        "bytes_received",
+        "bytes_sent",
+        "calls_failed",
+        "calls_refused",
+        "classes",
+        "connect_failures",
+        "connections",
+        "connections_active",
+        "connections_in_process",
+        "connections_reused",
+        "endpoints",
+        "healthy",
+        "identity_failures",
+        "imported",
+        "labels",
+        "latency",
+        "limited",
+        "not_http",
+        "number",
+        "overflow",
+        "overflowed",
+        "pending",
+        "relays",
+        "relays_failed",
+        "relays_stalled",
+        "relays_unanswered",
+        "requests",
+        "resets",
+        "retries",
+        "retries_admitted",
+        "retries_denied",
+        "stalls",
+        "total",
+        "unserved",
         "waited_ms",
     )  # fmt: skip
 
@@ -330,6 +362,7 @@ class TargetMetrics:
         self.total = 0
         self.endpoints: dict[str, EndpointMetrics] = {}  # by address and port
         self.imported: dict[str, TargetMetrics] = {}
+        self.by_route: TargetMetrics | None = None  # the requests that a route failed before any attempt
 
     def of_imported(self, label: str) -> "TargetMetrics":
         """Return the counters of one remote service."""
@@ -435,7 +468,7 @@ def counts_of(metrics: TargetMetrics, *, is_http: bool) -> Counts:
             total_ms=metrics.waited_ms,
         )
     unsent, stalls = metrics.unserved + metrics.not_http, metrics.stalls
-    return Counts(
+    counts = Counts(
         requests=sum(metrics.classes) + unsent + stalls.requests,
         failed=metrics.classes[0] + metrics.classes[5] + unsent + metrics.calls_failed + stalls.failed,
         refused=metrics.classes[4] + metrics.calls_refused + stalls.refused,
@@ -447,3 +480,4 @@ def counts_of(metrics: TargetMetrics, *, is_http: bool) -> Counts:
         retries_denied=metrics.retries_denied,
         limited=metrics.limited,
     )
+    return counts if metrics.by_route is None else counts + counts_of(metrics.by_route, is_http=True)

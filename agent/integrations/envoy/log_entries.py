@@ -265,11 +265,12 @@ class EntryCounter:
     def _outbound_request(self, entry: Entry, source: str, target: TargetConfig) -> None:
         common, traffic = entry.common_properties, self._traffic
         attempts = common.upstream_request_attempt_count
-        if not (attempts or _is_unserved(common)):
+        if attempts or _is_unserved(common):
+            tally = traffic.target(target.name)
+            _count_request(tally, entry)
+            tally.retried += max(0, attempts - 1)
+        elif not (common.response_flags.fault_injected or common.response_flags.delay_injected):
             return
-        tally = traffic.target(target.name)
-        _count_request(tally, entry)
-        tally.retried += max(0, attempts - 1)
         if destination := _destination(target, common):
             edge = traffic.edge(source, destination, http=True)
             _count_request(edge, entry)

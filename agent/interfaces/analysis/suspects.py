@@ -115,10 +115,14 @@ def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
 
 
 def _changes(suspect: Suspect, changes: Sequence[Change], authorizer: AclAuthorizer) -> Iterator[SuspectChange]:
-    for change in reversed(changes):
-        is_near = -CHANGES_BEFORE_S <= change.at_s - suspect.since_s <= CHANGES_AFTER_S
-        is_deliberate = change.kind in ("instance", "entry", "intention")
-        if is_near and is_deliberate and concerns(change, suspect.service) and may_see(authorizer, change):
+    """Yield the changes near the onset, without a new cluster's defaults, and with one line for a node's deployment."""
+    own = [change for change in changes if concerns(change, suspect.service) and may_see(authorizer, change)]
+    founded_s = {c.at_s for c in own if (c.entry[0], c.text) == ("cluster-defaults", "created")}
+    near = [change for change in own if -CHANGES_BEFORE_S <= change.at_s - suspect.since_s <= CHANGES_AFTER_S]
+    deployed = {c.node: c for c in near if c.kind == "instance" and c.text != "deregistered"}
+    for change in reversed(near):
+        is_deliberate = change.kind in ("instance", "entry", "intention") and change.at_s not in founded_s
+        if is_deliberate and deployed.get(change.node, change) is change:
             yield {"At": _time(change.at_s), "Text": f"{change.subject} {change.text}"}
 
 

@@ -140,6 +140,7 @@ def test_failing_calls_are_reported_with_their_cause(name, given, cause, fix):
         ({"not_http": 90}, "its callers send something else", 'Protocol = "tcp" in the service-defaults of db'),
         ({"overflowed": 90}, "circuit breaker is open", "UpstreamConfig of the service-defaults of web"),
         ({"overflowed": 9}, "100 of 100 calls failed", "mesh tap"),
+        ({"limited": 90}, "at its limit of concurrent requests", "max_inbound_requests"),
     ],
 )
 def test_the_metrics_name_a_cause_without_live_calls(counted, cause, fix):

@@ -70,7 +70,10 @@ async def test_only_the_suspects_changes_near_the_onset_are_listed():
     changes = (
         Change(app.epoch_s - 600, "instance", "old", "registered", service=name),
         Change(app.epoch_s + 110, "instance", "other", "registered", service="other"),
+        Change(app.epoch_s, "entry", "defaults", "created", entry=("cluster-defaults", "global")),
+        Change(app.epoch_s + 20, "instance", "former", "registered", service=name),
         Change(app.epoch_s + 115, "instance", "new", "registered", service=name),
+        Change(app.epoch_s + 116, "instance", "former", "deregistered", service=name),
     )
     (suspect,) = (await traffic_of(app, changes, missing=("n9",))).suspects
     assert [change.text for change in suspect.changes] == ["new registered"]

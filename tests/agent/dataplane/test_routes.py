@@ -99,6 +99,16 @@ async def test_every_response_has_a_date(autojump_clock, world):
         assert abs(parsedate_to_datetime(date[6:].decode()).timestamp() - time.time()) < 60
 
 
+@pytest.mark.parametrize(
+    ("rule", "failed"),
+    [(forward("api", abort=Abort(500)), 1), (Rule(DirectResponse(503)), 1), (Rule(DirectResponse(200)), 0)],
+)
+async def test_the_service_graph_counts_a_request_that_its_route_fails(autojump_clock, world, rule, failed):
+    world.apply(world.target("api", world.backend(), service="api"), rules=(rule,))
+    await world.ask()
+    assert [(row.destination, row.counts.failed) for row in world.tables.counted()] == [("api", 1)] * failed
+
+
 async def test_a_delay_comes_before_an_abort(autojump_clock, world):
     backend = world.backend()
     world.apply(world.target("api", backend), rules=(forward("api", delay=Delay(3.0), abort=Abort(503)),))

@@ -62,6 +62,18 @@ def test_an_incident_keeps_its_onset_and_ends_with_its_fault():
         app.run(120)
 
 
+@pytest.mark.parametrize("idle_s", range(0, 60, 10))
+def test_a_partly_idle_first_minute_is_not_the_normal_load(idle_s):
+    app = Application(1, size=3)
+    app.rate = 1e-9
+    app.run(idle_s)
+    app.rate = 3
+    app.run(80)
+    inject(app, "slow")
+    app.run(50)
+    assert app.ranking().suspects[0].load_factor == pytest.approx(1, abs=0.3)
+
+
 def test_only_the_route_that_slowed_down_has_extra_time():
     app = Application(1, size=5)
     app.run(120)
@@ -88,6 +100,7 @@ def tcp(normal_ms, *, responses=100):
 GRAPHS = {
     "background errors": ([edge(">web", failed=100), edge("web>ads", failed=1)], ["web"]),
     "permanent errors": ([edge(">web", failed=60), edge("web>ads", normally_failed=50, failed=50)], ["web"]),
+    "few errors for each caller": ([edge(f"{name}>api", failed=2) for name in "abcde"], ["api"]),
     "older agents": ([edge(">web", 0, failed=100), edge("web>api", 0, failed=60)], ["api"]),
     "a timeout": ([edge(">web", 20, 2000, failed=100), edge("web>api", 10, 3000)], ["api"]),
     "a starved caller": ([edge(">web", 50, 400), *(edge(f"web>{name}", 10, 120) for name in "abc")], ["web"]),

@@ -301,6 +301,7 @@ def _counted_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[st
     """Return the cause and the fix if the metrics attribute at least half of the `failed` calls to one cause."""
     for (cause, fix), counts in (
         (_NOT_HTTP, [(edge.not_http, edge.source) for edge in edges]),
+        (_CAUSES["inbound", "UO"], [(edge.limited, edge.source) for edge in edges]),
         (_OVERFLOW, [(edge.overflowed, edge.source) for edge in edges]),
     ):
         if 2 * sum(count for count, _ in counts) >= failed:
