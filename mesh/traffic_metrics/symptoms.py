@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from mesh.traffic_metrics.report import EdgeMetrics
 from mesh.traffic_metrics.trends import WINDOW_S, Period, Trend
 
 CALLS_MIN: Final = 3
-LASTING_POLLS: Final = 4  # of the last five; a restart or a pause for garbage collection is shorter
+LASTING_POLLS: Final = 4  # of the window's six; a restart or a pause for garbage collection is shorter
 _Z_MIN: Final = 3.0  # standard deviations
 _Z_MIN_IF_DRASTIC: Final = 2.0
 _DRASTIC_FACTOR: Final = 4.0
@@ -73,7 +73,8 @@ class Symptoms:
                 polls[age] = is_slow or (min(failed, self.failed) > 0 and trends.fails_more(poll, self.normal))
         results = list(polls.values())
         is_constant = bool(polls) and all(results) and max(polls) - min(polls) + 1 >= LASTING_POLLS
-        return is_constant or (sum(results[: LASTING_POLLS + 1]) >= LASTING_POLLS and any(results[:2]))
+        has_no_gap = all(map(any, pairwise(results[: LASTING_POLLS + 1])))
+        return is_constant or (sum(results) >= LASTING_POLLS and has_no_gap)
 
     def _excess(self, count: int, usual: int) -> float:
         total = max(self.normal.counts.requests, usual)

@@ -15,6 +15,7 @@ from mesh.model.destinations import is_label_of, split_label
 from mesh.model.duration import format_duration
 from mesh.model.tuples import unpacks_as
 from mesh.names import fold
+from mesh.traffic_metrics.counts import BOUNDS_MS
 
 Shown = Literal["services", "edges"]
 
@@ -178,9 +179,13 @@ def _cells(metrics: TrafficMetrics, extra: tuple[str, ...]) -> tuple[str, ...]:
 def _request_cells(metrics: TrafficMetrics) -> tuple[str, ...]:
     if not metrics.requests:
         return ("-",) * len(_NUMBERS)
-    bound = "≤" if metrics.atmost else ""
-    latencies = [bound + duration(one) if one is not None else "-" for one in (metrics.p50_ms, metrics.p99_ms)]
+    latencies = map(_percentile, (metrics.p50_ms, metrics.p99_ms))
     return (rate(metrics.rate), _success_rate(metrics), *latencies, str(metrics.denied) if metrics.denied else "-")
+
+
+def _percentile(milliseconds: float | None) -> str:
+    """Format a percentile as the upper bound of its histogram bucket, because no more is known."""
+    return "-" if milliseconds is None else "≤" + duration(min(bound for bound in BOUNDS_MS if bound >= milliseconds))
 
 
 def _success_rate(metrics: TrafficMetrics) -> str:

@@ -101,7 +101,7 @@ class ListenerStats:
         """Apply new settings, and drop the counters of routes that no longer exist."""
         statuses = config.stats.logged_statuses
         self.access_log = access_log
-        self._has_one_upstream = config.edge is None and len(config.router.routes.hosts) == 1
+        self._has_one_upstream = config.role is not None and len(config.router.routes.hosts) == 1
         self.metric_overrides = config.stats.metric_overrides
         self._span_tags = config.stats.span_tags
         self._resource, self._has_conventions = config.stats.resource, config.stats.otel_conventions

@@ -118,7 +118,7 @@ def test_numbers_are_shown_with_no_false_precision():
     table = services_table(Traffic(60, (), (), SERVICES), Overview(()))
     assert table.rows[0].cells[-1] == "no instance is registered"
     cells = {row.key: row.cells for row in edges_table(Traffic(60, (), EDGES, ())).rows}
-    assert cells["web api http"][2:6] == ("100/s", "100%", "≤4.0ms", "≤250ms")
+    assert cells["web api http"][2:6] == ("100/s", "100%", "≤5.0ms", "≤250ms")
     assert cells["x y http"][2:] == ("-", "-", "-", "-", "-", "http", "-")
     nearly = edges_table(Traffic(60, (), (edge("a", "b", 100_000, 1), edge("a", "c", 7, 3)), ())).rows
     assert [row.cells[3] for row in nearly] == ["99.99%", "3 of 7 fail"]
