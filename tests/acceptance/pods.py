@@ -38,6 +38,12 @@ def service_of(instance: Instance) -> dict:
     return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": instance.service}, "spec": spec}
 
 
+def request_cpu(namespace: str) -> None:
+    """Give new pods a share of a busy node's CPU. Without one, a caller could sleep through a whole change."""
+    spec = {"limits": [{"type": "Container", "defaultRequest": {"cpu": "30m"}}]}
+    apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "cpu"}, "spec": spec}, namespace=namespace)
+
+
 def _cluster_ip(namespace: str, service: str) -> str:
     return get("service", service, f"--namespace={namespace}")["spec"]["clusterIP"]
 

@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from tests.acceptance.application import PROGRAMS, Instance
-from tests.acceptance.pods import MeshPodShop, deployment_of, service_of
+from tests.acceptance.pods import MeshPodShop, deployment_of, request_cpu, service_of
 from tests.acceptance.telemetry import PROMETHEUS_ADDRESS, prometheus
 from tests.k8s.control.custom_resources import define
 from tests.k8s.pods.shop import Shop, account, idle_pod
@@ -58,6 +58,7 @@ def managed(chart, log):
     define([PROGRAMS / "flagger-chart/crds/crd.yaml"], "canaries", "metrictemplates", "alertproviders")
     shop, monitored = Shop("canaries", "node"), MeshPodShop("canaries", "node")
     shop.host = "podinfo:9898"
+    request_cpu(shop.name)
     callers = idle_pod("web", service_account="web"), idle_pod("stranger")
     apply(account("web"), account("podinfo"), service_of(podinfo()), *callers, namespace=shop.name)
     release(shop, "--ui-message=first")

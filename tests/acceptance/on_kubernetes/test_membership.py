@@ -1,26 +1,39 @@
 """No call fails while the pods of a Service change. Each step also changes the same pods outside the mesh."""
 
 import json
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from copy import copy
 
 import pytest
 
+from mesh.kubernetes.enrollment.departures import LEAVING_S
+from tests.acceptance.pods import request_cpu
 from tests.k8s.pods.node_agent import upgrade_node_agent
-from tests.k8s.pods.shop import Shop, service
+from tests.k8s.pods.shop import Shop, create_namespace, service
 from tests.k8s.support import CALLERS, SERVERS, apply, eventually, mesh, rolled_out
 
 # A pod always has a proxy for the name of its account, `api`. The proxy for `site` starts when the pod joins.
 SERVICES = "api", "site"
 
 
+def concurrently(step, shops):
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(step, shops))
+
+
 @pytest.fixture(scope="module")
 def copies(chart):
-    shops = [Shop(f"members-{mode}", mode) for mode in ("none", "node", "sidecar")]
-    for shop in shops:
+    def deploy(shop):
+        create_namespace(shop.name, shop.mode)
+        request_cpu(shop.name)
         shop.deploy(nodes=(SERVERS, CALLERS))
         mesh("intention", "create", "-replace", "*", f"site_{shop.name}")
         apply(service("site"), namespace=shop.name)
+
+    shops = [Shop(f"members-{mode}", mode) for mode in ("none", "node", "sidecar")]
+    concurrently(deploy, shops)
     yield shops
     for shop in shops:
         shop.remove()
@@ -43,15 +56,12 @@ def select(shops, **labels):
 
 
 def wait_for_version(shops, version):
-    for caller in callers(shops):
-        eventually(lambda caller=caller: caller.versions(5), {version}.__eq__)
+    concurrently(lambda caller: eventually(lambda: caller.versions(5), {version}.__eq__), callers(shops))
 
 
-def wait_for_departures(shops):
-    """Wait until `site` has one instance, so that the next pod to join it needs a new proxy."""
-    for shop in shops[1:]:
-        command = "catalog", "nodes", f"-service=site_{shop.name}"
-        eventually(lambda command=command: mesh(*command).splitlines()[1:], lambda nodes: len(nodes) == 1)
+def wait_for_departures():
+    """Let the former pods lose their proxies, so that they need new ones to join again."""
+    time.sleep(LEAVING_S + 1)
 
 
 def wait_for_replicas(shops, count):
@@ -76,7 +86,7 @@ def test_switching_a_selector_fails_no_call(copies, switches):
     with traffic(copies):
         for number in range(switches):
             if number % 3 != 2:  # every third switch returns to a pod that is still leaving
-                wait_for_departures(copies)
+                wait_for_departures()
             version = "v1" if number % 2 else "v2"
             select(copies, version=version)
             wait_for_version(copies, version)
@@ -91,7 +101,7 @@ def test_moving_a_label_fails_no_call(copies):
             label(shop, "v1", "live=yes")
         select(copies, live="yes")
         for old, new in (("v1", "v2"), ("v2", "v1")):
-            wait_for_departures(copies)
+            wait_for_departures()
             for shop in copies:
                 label(shop, new, "live=yes")
                 label(shop, old, "live-")
