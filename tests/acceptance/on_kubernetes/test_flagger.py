@@ -25,6 +25,7 @@ def podinfo(*flags, name="podinfo"):
 
 def release(shop, *flags):
     manifest = deployment_of(podinfo(*flags)) | {"metadata": {"name": "podinfo"}}
+    manifest["spec"]["template"]["spec"]["containers"][0]["lifecycle"] = {"preStop": {"sleep": {"seconds": 10}}}
     apply(manifest, namespace=shop.name)
 
 

@@ -17,6 +17,7 @@ from mesh.model.catalog import EDGE_KINDS, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import WILDCARD, Intention, wildcard_for
+from mesh.model.kubernetes_services import declared_namespace
 from mesh.model.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.proxyconfig.off_mesh import gateway_names, originates, other_spellings
@@ -56,6 +57,11 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
         for label, name in names
         if any(row.service.kind in EDGE_KINDS for row in located.registered.get(name, ()))
     }
+    # A Kubernetes Service without routes may be scaled to zero, like a canary between releases.
+    unrouted = (chain.service for chain in chains if not (chain.routes.hosts or chain.tcp_routes or chain.targets))
+    idle = {
+        name for name in unrouted if not instances.get(name) and declared_namespace(stored.get((SERVICE_TRAFFIC, name)))
+    }
     intentions = (await backend.read(ListIntentions(), ReadOptions())).value
     remote = await remote_problems(backend, chains, intentions)
     return await offload(
@@ -66,7 +72,7 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
             *_check_invalid_chains(invalid, config),
             *_check_permissive(config),
             *_shadowed_intentions(intentions),
-            *dict.fromkeys(_check_chains(chains, partly_hidden | gateways, instances, datacenter)),
+            *dict.fromkeys(_check_chains(chains, partly_hidden | gateways | idle, instances, datacenter)),
         ),
     )
 

@@ -173,6 +173,19 @@ async def test_a_rule_for_an_egress_gateway_needs_no_sidecars(host, kind, codes)
     assert [one.code for one in await analyse(backend, [rule], datacenter="dc1")] == codes
 
 
+@pytest.mark.parametrize("weight", [0, 10])
+async def test_a_canarys_service_needs_instances_only_while_it_has_a_weight(weight):
+    weights = {"api-primary": 100 - weight, "api-canary": weight}
+    route = [{"destination": {"host": host}, "weight": share} for host, share in weights.items()]
+    entries = (
+        ConfigEntry("service-traffic", "api-canary", {}, meta={"namespace": "default"}),
+        resource("VirtualService", {"hosts": ["api"], "http": [{"route": route}]}),
+        resource("DestinationRule", {"host": "api-canary"}),
+    )
+    found = await analyse(MemoryBackend(), entries, datacenter="dc1")
+    assert any("api-canary" in finding.text for finding in found) == bool(weight)
+
+
 def test_a_terminating_gateway_has_the_protocol_of_the_linked_service():
     gateway = Service("out", "out", kind="terminating-gateway", port=8443, proxy=Proxy(""))
     config = effective({}, [ConfigEntry("service-defaults", "api", {"Protocol": "http"})])
