@@ -28,6 +28,7 @@ from mesh.proxyconfig.connection_settings import seconds
 from mesh.proxyconfig.endpoints import instance_locality
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.proxyconfig.own_host import OwnHost
+from mesh.proxyconfig.pod_variables import with_pod_variables
 from mesh.proxyconfig.port_owners import owner_workloads
 from mesh.proxyconfig.remote_endpoints import Remotes
 from mesh.proxyconfig.upstreams import (
@@ -134,7 +135,7 @@ class SidecarInputs:
         """The effective settings of the workload behind the proxy."""
         proxy = self.service.proxy
         service = "" if proxy is None else proxy.destination_service_name
-        own = self.config.workload(service, self.labels, self.service.kind)
+        own = with_pod_variables(self.config.workload(service, self.labels, self.service.kind), self.service.meta)
         if proxy is None or (original := self.owners.get(original_service(proxy))) is None:
             return own
         inherited = (rule for rule in original.authentication if rule not in own.authentication)

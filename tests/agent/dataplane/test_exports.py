@@ -152,3 +152,15 @@ async def test_a_response_after_the_caller_gave_up_is_logged_as_none(autojump_cl
             await mesh.request(headers={"x-delay": "2"})
         await export_for(mesh, 3)
     assert [logged in line for line in path.read_text().splitlines()] == [True] * 2
+
+
+async def test_a_log_has_the_name_of_the_applications_pod_and_not_the_agents(autojump_clock, monkeypatch, tmp_path):
+    monkeypatch.setenv("POD_NAME", "agent")
+    path, text = tmp_path / "log", "%ENVIRONMENT(POD_NAME)% %ENVIRONMENT(POD_NAMESPACE)%"
+    async with manifest_mesh() as mesh:
+        await mesh.apply(HTTP, {"accessLogFile": str(path), "accessLogFormat": text})
+        await mesh.add("api", namespace="shop", **{"pod-name": "api-0"})
+        await mesh.add("web", calls=("api",), namespace="shop", **{"pod-name": "%PROTOCOL%"})
+        await mesh.request()
+        await export_for(mesh, 3)
+    assert sorted(path.read_text().splitlines()) == ["agent -", "api-0 shop"]
