@@ -14,6 +14,7 @@ from mesh.names import fold
 from mesh.traffic_metrics import trends
 from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.suspects import Doubt, Kind, Ranking, Suspect
+from mesh.traffic_metrics.trends import Period
 
 CHANGES_BEFORE_S: Final = 300.0
 CHANGES_AFTER_S: Final = 70.0  # the onset is an estimate
@@ -87,17 +88,21 @@ def describe_unexplained(ranking: Ranking) -> str:
 
 def _symptom(suspect: Suspect) -> str:
     now, normal = suspect.now, suspect.normal
+    mean, normally = (_duration(trends.mean_ms(counts)) for counts in trends.comparable(now, normal))
+    slow = f"calls are slow, {mean} on average (normally {normally})"
     if suspect.kind == "failing":
+        is_slow = now.latencies and now.total_ms and trends.is_slower(Period(counts=now), Period(counts=normal))
         usual = f" (normally {100 * trends.failed_share(normal):.0f} %)" if normal.requests else ""
-        return f"{100 * trends.failed_share(now):.0f} % of calls fail or hang{usual}"
+        return f"{100 * trends.failed_share(now):.0f} % of calls fail or hang{usual}" + (
+            f", and {slow}" if is_slow else ""
+        )
     if suspect.kind == "rejecting":
         outcome = "were denied" if 2 * now.denied >= now.refused else "got a 4xx response"
         return f"{max(now.refused, now.denied)} calls {outcome} in the last minute, and their callers fail"
     if suspect.kind == "silent":
         state = "slow or silent" if now.bytes_received else "silent"
         return f"it is {state}, and connections waited a total of {_duration(now.total_ms)} in the last minute"
-    mean, usual = (_duration(trends.mean_ms(counts)) for counts in trends.comparable(now, normal))
-    return f"calls are slow, {mean} on average (normally {usual})"
+    return slow
 
 
 def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
@@ -106,8 +111,10 @@ def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
 
     used = [row for row in instances if row.succeeded or row.failed]
     limit = max(map(badness, used), default=0.0) / _WORSE
-    bad, good = [row for row in used if badness(row) >= limit], [row for row in used if badness(row) < limit]
+    bad = [row for row in used if badness(row) >= limit]
     places, versions = {place_of(row) for row in bad}, {row.version for row in bad}
+    # A predecessor at the same address is no other instance, but shows that another version worked.
+    good = [row for row in used if place_of(row) not in places or row.version not in versions]
     names = format_list(sorted(places), NAMED_MAX)
     if good and len(versions) == 1 and versions.isdisjoint(("", *(row.version for row in good))):
         return f"version {bad[0].version} on {names}"

@@ -89,3 +89,13 @@ async def test_a_token_learns_nothing_about_services_and_nodes_that_it_cannot_re
     traffic = await traffic_of(app, changes, AclAuthorizer([services, Rule("service", name, False, "deny")]))
     assert name not in repr(traffic)
     assert "your token" in traffic.suspects[0].doubts[-1]
+
+
+async def test_a_failing_suspect_that_is_also_slow_has_both_symptoms():
+    app = Application(3, size=3)
+    app.run(120)
+    inject(app, "slow").fault = lambda instance, _: (2.0, instance == 0)
+    app.run(60)
+    text = (await traffic_of(app)).suspects[0].text
+    assert "of calls fail" in text
+    assert "calls are slow, 2 s" in text

@@ -30,7 +30,7 @@ def with_suspects(
         causes = dict.fromkeys(victims, name) | causes
         level = max((levels.get(key, "well") for key in (fold(name), *victims)), key=_LEVELS.index)
         fix = f"check the load, the log and the latest changes of {name}; see its traffic: mesh traffic {name}"
-        routes = find_routes(name) if suspect.kind == "slow" else ()
+        routes = find_routes(name)
         if 0 < len(slow := [route.name for route in routes if route.extra_ms]) < len(routes):
             text += f"; slow routes: {list_names(slow)}"
         if (own := rest.pop(fold(name), None)) and own.level != "well":

@@ -35,12 +35,13 @@ OUTAGE_SHARE: Final = FAILING_SHARE  # of a service's calls; fewer failed calls 
 HANG_S: Final = 30.0  # until then, stalled calls may be a few unusually slow ones, and are no outage
 SAMPLED_MAX: Final = 3  # services whose live calls are sampled, which takes seconds for each
 RECOVERED_CALLS_MIN: Final = 5
-RECOVERED_CHANCE_MAX: Final = 0.01  # that a service which still fails has only successes in a sample
+RECOVERED_CHANCE_MAX: Final = 0.001  # that a service which still fails has only successes in a sample
 BLOCKED_AGE_MAX: Final = timedelta(minutes=10)
 _OVERFLOW: Final = (
     "its circuit breaker is open, because a caller has reached its limit of connections or requests",
     "raise Limits.MaxConnections or Limits.MaxConcurrentRequests in the UpstreamConfig of the service-defaults of "
-    "{caller}; see the limits on its host: mesh proxy-config targets -service {caller}",
+    "{caller}, or connectionPool in the DestinationRule of {name}; "
+    "see the limits on the caller's host: mesh proxy-config targets -service {caller}",
 )
 _OVERLOADED: Final = (
     "a proxy worker is near its limit of open files or memory",
@@ -290,7 +291,7 @@ def _configured_cause(
     if empty is not None:
         return empty.text, empty.advice
     if service is None and "." not in name:  # external hosts are not in the catalog
-        close = difflib.get_close_matches(fold(name), known, n=1)
+        close = difflib.get_close_matches(fold(name), known.keys() - set(map(fold, callers)), n=1)
         hint = f" (did you mean {known[close[0]].name}?)" if close else ""
         fix = f"start or register {name}, or correct the upstream in the registration of {list_names(callers)}"
         return f"no service named {name} is registered{hint}", fix

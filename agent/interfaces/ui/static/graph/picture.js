@@ -46,6 +46,7 @@ export class MeshGraph extends HTMLElement {
   /** @type {Map<string, Place>} */
   #places = new Map();
   #highlighted = "";
+  #cause = ""; // scrolled into view once
   #size = LARGE;
   #across = LARGE.across;
   #isVertical = false; // lay out top to bottom, for long chains in a narrow window
@@ -137,6 +138,9 @@ export class MeshGraph extends HTMLElement {
       ),
     );
     if (this.#isVertical && !wasVertical) this.scrollLeft = (this.scrollWidth - this.clientWidth) / 2; // the first callers are in the middle
+    const cause = this.#graph.nodes.find((node) => node.role === "cause")?.name ?? "";
+    if (cause && cause !== this.#cause) this.scrollLeft = scale * this.#box(cause).x - this.clientWidth / 2;
+    if (this.clientWidth) this.#cause = cause;
   }
 
   /** @param {GraphNode} node @param {boolean} isDim */
