@@ -216,7 +216,17 @@ def by_destination(edges: Iterable[EdgeMetrics]) -> tuple[EdgeMetrics, ...]:
     )
 
 
+def _extrapolated(edge: EdgeMetrics, other: EdgeMetrics) -> EdgeMetrics:
+    """Let an edge's total latency and normal rate also cover an older host's calls, which have neither."""
+    if other.counts.total_ms or not (edge.counts.total_ms and any(edge.counts.latencies) and other.counts.latencies):
+        return edge
+    scale = 1 + sum(other.counts.latencies) / sum(edge.counts.latencies)
+    trend = replace(edge.trend, normal_rate=scale * edge.trend.normal_rate)
+    return replace(edge, counts=replace(edge.counts, total_ms=scale * edge.counts.total_ms), trend=trend)
+
+
 def _sum(one: EdgeMetrics, other: EdgeMetrics) -> EdgeMetrics:
+    one, other = _extrapolated(one, other), _extrapolated(other, one)
     return EdgeMetrics(
         one.source,
         one.destination,

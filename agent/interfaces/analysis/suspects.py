@@ -53,7 +53,7 @@ class SuspectService(TypedDict):
 def describe_suspect(
     suspect: Suspect,
     instances: Sequence[InstanceMetrics],
-    changes: Sequence[Change],
+    changes: Sequence[Change] | None,
     authorizer: AclAuthorizer,
     *,
     is_complete: bool,
@@ -61,6 +61,7 @@ def describe_suspect(
     """Return a suspect with the evidence that the caller may read. `is_complete` means that all agents reported."""
     own = [row for row in instances if fold(row.service) == fold(suspect.service)]
     gaps = {
+        "no server returned its recent changes": changes is None,
         "your token may not read all of its upstreams": not authorizer.allows_all("service", "read"),
         "some agents reported no metrics, or are too old to report what is normal": not is_complete,
         "its own calls are counted in another cluster": not is_local(suspect.service),
@@ -75,7 +76,7 @@ def describe_suspect(
         "Where": _where(suspect, own) if all(may_read_instance(row, authorizer) for row in own) else "",
         "Path": list(suspect.path),
         "Affected": list(suspect.affected[:AFFECTED_MAX]),
-        "Changes": list(_changes(suspect, changes, authorizer))[:NAMED_MAX],
+        "Changes": list(_changes(suspect, changes or (), authorizer))[:NAMED_MAX],
         "Doubts": [*(_DOUBTS[doubt] for doubt in suspect.doubts), *filter(gaps.get, gaps)],
     }
 

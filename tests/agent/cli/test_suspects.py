@@ -99,3 +99,8 @@ async def test_a_failing_suspect_that_is_also_slow_has_both_symptoms():
     text = (await traffic_of(app)).suspects[0].text
     assert "of calls fail" in text
     assert "calls are slow, 2 s" in text
+
+
+async def test_a_suspect_is_named_although_the_journal_is_unavailable():
+    (suspect,) = (await traffic_of(incident("slow")[0], None)).suspects
+    assert suspect.doubts == ("no server returned its recent changes",)

@@ -1,9 +1,10 @@
 """The ranking names the cause of simulated faults, and nothing in quiet periods."""
 
 import pytest
+from msgspec.structs import replace
 
 from mesh.traffic_metrics.counts import Counts
-from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest
+from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, TrafficMetrics, merge_reports
 from mesh.traffic_metrics.suspects import rank
 from mesh.traffic_metrics.trends import Period, Trend
 from tests.sim.incidents import FAULTS, Application, disturb, histogram, inject
@@ -143,3 +144,12 @@ def test_services_are_joined_with_their_accounts(accounts):
     (suspect,) = rank(edges, zip(("web", "api", "db"), accounts, strict=True)).suspects
     assert (suspect.service, suspect.path[0], {*suspect.affected}) == ("db", "web", {"api", "web"})
     assert ("shared-account" in suspect.doubts) == (accounts[0] == accounts[1])
+
+
+@pytest.mark.parametrize("place", [0, 4, 9])
+def test_older_hosts_neither_hide_a_slowdown_nor_count_as_extra_load(place):
+    new = edge("web>api", 20, 200)
+    rows = [replace(new, counts=replace(new.counts, total_ms=0.0), trend=Trend())] * 10
+    rows[place] = replace(new, trend=replace(new.trend, recent=(Period(counts=new.counts),) * 6, normal_rate=100 / 60))
+    (suspect,) = rank(merge_reports(TrafficMetrics((row,)) for row in rows).edges).suspects
+    assert (suspect.now.total_ms / suspect.now.requests, suspect.load_factor) == pytest.approx((200, 1))

@@ -6,6 +6,7 @@ from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import ALLOW_ALL
+from mesh.errors import Unreachable
 from mesh.model.change import Journal
 
 
@@ -14,6 +15,8 @@ async def traffic_body(app, changes=(), rights=ALLOW_ALL, missing=()):
         return EdgesGathered((), (), missing, signals=app.metrics(request))
 
     async def journal():
+        if changes is None:
+            raise Unreachable("no server")
         return Journal(1, changes)
 
     request = ApiRequest("GET", "/v1/mesh/traffic", Params(""))

@@ -29,7 +29,7 @@ from agent.interfaces.api.query_descriptions import NUMBER
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.changes import may_see
-from mesh.errors import InvalidRequest
+from mesh.errors import InvalidRequest, MeshError
 from mesh.model.change import ChangeKind, Journal, concerns
 from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
@@ -238,7 +238,10 @@ class TrafficMetricsApi(Endpoints):
         for one in failing:
             texts.setdefault(one["Service"], []).append(one["Text"])
         ranking = rank(edges if window_s == WINDOW_S_DEFAULT else (), metrics.accounts, metrics.mix_ms)
-        changes = (await self._journal()).changes if ranking.suspects else ()
+        try:
+            changes = (await self._journal()).changes if ranking.suspects else ()
+        except MeshError:
+            changes = None
         is_complete = not gathered.missing and all(edge.trend.recent is not None for edge in edges)
         json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
