@@ -463,6 +463,7 @@ class Tables:
         if target.hold is None and item.hold is not None:
             target.hold = Hold(self._reactor, item.sidecar.service)
         if target.hold is not None and isinstance(item.listener, InboundListener):
+            target.hold.requests.queue.request_limit = target.request_limit
             target.hold.update(item.hold, item.listener.local_port)
         self._acceptors[item.service_key] = acceptor
         return acceptor

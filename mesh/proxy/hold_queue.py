@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from mesh.proxy.capacity import Capacity
 from mesh.proxy.replies import Reply
+from mesh.proxy.request_limit import RequestLimit
 from mesh.proxy.retry import REPLAY_BYTES_MAX
 from mesh.proxy_settings import HOLD_S_MAX
 
@@ -22,6 +23,7 @@ CALLS_MAX: Final = 1024  # Envoy's default for pending requests
 UNANSWERED_MAX: Final = 4  # of the resumed calls, at first
 GROWTH_PER_S: Final = 20  # of that limit, so that a full queue empties in about three seconds without any response
 PATIENCE_S: Final = 0.1  # after which a resumed call, such as a long poll, no longer counts among those
+PLACE_WAIT_S: Final = 10.0  # after the queue has closed, for a place under the port's limit of concurrent requests
 RESUME_INTERVAL_S: Final = 0.002
 SWEEP_INTERVAL_S: Final = 0.25  # for the calls whose callers have left
 
@@ -73,6 +75,7 @@ class HoldQueue:
         self.calls: deque[HeldCall] = deque()
         self.closes_at = 0.0
         self.exempt_callers: tuple[str, ...] = ()
+        self.request_limit: RequestLimit | None = None
         self.held = 0
         self.dropped = 0
         self.overflowed = 0
@@ -112,7 +115,7 @@ class HoldQueue:
                 call.resume()
             elif now < self.closes_at:
                 self.calls.append(call)
-            elif len(self._resumed) < UNANSWERED_MAX + int(GROWTH_PER_S * (now - self.closes_at)):
+            elif self._may_resume(now - self.closes_at):
                 self._resumed.append((call, now))
                 call.resume()
             else:
@@ -120,3 +123,8 @@ class HoldQueue:
                 return
         if not self.calls:
             self._resumed = []
+
+    def _may_resume(self, closed_s: float) -> bool:
+        if self.request_limit is not None and self.request_limit.free_places() <= 0 and closed_s < PLACE_WAIT_S:
+            return False
+        return len(self._resumed) < UNANSWERED_MAX + int(GROWTH_PER_S * closed_s)

@@ -28,11 +28,14 @@ class RequestLimit:
         self._row = row
         self._publish(len(self._holders))
 
+    def free_places(self) -> int:
+        """Return the number of free places, which is negative beyond the limit."""
+        return self.requests_max - (len(self._holders) if self._row is None else self._row.total(REQUESTS))
+
     def admit(self, holder: object) -> bool:
         """Give the holder a place and return True, unless all are taken."""
         self.add(holder)  # before the others are read, so that two workers do not both take the last place
-        taken = len(self._holders) if self._row is None else self._row.total(REQUESTS)
-        if taken <= self.requests_max:
+        if self.free_places() >= 0:
             return True
         self.release(holder)
         return False

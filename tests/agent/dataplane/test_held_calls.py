@@ -290,3 +290,19 @@ def test_a_callers_timeouts_do_not_eject_an_instance_that_restarts(pair, is_stop
     for _ in range(8):
         restarting.call().read_head()
     assert pair.worker.counter("mesh_endpoint_ejected") == (not is_stopping)
+
+
+@pytest.mark.parametrize("detects", [False, True])
+def test_held_requests_wait_for_a_place_under_the_request_limit(pair, detects):
+    restarting = Restarting(pair, "http", detects)
+    restarting.change(inbound=replace(restarting.api.inbound, requests_max=1))
+    clients = []
+    for count in (1, 2, 3):
+        clients.append(restarting.call())
+        restarting.wait_for_held(count)
+    restarting.change(hold=None)
+    for client in clients:
+        app = restarting.hops.app()
+        app.read_until(b"order")
+        app.send(OK.replace(b"OK", b"OK\r\nConnection: close"))
+        assert client.read_message()[1] == b"ok"

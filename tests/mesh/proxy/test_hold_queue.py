@@ -2,7 +2,8 @@
 
 import random
 
-from mesh.proxy.hold_queue import CALLS_MAX, UNANSWERED_MAX, HoldQueue
+from mesh.proxy.hold_queue import CALLS_MAX, PLACE_WAIT_S, UNANSWERED_MAX, HoldQueue
+from mesh.proxy.request_limit import RequestLimit
 
 
 class Call:
@@ -82,3 +83,10 @@ def test_each_call_ends_once_and_is_never_delivered_after_its_caller_has_left():
             queue.handle_timer(now)
         run_until_empty(queue, now)
         assert all(call.ends in (["resumed"], ["dropped"]) for call in held), seed
+
+
+def test_the_wait_for_a_place_under_a_request_limit_has_a_deadline():
+    queue = opened(1.0)
+    queue.request_limit = RequestLimit(None)
+    queue.add(Call(), 0.0)
+    assert round(run_until_empty(queue, 0.0)) == 1 + PLACE_WAIT_S
