@@ -6,6 +6,7 @@ for gRPC, whose calls have no default timeout and always need HTTP/2. It may hav
 
 import re
 from collections.abc import Iterator, Mapping
+from itertools import product
 from typing import Final, Literal
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from mesh.envoy.route_policies import attempts, filter_settings, resending_to_ap
 from mesh.filters.body_limit.envoy import body_limit_settings
 from mesh.filters.client_rate_limit.envoy import client_limit_settings
 from mesh.filters.ext_authz.envoy import rule_settings
+from mesh.filters.faults.envoy import fault_settings
 from mesh.filters.forwarding.envoy import forwarding_variants
 from mesh.filters.headers.envoy import header_changes, spelling_settings
 from mesh.filters.mirror.envoy import mirror_policy
@@ -125,11 +127,11 @@ class _Routes:
                 self._builder.approximate(feature, "requests that match its other conditions get 403")
                 actions = [({}, {"direct_response": {"status": 403}})]
             rewrite = _forwarded_path(rule.action, match.path) if isinstance(rule.action, Forward) else {}
-            own = set_fields(typed_per_filter_config=settings | paths.rewrite_settings(rule, match.path, rewrite))
-            for conditions in route_matches(match):
-                yield from (
-                    {**common, **own, "match": _combine(conditions, more), **action} for more, action in actions
-                )
+            filters = settings | paths.rewrite_settings(rule, match.path, rewrite)
+            for conditions, (more, action) in product(route_matches(match), actions):
+                faults = fault_settings(rule.delay, rule.abort, is_grpc="grpc" in more)
+                own = set_fields(typed_per_filter_config=filters | faults)
+                yield {**common, **own, "match": _combine(conditions, more), **action}
 
     def _actions(self, rule: Rule, path: PathMatch | None, common: Json) -> Iterator[tuple[Json, Json]]:
         """Yield the routes of one match, each as its further conditions and its action."""

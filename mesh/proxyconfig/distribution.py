@@ -1,14 +1,25 @@
 """A DestinationRule's `distribute`: the shares of a caller's requests for each locality."""
 
 from collections import Counter
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.proxy.sidecar_config import TargetConfig
+from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 from mesh.traffic.ports import Distribution, is_within
 
 _WEIGHT_PER_PERCENT: Final = 100
+
+
+def _shares(rules: Distribution, locality: str) -> tuple[tuple[str, int], ...] | None:
+    return next((shares for source, shares in rules if is_within(locality, source)), None)
+
+
+def has_healthy(rules: Distribution, locality: str, endpoints: Iterable[EndpointConfig]) -> bool:
+    """Return whether one of the endpoints that a caller in `locality` may use is healthy."""
+    shares = _shares(rules, locality) or (("", 100),)
+    return any(endpoint.healthy and is_within(endpoint.locality, area) for endpoint in endpoints for area, _ in shares)
 
 
 def distributed(target: TargetConfig, rules: Distribution, locality: str, warnings: list[str]) -> TargetConfig:
@@ -16,7 +27,7 @@ def distributed(target: TargetConfig, rules: Distribution, locality: str, warnin
 
     As in Istio, the zones of one area divide its share by their sizes, and instances elsewhere get no calls.
     """
-    shares = next((shares for source, shares in rules if is_within(locality, source)), None)
+    shares = _shares(rules, locality)
     if shares is None:
         if rules and not locality:
             warnings.append(f"upstream {target.name}: `distribute` has no effect, because the caller has no locality")

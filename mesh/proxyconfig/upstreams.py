@@ -41,7 +41,7 @@ from mesh.proxy.sidecar_config import (
     SidecarProtocol,
     TargetConfig,
 )
-from mesh.proxyconfig.distribution import distributed
+from mesh.proxyconfig.distribution import distributed, has_healthy
 from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_id, endpoint_of, ip_address, matching_instances
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
@@ -56,7 +56,7 @@ from mesh.traffic.effective import is_http_like, may_carry_http
 from mesh.traffic.external_hosts import is_external
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.policy import Limits, LoadBalancing, RetryPolicy
-from mesh.traffic.ports import Port, TlsPolicy, policy_at
+from mesh.traffic.ports import Distribution, Port, TlsPolicy, policy_at
 from mesh.traffic.route import Forward, RouteTable, Rule, WeightedTarget
 from mesh.traffic.service_resources import parse_target
 
@@ -245,13 +245,15 @@ class UpstreamRender:
         `own` is the target's external host if the listener is for that host.
         """
         target, here, group = self.whole_target(at_port, protocol, own), self._here, at_port.target.instances[0]
-        policy = policy_at(self._chain.policies.get(fold(at_port.target.name), TargetPolicy()), at_port.numbers)
-        if isinstance(policy, TlsPolicy):
-            target = distributed(target, policy.distribution, here.locality, self._warnings)
+        target = distributed(target, self._distribution(at_port), here.locality, self._warnings)
         if not here.kubernetes_node or group.elsewhere or group.query is not None:
             return target
         rows = self._known.instances.get(group.label, ())
         return with_service_routing(target, rows, here.kubernetes_node, here.locality)
+
+    def _distribution(self, at_port: PortTarget) -> Distribution:
+        policy = policy_at(self._chain.policies.get(fold(at_port.target.name), TargetPolicy()), at_port.numbers)
+        return policy.distribution if isinstance(policy, TlsPolicy) else ()
 
     def whole_target(self, at_port: PortTarget, protocol: str, own: ExternalHost | None = None) -> TargetConfig:
         """Return the same without a Kubernetes Service's choice of endpoints, as a call to a pod's own IP needs."""
@@ -325,7 +327,8 @@ class UpstreamRender:
         if policy.http2 and detects:  # the application would get HTTP/2, whether it speaks that or not
             text = f"upstream {self._name}: the upgrade to HTTP/2 needs a declared protocol"
             self._warnings.append(Caused(text, Cause.UNDECLARED_PROTOCOL))
-        first, endpoints = target.instances[0], self._endpoints(target, port, groups, doubts=policy.outlier is None)
+        first = target.instances[0]
+        endpoints = self._endpoints(target, port, groups, self._distribution(at_port), doubts=policy.outlier is None)
         has_limits, timeout_s = self._has_consul_defaults(port), here.response_timeout_s
         if timeout_s is None:
             timeout_s = REQUEST_TIMEOUT_S if has_limits else 0.0
@@ -382,7 +385,13 @@ class UpstreamRender:
         return str(service_spiffe_id(self._here.trust_domain, self._here.datacenter, service))
 
     def _endpoints(
-        self, target: ChainTarget, port: Port, groups: Sequence[RemoteGroup | None], *, doubts: bool
+        self,
+        target: ChainTarget,
+        port: Port,
+        groups: Sequence[RemoteGroup | None],
+        rules: Distribution,
+        *,
+        doubts: bool,
     ) -> tuple[EndpointConfig, ...]:
         """Return the endpoints of a target. If none is healthy, those of last resort are.
 
@@ -391,18 +400,18 @@ class UpstreamRender:
         selected = [self.selected(instances) for instances in target.instances]
         endpoints, warnings = self._endpoints_of(target, port, groups, selected)
         stopping: list[ServiceHealth] = []
-        if any(groups) and not any(one.healthy for one in endpoints):  # first only the mesh gateways
+        if any(groups) and not has_healthy(rules, self._here.locality, endpoints):  # first only the mesh gateways
             remotes, mode = self._here.remotes.with_last_resorts, self._settings.gateway_mode
             groups = [RemoteGroup(one, remotes, mode) if one.elsewhere else None for one in target.instances]
             endpoints, warnings = self._endpoints_of(target, port, groups, selected)
-        if endpoints and not any(endpoint.healthy for endpoint in endpoints):
+        if endpoints and not has_healthy(rules, self._here.locality, endpoints):
             stopping = [row for rows in selected for row in rows if is_stopping(row)]
             for admit in (as_running_last_resort, as_last_resort) if stopping else (as_last_resort,):
                 selected = [list(map(admit, rows)) for rows in selected]
                 endpoints, warnings = self._endpoints_of(target, port, groups, selected)
-                if any(endpoint.healthy for endpoint in endpoints):
+                if has_healthy(rules, self._here.locality, endpoints):
                     break
-        if self._here.cut_off_node is not None and not any(endpoint.healthy for endpoint in endpoints):
+        if self._here.cut_off_node is not None and not has_healthy(rules, self._here.locality, endpoints):
             endpoints, warnings = self._endpoints_of(target, port, groups, self._recovered(groups, selected))
         # Without a server, the end of a restart on another host would never arrive.
         if marked := {endpoint_id(row): row for row in stopping if self._here.cut_off_node in (None, row.node.node)}:

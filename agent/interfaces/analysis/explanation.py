@@ -378,6 +378,7 @@ def _caller_settings(
         timeout_s,
         avoids_unhealthy=ProxySettings(proxy.config).avoid_unhealthy_instances,
         pod_network=pod_network(own),
+        default_retry=config.policies.default_retry,
     )
 
 

@@ -116,3 +116,11 @@ async def test_envoy_gets_no_timeouts_and_no_limits_under_auto(autojump_clock, e
     assert values(routing, "timeout") <= {"0s"}
     assert not values(routing, "per_try_timeout")
     assert values(resources, "max_connections") == values(resources, "max_requests") == {str(NO_LIMIT)}
+
+
+async def test_explain_shows_the_mesh_wide_retry_policy(autojump_clock):
+    async with manifest_mesh() as mesh:
+        await start(mesh, HTTP, {"defaultHttpRetryPolicy": {"attempts": 2, "retryOn": "gateway-error"}})
+        asked = ExplainedRequest("web", "api")
+        found = await explain(mesh.backend, asked, (), datacenter="dc1", default_allow=True, gather=no_reports)
+    assert "gateway-error" in " ".join(found.extras)

@@ -10,6 +10,8 @@ from agent.common.definitions.config_entry import checked_config_entry, config_e
 from mesh.envoy.options import Options
 from mesh.envoy.render import render
 from mesh.errors import ConfigError, Refused
+from mesh.filters.faults import Abort
+from mesh.filters.faults.envoy import FAULT_FILTER
 from mesh.traffic.edge import TlsOptions
 from mesh.traffic.fields import lenient_body
 from mesh.traffic.mesh_tls import mesh_tls
@@ -162,3 +164,13 @@ async def test_the_mesh_wide_retry_policy_applies_where_no_route_has_one(autojum
             assert len((await mesh.request()).received) == attempts
         with pytest.raises(ConfigError, match="'often' is neither"):
             await mesh.apply({"defaultHttpRetryPolicy": {"retryOn": "often"}})
+
+
+def test_envoy_injects_a_grpc_status_only_into_grpc_calls():
+    web, _api = AUTHORITY.two_hops(outbound_port=9191, inbound_port=21000, app_port=8080).sidecars
+    rule = Rule(Forward((WeightedTarget(web.outbound[0].target.name),)), abort=Abort(404, grpc_status=5))
+    outbound = replace(web.outbound[0], routes=RouteTable((VirtualHost((rule,)),)))
+    (table,) = render(replace(web, outbound=(outbound,)), Options()).routes.values()
+    routes = [route for route in table["virtual_hosts"][0]["routes"] if "route" in route]
+    aborts = {"grpc" in route["match"]: route["typed_per_filter_config"][FAULT_FILTER]["abort"] for route in routes}
+    assert (aborts[True]["grpc_status"], aborts[False]["http_status"]) == (5, 404)

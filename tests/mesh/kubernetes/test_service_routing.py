@@ -26,6 +26,7 @@ from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.policy import HashPolicy, LoadBalancing
+from mesh.traffic.ports import TlsPolicy
 from tests.agent.host.sidecars.sidecar_inputs import facts
 
 ON = ControllerConfig(service_routing=True)
@@ -243,3 +244,9 @@ def test_endpoints_outside_the_mesh_have_their_node_and_terminate_node_by_node()
 def test_istios_label_overrides_the_locality_of_a_pods_node():
     assert pod_locality({"istio-locality": "south.b.rack1"}, "north/a") == "south/b"
     assert pod_locality({}, "north/a") == "north/a"
+
+
+def test_a_ready_pod_in_a_zone_that_distribute_omits_does_not_hide_the_last_resort():
+    index, policy = cluster(), TlsPolicy(distribution=(("", (("north/a", 100),)),))
+    chain = replace(CHAIN, policies={CHAIN.target.name: policy})
+    assert called(render(inputs(index, "a1", rows(index, a2="terminating", b1="ready"), chain)).config) == ["a2"]
