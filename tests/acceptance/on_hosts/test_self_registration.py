@@ -98,6 +98,7 @@ def moved(shop):
 
 def test_no_call_fails_while_they_move_in_one_at_a_time(moved):
     responses, printed = moved
+    print(f"{len(failures(responses))} of {len(responses)} calls failed")
     assert len(responses) > 150
     assert failures(responses) == []
     assert ["add -open-port" in output for output in printed] == [False] * 2 + [True] * 6
