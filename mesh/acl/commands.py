@@ -63,7 +63,7 @@ from mesh.model.command import (
     VirtualIpsBegin,
 )
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.discovered import DISCOVERED_KEY
+from mesh.model.discovered import DISCOVERED_KEY, proof_in
 from mesh.model.mesh_gateways import gains_authorization
 from mesh.model.packed_entries import written_by
 from mesh.model.prepared_query import PreparedQuery
@@ -193,6 +193,8 @@ def _require_check(
 
     If the check replaces one with the same ID, also require write permission on the old check's service or node.
     """
+    if proof_in(check):
+        authorizer.require("mesh", "write")
     old = store.catalog.checks.get((fold(node), fold(check.check_id)))
     if old is not None:
         _require_owner(authorizer, node, old.service_name if old.service_id else None)

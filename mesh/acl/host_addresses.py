@@ -58,12 +58,12 @@ def _moves_dialed_host(store: Store, node: Node) -> bool:
     old = store.catalog.nodes.get(fold(node.node))
     if not store.agent_tls.host_tokens or is_pod(node.node) or (old is not None and old.address == node.address):
         return False
-    if _has_discovered_port(store, node.node) or _takes_discovered_address(store, node):
+    if has_discovered_port(store, node.node) or _takes_discovered_address(store, node):
         return True
     return _is_direct_by_default(store, owned(owner_row(store.acl, node.node))) or _has_dialed_sidecar(store, node.node)
 
 
-def _has_discovered_port(store: Store, node: str) -> bool:
+def has_discovered_port(store: Store, node: str) -> bool:
     keys = store.catalog.service_keys_on(fold(node))
     return any(DISCOVERED_KEY in store.catalog.services[fold(node), key].meta for key in keys)
 
@@ -73,7 +73,7 @@ def _takes_discovered_address(store: Store, node: Node) -> bool:
     general = {key: setting.value for key, setting in general_settings(store.config.rows).items()}
     address, protects_all = canonical_address(node.address), ProxySettings(general).capture_open_ports
     holders = (other.node for other in store.catalog.nodes.values() if other.address == address)
-    return any(protects_all or _has_discovered_port(store, holder) for holder in holders)
+    return any(protects_all or has_discovered_port(store, holder) for holder in holders)
 
 
 def _has_dialed_sidecar(store: Store, node: str) -> bool:

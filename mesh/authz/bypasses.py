@@ -16,7 +16,7 @@ from mesh.model.reserved import is_server_service
 from mesh.names import fold
 
 _PORTS_MAX: Final = 16  # in the metadata, whose values have a size limit
-_ADD_SIDECAR: Final = "register each instance with `connect { sidecar_service {} }`"
+_ADD_SIDECAR: Final = "register each instance with `connect { sidecar_service {} }`, or use `mesh service add -unit`"
 
 
 class Bypass(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +44,11 @@ def find_bypasses(registered: Iterable[Service], linked: Container[str] = ()) ->
     return {name: bypass for name, services in by_name.items() if (bypass := _bypass(name, services, linked))}
 
 
+def without_sidecar(name: str) -> Bypass:
+    text = f"{name} has no sidecar, so nothing enforces its intentions and policies"
+    return Bypass(cause="no-sidecar", text=text, advice=_ADD_SIDECAR)
+
+
 def _bypass(name: str, services: Sequence[Service], linked: Container[str]) -> Bypass | None:
     plain = [service for service in services if not (service.kind or service.connect_native)]
     is_outside = len(plain) == len(services)
@@ -53,8 +58,7 @@ def _bypass(name: str, services: Sequence[Service], linked: Container[str]) -> B
         text = f"{name} has no sidecar, so its intentions apply only to callers in the mesh"
         return Bypass(cause="unmeshed-pods", text=text, advice="add its pods to the mesh")
     elif is_outside:
-        text = f"{name} has no sidecar, so nothing enforces its intentions and policies"
-        return Bypass(cause="no-sidecar", text=text, advice=_ADD_SIDECAR)
+        return without_sidecar(name)
     # A sidecar that is registered separately need not name its instance, so only the numbers can be compared.
     if (missing := len(plain) - sum(bool(service.kind) for service in services)) > 0:
         text = f"{name} has no sidecar at {missing} of its instances, so nothing enforces its rules there"

@@ -3,6 +3,9 @@
 Transparent callers send their connections to such an address through the mesh. An agent claims the port in the
 sidecar's metadata while the kernel shows the instance listening there. An application cannot make that claim: every
 release rejects registrations with the prefix `consul-` in a key. `mesh.acl.host_addresses` protects the address.
+
+A host can advertise an address outside the catalog. That is harmless while callers dial the same address, but a route
+would divert them. Routes therefore apply only once the leader has reached the host there, which it notes in serfHealth.
 """
 
 import zlib
@@ -13,9 +16,12 @@ from ipaddress import ip_address
 from typing import Final
 
 from mesh.model.catalog import Node, Service
+from mesh.model.check import SERF_HEALTH_ID, Check
 
 AUTO_SIDECAR_KEY: Final = "mesh-auto-sidecar"  # in the metadata of a sidecar from `connect.auto_sidecars`
 DISCOVERED_KEY: Final = "consul-discovered"  # the port, and then any loopback addresses, separated by spaces
+LEAVING: Final = " leaving"  # ends a claim that callers still serve, while their rules stop redirecting it
+PROOF_PREFIX: Final = "The leader has reached this host at "
 
 Address = tuple[str, int]
 
@@ -31,6 +37,18 @@ def discovered_addresses(node: Node, sidecar: Service, *, is_on_host: bool = Fal
     found = [_canonical(node.address, is_loopback=False)]
     found += (_canonical(address, is_loopback=True) for address in (node.address, *loopbacks) if is_on_host)
     return tuple((address, number) for address in dict.fromkeys(found) if address)
+
+
+def is_leaving(sidecar: Service) -> bool:
+    return sidecar.meta.get(DISCOVERED_KEY, "").endswith(LEAVING)
+
+
+def proof_in(check: Check) -> str:
+    return check.notes if check.notes.startswith(PROOF_PREFIX) and check.check_id == SERF_HEALTH_ID else ""
+
+
+def is_proven(node: Node, checks: Iterable[Check]) -> bool:
+    return PROOF_PREFIX + node.address in map(proof_in, checks)
 
 
 @lru_cache(maxsize=16384)

@@ -102,7 +102,8 @@ class WorkloadSpec(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", f
     is_opening_ports: bool = False
     hints: _Hints = {}
     registers_port: bool = False
-    port_access: Literal["", "closed", "open"] = ""
+    joins_registration: bool = False
+    port_access: Literal["", "closed", "open", "leaving"] = ""
     captured_digest: int | None = None
 
     @property

@@ -7,14 +7,14 @@ them, the size of the configuration would be quadratic in the number of instance
 """
 
 import math
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from itertools import cycle, islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from mesh.model.check import ServiceHealth
-from mesh.model.discovered import DISCOVERED_KEY, Address, discovered_addresses
+from mesh.model.discovered import DISCOVERED_KEY, Address, discovered_addresses, is_leaving, is_proven
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, SidecarConfig, TargetConfig
 from mesh.proxyconfig.endpoints import endpoint_id
 
@@ -42,33 +42,33 @@ class _Target:
     def for_instance(self, row: ServiceHealth) -> TargetConfig:
         if dialed := self._dialed(endpoint_id(row)):
             return replace(self._config, endpoints=(replace(dialed, healthy=True, doubtful=False),), outlier=None)
-        chosen = islice(self._rotation, min(len(self._preferred), self._share))
-        return replace(self._config, endpoints=tuple(other for other in chosen if not _is_diversion(row, other)))
-
-
-def _is_diversion(dialed: ServiceHealth, endpoint: EndpointConfig) -> bool:
-    """Return whether a host that advertises a false address would receive the calls to it at its true one."""
-    return endpoint.id.startswith(f"{dialed.node.node}/") and endpoint.address != dialed.node.address
+        return replace(self._config, endpoints=tuple(islice(self._rotation, min(len(self._preferred), self._share))))
 
 
 def discovered_listeners(
-    of_service: Iterable[OutboundListener], rows: Sequence[ServiceHealth], loopback_node: str
+    of_service: Iterable[OutboundListener],
+    rows: Sequence[ServiceHealth],
+    loopback_node: str,
+    unrouted: Callable[[ServiceHealth, int], OutboundListener],
 ) -> Iterator[OutboundListener]:
-    """Yield a listener for each instance with a claim. `of_service` are those for any port and for single ports."""
+    """Yield a listener for each instance with a claim. `of_service` are those for any port and for single ports.
+
+    `unrouted` returns a listener for one instance and port, without the service's routes.
+    """
     by_port = {listener.bind_port: listener for listener in of_service}
     targets: dict[int, list[_Target]] = {}
     claimants = {endpoint_id(row): row for row in rows if DISCOVERED_KEY in row.service.meta}
     for row in claimants.values():
         for address, port in discovered_addresses(row.node, row.service, is_on_host=row.node.node == loopback_node):
             listener = by_port.get(port, by_port[0])
-            if listener.bind_port not in targets:
-                targets[listener.bind_port] = [
-                    _Target(target, claimants.keys()) for target in (listener.target, *listener.targets)
-                ]
-            first, *others = (target.for_instance(row) for target in targets[listener.bind_port])
-            yield replace(
-                listener, bind_address=address, bind_port=port, target=first, targets=tuple(others), is_discovered=True
-            )
+            if not is_proven(row.node, row.checks):
+                listener = unrouted(row, port)
+                choices = [_Target(listener.target, set())]
+            elif not (choices := targets.setdefault(listener.bind_port, [])):
+                choices += (_Target(target, claimants.keys()) for target in (listener.target, *listener.targets))
+            first, *others = (target.for_instance(row) for target in choices)
+            listener = replace(listener, bind_address=address, bind_port=port, target=first, targets=tuple(others))
+            yield replace(listener, is_discovered=not is_leaving(row.service))
 
 
 def without_own_instance(listeners: Iterable[OutboundListener], own: Sequence[Address]) -> Iterator[OutboundListener]:

@@ -49,6 +49,7 @@ from mesh.resources.names import qualified_namespaces, service_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import Entries
 from mesh.traffic.ports import Port, application_port
+from mesh.traffic.route import RouteTable
 from mesh.traffic.service_ports import matched_ports
 
 _HTTPS_PORT = 443
@@ -302,9 +303,17 @@ def _render(
     ]
     direct = [*_direct_listeners(name, render, [row for row in rows if _is_dialed_directly(row, entries)])]
     unrouted = {(relay.bind_address, relay.bind_port): relay for relay in direct}  # `DialedDirectly` ignores routes
+
+    def alone(row: ServiceHealth, port: int) -> OutboundListener:
+        plain = replace(
+            chain, target=ChainTarget(name, (Instances(name),)), targets=(), routes=RouteTable(), tcp_routes=()
+        )
+        of_row = UpstreamRender(upstream, UpstreamInputs(plain, {name: (row,)}), plain, here, [])
+        return replace(of_row.listener(service.address, port, service_port=port), role="virtual", service=name)
+
     discovered = (
-        replace(unrouted.get((routed.bind_address, routed.bind_port), routed), is_discovered=True)
-        for routed in discovered_listeners((listener, *by_port), rows or known.discovered, here.loopback_node)
+        replace(unrouted.get((routed.bind_address, routed.bind_port), routed), is_discovered=routed.is_discovered)
+        for routed in discovered_listeners((listener, *by_port), rows or known.discovered, here.loopback_node, alone)
     )
     external = _destination_listeners(listener, rows, entries, here)
     further = (*by_port, *_workload_listeners(name, render, rows), *discovered, *direct, *external)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from mesh.model.catalog import DECLARED_TAGS, AddressedService, ServiceAddresses, VirtualIp
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.discovered import discovered_addresses
+from mesh.model.discovered import discovered_addresses, is_leaving
 from mesh.model.host_workloads import PROJECT_KEY
 from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace
 from mesh.model.linked_services import Destination, destination_of
@@ -54,7 +54,8 @@ def _addressed_service(
 ) -> AddressedService:
     keys = list(catalog.instances(connect_key(row.service)))
     services = [catalog.services[key] for key in keys]
-    claims = (discovered_addresses(catalog.nodes[key[0]], catalog.services[key]) for key in keys)
+    staying = (key for key in keys if not is_leaving(catalog.services[key]))
+    claims = (discovered_addresses(catalog.nodes[key[0]], catalog.services[key]) for key in staying)
     tagged = (one.tagged_addresses.get(tag) for one in services for tag in DECLARED_TAGS)
     external = ((address, destination.port) for address in destination.addresses) if destination else ()
     addresses = ServiceAddresses(

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from mesh.model import query as q
 from mesh.model.catalog import INDIRECT_PORTS, Expose
 from mesh.model.check import Check, ServiceHealth
+from mesh.model.discovered import proof_in
 from mesh.model.last_resort import last_resort_mark
 from mesh.model.workload_ports import WORKLOAD_PORTS
 
@@ -62,7 +63,7 @@ def sidecar_instance(row: ServiceHealth) -> ServiceHealth:
         replace(row.node, tagged_addresses={}, create_index=0, modify_index=0),
         replace(row.service, proxy=proxy, create_index=0, modify_index=0),
         tuple(
-            Check("", one.check_id, one.name, one.status, output=last_resort_mark(one), service_id=one.service_id)
+            Check("", one.check_id, one.name, one.status, proof_in(one), last_resort_mark(one), one.service_id)
             for one in row.checks
         ),
     )

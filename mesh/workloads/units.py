@@ -54,6 +54,7 @@ class UnitDefinition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     hosts_mode: HostsMode = "auto"
     source_ip: SourceIp = ""
     is_port_registered: bool = False  # the port is the one that the application registers
+    joins_registration: bool = False  # not if it was added before 0.8.0, because a stale one would stop its calls
 
     @property
     def has_port(self) -> bool:

@@ -7,6 +7,7 @@ import click
 
 from agent.cli.common.client import Api, Json, print_warnings, segment
 from agent.cli.setup.changes import Changes
+from mesh.authz.bypasses import without_sidecar
 from mesh.model.intention_authors import AUTOMATIC_DESCRIPTIONS, CALL_DESCRIPTION, CALLER_DESCRIPTION, PRIMARY
 from mesh.model.ownership import DIRECT_PREFIX, SHARED_KEY
 from mesh.names import fold
@@ -67,16 +68,19 @@ def allow(
     *,
     is_of_callee: bool = False,
     mark: str = CALL_DESCRIPTION,
+    is_joining: bool = False,
 ) -> None:
     """Create an intention. It is deleted with its source, or if it `is_of_callee`, with its destination."""
-    create = partial(_create, api, source, destination, CALLER_DESCRIPTION if is_of_callee else mark)
+    bypass = without_sidecar(destination)
+    outdated = [f"{bypass.text}; {bypass.advice}"] if is_joining else []  # it is about to get one
+    create = partial(_create, api, source, destination, CALLER_DESCRIPTION if is_of_callee else mark, *outdated)
     changes.make(f"Allow {source} to call {destination}", create)
     changes.on_failure(partial(delete, api, source, destination))
 
 
-def _create(api: Api, source: str, destination: str, mark: str) -> None:
+def _create(api: Api, source: str, destination: str, mark: str, *outdated: str) -> None:
     rule: Json = {"SourceName": source, "DestinationName": destination, "Action": "allow", "Description": mark}
-    print_warnings(api.attempt("PUT", _EXACT, {"source": source, "destination": destination}, body=rule))
+    print_warnings(api.attempt("PUT", _EXACT, {"source": source, "destination": destination}, body=rule), outdated)
 
 
 def delete(api: Api, source: str, destination: str) -> None:

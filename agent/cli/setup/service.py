@@ -251,11 +251,12 @@ def _add_unit(
         units.require_room(unit, definition)
         units.require_same_start(unit, definition)
         definition = replace(definition, source_ip=choose_source_ip(unit, definition, asks=asks))
+        definition = replace(definition, joins_registration=units.may_join_registration(api, unit, definition))
         start_root_process(changes, "units")  # it tests the kernel, and a claim is permanent
         absent = _prepare_calls(changes, api, name, calls, asks=asks)
         claimed = _claim(changes, api, name, definition.meta)
         _offer_calls(changes, api, name, calls, asks=asks)
-        _allow_callers(changes, api, name, callers)
+        _allow_callers(changes, api, name, callers, is_joining=True)
         units.prepare_closing(changes, api, unit, definition)
         running = units.add_unit(changes, unit, definition)
         if dry_run:
@@ -263,7 +264,7 @@ def _add_unit(
         _note_owners(api, name, callers, is_claimed=bool(claimed))
         lines = [units.outcome(api, unit, definition, [one.id for one in running])]
         lines += (_call_outcome(api, name, *call, exists=call[0] not in absent) for call in calls.items())
-        lines += units.registration_advice(api, name, running)
+        lines += (f"Warning: {text}." for text in units.registration_advice(api, name, running))
         lines += units.names_advice(unit, definition, running)
         click.echo("\n".join(lines))
 
@@ -439,10 +440,10 @@ def _claim(changes: Changes, api: Api, name: str, meta: dict[str, str]) -> list[
     return owners.claim(changes, api, [name, *([acl_name(workload)] if workload.namespace else [])])
 
 
-def _allow_callers(changes: Changes, api: Api, name: str, callers: Sequence[str]) -> None:
+def _allow_callers(changes: Changes, api: Api, name: str, callers: Sequence[str], *, is_joining: bool = False) -> None:
     for caller in callers:
         if intentions.is_missing(api, caller, name):
-            intentions.allow(changes, api, caller, name, is_of_callee=True)
+            intentions.allow(changes, api, caller, name, is_of_callee=True, is_joining=is_joining)
 
 
 def _note_owners(api: Api, name: str, callers: Sequence[str], *, is_claimed: bool) -> None:

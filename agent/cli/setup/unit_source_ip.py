@@ -34,7 +34,7 @@ def choose_source_ip(unit: str, definition: UnitDefinition, *, asks: bool) -> So
         )
         if asks and sys.stdin.isatty() and not (former and former.has_port):
             click.confirm("Let its callers appear local?", abort=True, err=True)
-    elif mode == "caller" and (is_loopback_only or not any(accepting)):
+    elif mode == "caller" and (is_loopback_only or not (any(accepting) or definition.is_port_registered)):
         _print(
             f"While {unit} listens only on loopback, its callers appear as {UNIT_ADDRESS}. "
             f"To let them appear as {LOOPBACK}, add -source-ip=local."

@@ -31,7 +31,7 @@ from agent.integrations.workloads.systemd import (
     units_by_port,
     wanted_drop_in,
 )
-from mesh.errors import Refused
+from mesh.errors import MeshError, Refused
 from mesh.model.host_workloads import KIND_KEY, REGISTRATION_HINT
 from mesh.workloads.units import (
     UnitDefinition,
@@ -49,7 +49,8 @@ _MANAGER: Final = ("org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org
 _OWN_UNITS: Final = ("mesh.service", "mesh-workloads.", "mesh-containers.", "mesh-unit@", "mesh-redirect")
 _EARLY_TARGETS: Final = {f"{one}.target" for one in ("sysinit", "basic", "network-pre", "network", "network-online")}
 _CUT_OFF: Final = (
-    "Note: callers outside the mesh can no longer connect to {}. To admit them until they have joined, add -open-port. "
+    "Note: callers outside the mesh can no longer connect to {}, and other datacenters must call it by name. "
+    "To admit them meanwhile, add -open-port. "
     "Open connections continue without mTLS or intentions, until you restart it or its callers."
 )
 _WITH_HOSTS: Final = 'mount --bind --read-only "$1" /etc/hosts && shift && exec "$@"'
@@ -142,13 +143,26 @@ def prepare_closing(changes: Changes, api: Api, unit: str, definition: UnitDefin
     running = [state.id for state in show_units([unit]).values() if state.is_active]
     if was_closed or definition.is_port_open or not (definition.has_port and running):
         return
-    click.echo(_CUT_OFF.format(unit), err=True)
     local = api.attempt("GET", "/v1/agent/services").json().values()
     names = {service["Service"].lower() for service in local if KIND_KEY not in (service.get("Meta") or {})}
     if definition.service in names and not changes.dry_run:
-        add_unit(changes, unit, replace(definition, is_port_open=True))
+        states = add_unit(changes, unit, replace(definition, is_port_open=True))
         _becomes_ready(api, definition.service, running)
+        if definition.joins_registration and (advice := registration_advice(api, definition.service, states)):
+            raise Refused(f"cannot close the port of {unit}: {advice[0]}. To close it anyway, first stop the unit")
         wait_for_proxies(api)
+    click.echo(_CUT_OFF.format(unit), err=True)
+
+
+def may_join_registration(api: Api, unit: str, definition: UnitDefinition) -> bool:
+    """Return False if a failing registration could stop the calls to a unit from before 0.8.0."""
+    former = read_definitions().get(unit)
+    if former is None or former.joins_registration or definition.is_port_registered:
+        return True
+    rows = api.attempt("GET", f"/v1/agent/health/service/name/{definition.service}", accept=(404, 429, 503)).json()
+    return all(
+        row["AggregatedStatus"] in ("passing", "warning") or KIND_KEY in (row["Service"]["Meta"] or {}) for row in rows
+    )
 
 
 def add_unit(changes: Changes, unit: str, definition: UnitDefinition) -> list[UnitState]:
@@ -206,7 +220,7 @@ def registration_advice(api: Api, service: str, running: Sequence[UnitState]) ->
     hints = (
         status["Hints"].get(REGISTRATION_HINT) for status in _statuses(api, service, [unit.id for unit in running])
     )
-    return sorted({f"Warning: {'; '.join(hint)}." for hint in hints if hint})
+    return sorted({"; ".join(hint) for hint in hints if hint})
 
 
 def _becomes_ready(api: Api, service: str, running: Sequence[str]) -> bool:
@@ -222,11 +236,14 @@ def _becomes_ready(api: Api, service: str, running: Sequence[str]) -> bool:
 def remove_unit(changes: Changes, unit: str) -> None:
     """Drain a unit, and take it out of the mesh. It keeps running, and its port is open again."""
     has_root_process = root_process_responds()
+    changes.on_failure(partial(_load, unit))
     if companions := companions_of(unit):
+        if has_root_process and not changes.dry_run:
+            with suppress(MeshError):  # the removal needs no agent
+                run_program("mesh-runtime", "call", "release-unit", unit, timeout_s=REQUEST_S)
         flags = () if has_root_process else ("--no-block",)
         changes.make(f"Drain {unit}", partial(systemctl, "stop", *flags, *companions))
         changes.on_failure(partial(systemctl, "start", *companions))
-    changes.on_failure(partial(_load, unit))
     changes.remove(path := drop_in_path(unit))
     changes.make(f"Deregister {unit}, and open its port", partial(release_units, has_root_process=has_root_process))
     if not changes.dry_run:

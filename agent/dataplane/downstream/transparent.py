@@ -11,6 +11,7 @@ closed. It is relayed only if the service turns out to be outside the sidecar's 
 """
 
 import logging
+import math
 import shlex
 import time
 from collections import deque
@@ -54,6 +55,7 @@ from mesh.traffic_metrics.egress import Outcome as EgressOutcome
 WAITING_MAX = 1024  # connections of one transparent listener that wait for their services to be loaded
 WAITING_S = 10.0  # long enough for a leader election or an agent restart
 CAPTURED_MAX = 4096  # former discovered addresses of one sidecar, which outdated rules may still redirect
+OUTDATED_S = 10.0  # until such an address counts as outside the mesh, where other rules redirect it too
 
 _DENIAL_KINDS = 16  # of repeated log lines, so that a busy pair of services rarely hides another
 _WEB_PORTS = (80, 443)  # their clients speak first, and name the host
@@ -217,7 +219,7 @@ class TransparentAcceptor(TcpAcceptor):
         self._namespace = ""
         self._listed_hosts: tuple[Address, ...] = ()
         self._denied_instances: dict[Address, str] = {}
-        self._captured: dict[Address, None] = {}  # now or earlier, the oldest first
+        self._captured: dict[Address, float] = {}  # now or earlier, the oldest first, and until when not to relay
         self._egress_ports: tuple[int, ...] | None = ()  # those that are redirected at any address; None for all
         self.proxy_id = ""
 
@@ -254,7 +256,7 @@ class TransparentAcceptor(TcpAcceptor):
             self._pass_to(virtual, sock, client, original)
         elif ip_address(original[0]) in self._virtual_network or original in self._denied_instances:
             self._deny(sock, original)
-        elif original in self._captured and self._egress_ports is not None and original[1] not in self._egress_ports:
+        elif self._was_captured(original):
             text = "a connection to %s port %d was closed: that instance has stopped, or has left the mesh"
             self._reject(sock, "refused", text, *original)
         elif original[0] == UNIT_ADDRESS:  # the units' guard would admit a relay, which has the sidecars' user
@@ -275,7 +277,7 @@ class TransparentAcceptor(TcpAcceptor):
         return _relays_tls(virtual) and self._is_outside(original)
 
     def _is_outside(self, original: Address) -> bool:
-        is_guarded = original[0] == UNIT_ADDRESS or original in self._denied_instances
+        is_guarded = original[0] == UNIT_ADDRESS or self._was_captured(original)
         return not is_guarded and ip_address(original[0]) not in self._virtual_network
 
     def _relay_late_hello(self, former: TcpAccepted, first: bytes) -> bool:
@@ -308,10 +310,19 @@ class TransparentAcceptor(TcpAcceptor):
         self._denied_instances = dict([denied for listener in sidecar.outbound for denied in listener.denied_instances])
         redirects_all = sidecar.egress_mode != "direct" and not sidecar.egress_ports
         self._egress_ports = None if redirects_all else sidecar.egress_ports + sidecar.routed_ports.numbers
-        if sidecar.workload_slot:
-            current = set(captured_addresses(sidecar))
-            former = [address for address in self._captured if address not in current]
-            self._captured = dict.fromkeys(former[-CAPTURED_MAX:] + list(current))
+        if not sidecar.workload_slot:  # all connections of a pod or a process are redirected
+            self._egress_ports = None
+        current, former = dict.fromkeys(captured_addresses(sidecar), math.inf), []
+        served = {(listener.bind_address, listener.bind_port) for listener in sidecar.outbound}
+        for address, until in self._captured.items():
+            if address not in current:  # one that is still served is leaving the mesh in order
+                former.append((address, 0.0 if address in served else min(until, self.reactor.now + OUTDATED_S)))
+        self._captured = dict(former[-CAPTURED_MAX:]) | current
+
+    def _was_captured(self, original: Address) -> bool:
+        if (until := self._captured.get(original)) is None:
+            return False
+        return self.reactor.now < until or (self._egress_ports is not None and original[1] not in self._egress_ports)
 
     def _deny(self, sock: Socket, original: Address) -> None:
         """Close a connection to a mesh address that has no listener, and report its service if that is known."""

@@ -17,7 +17,8 @@ from agent.common.definitions import ServiceDefinition
 from agent.common.definitions.sidecar import sidecar_definition
 from agent.host.services.local_state import LocalState
 from agent.host.services.own_addresses import is_this_host
-from agent.system.net.listening import listeners
+from agent.system.net.addresses import LOOPBACK
+from agent.system.net.listening import has_listener, listeners
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import SIDECAR_KIND, Node
 from mesh.model.discovered import AUTO_SIDECAR_KEY, DISCOVERED_KEY
@@ -90,6 +91,8 @@ class AutoSidecars:
                 self._scanned.add(fold(sidecar.service_id))
                 self._has_scanned.set()
             is_own = user is not None and 0 < port < 65536 and _users_at(port) == {user}
+            address = sidecar.proxy.local_service_address or LOOPBACK
+            is_own = is_own and (not is_ip_address(address) or has_listener(address, port))  # its sidecar dials that
             # Callers must not be captured before the sidecar can serve them.
             is_served = DISCOVERED_KEY in sidecar.meta or (is_own and bool(_users_at(sidecar.port)))
             self._state.set_meta(sidecar.service_id, DISCOVERED_KEY, str(port) if is_own and is_served else "")

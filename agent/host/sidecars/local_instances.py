@@ -9,7 +9,8 @@ from agent.host.services.local_state import LocalState
 from agent.host.services.owners import ProxyOwners
 from agent.system.subscribers import Subscribers
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
-from mesh.model.check import ServiceHealth
+from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, ServiceHealth
+from mesh.model.discovered import DISCOVERED_KEY, PROOF_PREFIX
 from mesh.model.neighbours import service_behind
 from mesh.model.owners import OWNER
 from mesh.names import fold
@@ -93,7 +94,9 @@ class LocalInstances:
         state, known = self._state, {check.check_id: check for check in listed.checks} if listed else {}
         checks = (*state.checks_of(""), *state.checks_of(sidecar.service_id))
         current = (check if state.is_proven(check.check_id) else known.get(check.check_id, check) for check in checks)
-        row, proxy = sidecar_instance(ServiceHealth(self._node(), sidecar, tuple(current))), sidecar.proxy
+        proof = Check("", SERF_HEALTH_ID, SERF_HEALTH_NAME, "passing", PROOF_PREFIX + self._node().address)
+        own = (*current, proof) if DISCOVERED_KEY in sidecar.meta else tuple(current)  # a host trusts its own address
+        row, proxy = sidecar_instance(ServiceHealth(self._node(), sidecar, own)), sidecar.proxy
         # Callers choose a local address by the proxy's settings and its current data plane.
         owner = {OWNER: "external" if self._owners.is_external(sidecar.service_id) else "worker"}
         return replace(row, service=replace(sidecar, proxy=proxy and replace(proxy, config=proxy.config | owner)))

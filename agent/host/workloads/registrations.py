@@ -1,14 +1,17 @@
 """Finds the applications' own registrations for units. See `mesh.workloads.registrations`."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address
 from typing import Final
+
+import trio
 
 from agent.host.services.local_state import LocalState
 from agent.host.services.own_addresses import is_this_host
 from agent.system.net.addresses import LOOPBACK
 from mesh.model.catalog import Node, Service
+from mesh.model.discovered import LEAVING
 from mesh.model.host_workloads import KIND_KEY, LISTED_AS_KEY, WorkloadSpec
 from mesh.model.networks import canonical_address
 from mesh.names import fold
@@ -16,6 +19,7 @@ from mesh.proxy.external_match import is_ip_address
 from mesh.workloads.instances import HostInstances
 from mesh.workloads.registrations import Description, Link, description_of, own_registration
 
+RESOLVE_S: Final = 1.0  # a registration waits for it
 _HOST_NAME_LOOPBACKS: Final = LOOPBACK, "127.0.1.1"  # at which /etc/hosts usually has the host's own name
 
 
@@ -29,6 +33,7 @@ class UnitRegistrations:
         self._indexed: tuple[Service, ...] = ()
         self._by_name: dict[str, list[Service]] = {}
         self._expected: list[Service] = []
+        self._resolved: dict[str, set[str]] = {}  # the addresses of the registered host names, without loopback
 
     def _of_service(self, name: str) -> list[Service]:
         if self._indexed is not self._state.services():
@@ -54,13 +59,28 @@ class UnitRegistrations:
         named = (service for service in (*self._of_service(name), *expected) if fold(service.service) == name)
         return tuple(sorted({service.port for service in named if 0 < service.port < 65536 and self._is_here(service)}))
 
+    async def resolve(self, name: str) -> None:
+        """Look up a service's new host names. Spring registers that of the first interface, whichever Mesh uses."""
+        hosts = {service.address for service in (*self._of_service(name), *self._expected)} - {"", *self._resolved}
+        for host in (host for host in hosts if not is_ip_address(host)):
+            used = {service.address for service in (*self._indexed, *self._expected)}
+            self._resolved = {known: found for known, found in self._resolved.items() if known in used} | {host: set()}
+            with trio.move_on_after(RESOLVE_S), suppress(OSError, ValueError):
+                found = {str(row[4][0]) for row in await trio.socket.getaddrinfo(host, None)}
+                self._resolved[host] = {address for address in found if not _loopbacks(address)}
+
     def _is_here(self, service: Service) -> bool:
-        return is_this_host(service.address, self._node())
+        node = self._node()
+        return node.address in self._resolved.get(service.address, ()) or is_this_host(service.address, node)
 
     def link(self, workload_id: str, spec: WorkloadSpec, *, claims_port: bool) -> Link:
-        candidates = self._of_service(spec.service) if spec.kind != "container" else []
-        if spec.kind != "unit":
+        candidates = self._of_service(spec.service)
+        if spec.kind == "command":
             return Link(is_unlisted=bool(candidates))  # discovery must not return a command, which has no port
+        if not spec.joins_registration:
+            return Link(
+                claim=_claim(spec, "") if claims_port else "", hint=next(self._separate(spec, candidates), None)
+            )
         entry = self._state.service(self._state.entry_id(workload_id))
         preferred = [service.service_id for service in self._expected]
         preferred.append(entry.meta.get(LISTED_AS_KEY, "") if entry else "")
@@ -72,24 +92,38 @@ class UnitRegistrations:
             service_id=own.service_id if own else "",
             description=description,
             is_unlisted=bool(description or (candidates and not spec.ports)),
-            claim=" ".join((str(spec.ports[0]), *_loopbacks(own.address if own else ""))) if claims_port else "",
+            claim=_claim(spec, own.address if own else "") if claims_port else "",
             hint=next(self._hints(spec, [own] if own else candidates), None),
         )
+
+    def _separate(self, spec: WorkloadSpec, registrations: list[Service]) -> Iterator[tuple[str, str]]:
+        for service in (service for service in registrations if service.port and not self._has_sidecar(service)):
+            if spec.kind == "container":
+                text = f"calls to the address that {service.service_id} has registered do not use the mesh"
+                yield text, f"call {spec.service} by name"
+            elif service.port in spec.ports:
+                text = f"{service.service_id} is registered at its port, and is listed as a second instance"
+                yield text, "deregister that, or repeat `mesh service add` while that is healthy"
 
     def _hints(self, spec: WorkloadSpec, registrations: list[Service]) -> Iterator[tuple[str, str]]:
         address = self._node().address
         for service in (service for service in registrations if service.port):
-            is_other = not _loopbacks(service.address) and canonical_address(service.address or address) != address
+            dialed = self._resolved.get(service.address) or {canonical_address(service.address) or address}
+            is_other = address not in dialed and not all(map(_loopbacks, dialed))
             if service.port in spec.ports or (spec.registers_port and not spec.ports):
                 if is_other or not self._is_here(service):
                     text = f"{service.service_id} registers {service.address}, but only calls to {address} use the mesh"
-                    yield text, "register that address, or none"
+                    yield f"{text}, and others fail at a closed port", "register that address, or none"
             elif not spec.ports and not self._has_sidecar(service):
                 text = f"{service.service_id} is registered at port {service.port}, outside the mesh"
                 yield text, "if that is this unit, add it again with -port auto"
 
     def _has_sidecar(self, service: Service) -> bool:
         return bool(self._state.tenants.sidecars_of(fold(service.service_id)))
+
+
+def _claim(spec: WorkloadSpec, address: str) -> str:
+    return " ".join((str(spec.ports[0]), *_loopbacks(address))) + LEAVING * (spec.port_access == "leaving")
 
 
 def _loopbacks(address: str) -> tuple[str, ...]:

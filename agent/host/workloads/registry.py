@@ -312,6 +312,7 @@ class Workloads:
         if spec.health == "critical" and self._proxy_of(workload_id) is not None:  # before any wait
             self._state.update_check(health_check_id(workload_id), status="critical", output=_UNHEALTHY)
             self._restarts.publish(workload_id)
+        await self._registrations.resolve(spec.service)
         former, had_claim = self._status(workload_id), self._has_claim(workload_id)
         async with self._lock:
             if former and former.serving and self._only_confirms(workload_id, spec, token):
@@ -335,6 +336,11 @@ class Workloads:
         if self._has_claim(workload_id) and not had_claim:  # callers must redirect its port before they discover it
             with trio.move_on_after(ANNOUNCE_S):
                 await self._callers.wait_for_callers()
+        if spec.port_access == "leaving" and self._has_claim(workload_id):
+            await self._callers.wait_for_callers()  # their rules stop redirecting it
+            async with self._lock:
+                self._state.set_meta(workload_id + SIDECAR_SUFFIX, DISCOVERED_KEY, "")
+            await self._callers.wait_for_callers()  # their proxies drain the connections to it
         self._unreported.discard(workload_id)
         await self._report_health(workload_id, self._spec(workload_id) or spec)
         is_update = former is not None and former.run == spec.run and not self._restarts.hold_of(workload_id)
@@ -362,7 +368,7 @@ class Workloads:
     def _link(self, workload_id: str, spec: WorkloadSpec) -> Link:
         """Return a workload's link. Without a claim, the kernel refuses calls to a stopped unit as without Mesh."""
         claims = bool(spec.port_access and spec.ports and (spec.is_listening or self._restarts.hold_of(workload_id)))
-        if claims and not self._is_serving(workload_id):  # its settings are not known either
+        if claims and (spec.port_access == "leaving" or not self._is_serving(workload_id)):  # no setting decides
             claims = self._has_claim(workload_id)
         elif claims and spec.port_access == "open":
             claims = self._settings(workload_id).capture_open_ports
@@ -387,7 +393,9 @@ class Workloads:
         return [
             instance.workload_id
             for instance in self._instances.of_service(fold(service.service))
-            if (spec := instance.spec) and spec.kind == "unit" and (spec.registers_port or service.port in spec.ports)
+            if (spec := instance.spec)
+            and spec.joins_registration
+            and (spec.registers_port or service.port in spec.ports)
         ]
 
     async def register_application(self, service: Service, store: Callable[[], Awaitable[None]]) -> None:
@@ -399,6 +407,7 @@ class Workloads:
             return any(spec and spec.is_listening and service.port in spec.ports for spec in map(self._spec, units))
 
         with self._registrations.expecting(service):
+            await self._registrations.resolve(fold(service.service))
             if is_new and 0 < service.port < 65536 and has_listener(self._node().address, service.port):
                 self._wake()
                 with trio.move_on_after(CAPTURE_S):

@@ -16,7 +16,7 @@ from agent.integrations.workloads.source import RUN_DIR
 from agent.integrations.workloads.systemd import UnitState, mounts_hosts_file
 from agent.integrations.workloads.unit_addresses import accepting_addresses
 from agent.system.net.addresses import LOOPBACK
-from agent.system.net.listening import Listener
+from agent.system.net.listening import Listener, other_callers
 from mesh.errors import ConfigError, Refused
 from mesh.model.discovered import Address
 from mesh.model.egress import UNROUTED
@@ -79,6 +79,8 @@ class Unit:
         self.captured_digest = 0  # of its rules
         self.registered_ports: tuple[int, ...] = ()
         self._shares_port = False
+        self.is_released = self.is_leaving = False  # its removal opens the port, and then notifies its callers
+        self._clean_port = 0  # a closed port that has no connection from before
         self.discovery_file = PORTS_FOLDER / f"{self.id}:discovery"
         with suppress(OSError, msgspec.MsgspecError):
             port, self.captured = msgspec.json.decode(self.discovery_file.read_bytes(), type=_Discovery)
@@ -167,8 +169,8 @@ class Unit:
             has_changed |= self.other_ports.observe((self.port,), ports, (), time.monotonic())
         return has_changed
 
-    def check_port(self, tcp: Iterable[Listener], udp: Iterable[Listener]) -> None:
-        """Warn of the sockets at its port that the rules cut off."""
+    def check_port(self, tcp: Iterable[Listener], udp: Iterable[Listener], sidecar_user: int) -> None:
+        """Warn of the sockets at its port that the rules cut off, or that bypass them."""
         self._port_warnings = []
         if self.has_foreign_listener(tcp):
             text = f"the listener on port {self.port} is not in the unit's cgroup, and gets no calls; see `ss -ltnp`"
@@ -176,6 +178,15 @@ class Unit:
         closes_udp = not (self.definition.is_port_open or self.definition.is_port_registered)
         if closes_udp and any(one.port == self.port for one in udp):
             self._port_warnings.append(f"UDP port {self.port} is in use, but closed; add the unit with -open-port")
+        if self.is_released:
+            self._port_warnings.append("its removal has opened its port; repeat `mesh service remove`, or add it again")
+        if self.definition.is_port_open or self.is_released or not self.port:
+            self._clean_port = 0
+        elif self._clean_port != self.port:
+            if count := other_callers(self.port, lambda user, cgroup: user == sidecar_user or self._owns(cgroup)):
+                text = f"connections from before port {self.port} was closed bypass mTLS and intentions ({count} open)"
+                self._port_warnings.append(f"{text}; run `systemctl restart {self.name}`")
+            self._clean_port = 0 if count else self.port
 
     def wanted(self) -> WorkloadSpec | WorkloadFailure:
         if self.life.failure:
@@ -186,6 +197,7 @@ class Unit:
 
     def spec(self) -> WorkloadSpec:
         address = self.address
+        access: Final = "closed" if not self.definition.is_port_open else "" if self._shares_port else "open"
         has_socket = bool(self.activators) and self.is_listening  # systemd queues its calls, and starts it
         return WorkloadSpec(
             service=self.definition.service,
@@ -208,7 +220,8 @@ class Unit:
             egress_mode=self.egress.applied,
             routed_ports=self.egress.applied_routed.numbers,
             registers_port=self.definition.is_port_registered,
-            port_access="closed" if not self.definition.is_port_open else "" if self._shares_port else "open",
+            joins_registration=self.definition.joins_registration,
+            port_access="leaving" if self.is_leaving else access,
             captured_digest=self.captured_digest,
             warnings=(
                 *self._egress_warnings(),
@@ -266,7 +279,7 @@ class Unit:
             cgroup=self.cgroup,
             application=self.port,
             address=self.address,
-            is_open=self.definition.is_port_open,
+            is_open=self.definition.is_port_open or self.is_released,
             activators=self.activators,
             unavailable=status.unavailable if status else (),
             delayed=status.delayed if status else (),

@@ -85,6 +85,7 @@ class Units:
             "start-unit": self._start,
             "ready-unit": self._report_ready,
             "drain-unit": self._drain,
+            "release-unit": self._release,
         }
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
@@ -137,7 +138,7 @@ class Units:
             if any(one.activators and one.has_foreign_listener(tcp) for one in self._units.values()):
                 await self._load()  # a socket unit gets a new cgroup at each start
             for unit in self._units.values():
-                unit.check_port(tcp, udp)
+                unit.check_port(tcp, udp, self._sidecar_user)
                 if unit.cgroup:
                     unit.egress.scan(self._network, OWNED_TABLE, unit.cgroup.inode)
 
@@ -148,6 +149,7 @@ class Units:
         units = [one for one in self._units.values() if one.defined_by == name]
         for unit in units:
             unit.life.redefine()
+            unit.is_released = unit.is_leaving = False
             await self._agent.enroll(unit.id, unit.spec())
         await self._apply()
         for unit in units:
@@ -156,6 +158,15 @@ class Units:
                 raise Refused(f"cannot add {name}: {unit.label_problem}")
         await self._update_drop_ins(name, is_added=True)
         await self._load()  # to mount the hosts files, which exist now
+
+    async def _release(self, request: Request) -> None:
+        """Open the ports of a unit or a template, and wait until the callers dial them directly."""
+        for unit in [unit for unit in self._units.values() if unit.defined_by == _argument(request)]:
+            if unit.is_listening and self._agent.is_connected:
+                unit.is_released = True
+                await self._apply()
+                unit.is_leaving = True
+                await self._agent.enroll(unit.id, unit.spec())
 
     async def _start(self, request: Request) -> None:
         unit = await self._refresh(_argument(request))
@@ -230,10 +241,8 @@ class Units:
             states = await trio.to_thread.run_sync(show_with_sockets, names)
             for unit in [one for one in self._units.values() if one.defined_by]:
                 if defined := self._definition_of(unit.name):  # these fields need no new registration
-                    new = defined[1]
-                    unit.definition = replace(
-                        unit.definition, meta=new.meta, source_ip=new.source_ip, is_port_open=new.is_port_open
-                    )
+                    fields = "meta", "source_ip", "is_port_open", "joins_registration"
+                    unit.definition = replace(unit.definition, **{name: getattr(defined[1], name) for name in fields})
                 if defined != (unit.defined_by, unit.definition):
                     self._forget(unit)
             for state in (one for one in states.values() if one.control_group or one.id in self._definitions):

@@ -240,7 +240,7 @@ class Api:
         config, usual = self._config, self._cluster.judge
         resolver = WithRegistrants(self._cluster.acl, self._host.registrants)
         with_stored = AuthorizerLookup(resolver, usual.usage, default_token=usual.default_token)
-        paths = "/v1/agent/service/register", "/v1/agent/service/deregister/", "/v1/agent/check/"
+        paths = "/v1/agent/check/", *(f"/v1/agent/service/{verb}" for verb in ("register", "deregister", "maintenance"))
         for route in routes:
             lookup = with_stored if route.pattern.startswith(paths) else usual
             yield from with_permission_checks(

@@ -6,6 +6,7 @@ of a failed member to critical. It also deletes the ACL tokens of nodes that are
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 
@@ -17,7 +18,7 @@ from agent.server.ca.node_names import is_revoked
 from agent.system.gate import Gate
 from agent.system.turn import Turn
 from mesh.acl.gateway_tokens import gateway_tokens, tokens_of_node
-from mesh.acl.host_addresses import contests_address
+from mesh.acl.host_addresses import contests_address, has_discovered_port
 from mesh.acl.host_tokens import host_tokens, is_pod, tokens_of_host
 from mesh.anti_entropy import same_service
 from mesh.errors import MeshError, NotLeader, OutcomeUnknown
@@ -28,6 +29,7 @@ from mesh.model.acl import AclToken
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, CheckStatus
 from mesh.model.command import AclDelete, Command, Deregister, Register
+from mesh.model.discovered import PROOF_PREFIX, proof_in
 from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes
 from mesh.names import fold
@@ -38,6 +40,8 @@ _LOG = logging.getLogger("mesh.leader")
 
 RECONCILE_INTERVAL_S = 60.0  # as in Consul
 RETRY_INTERVAL_S = 1.0
+PROOF_PINGS_MAX = 3  # of a host between two full passes
+PROOF_INTERVAL_S = 2.0  # until routes apply to the first discovered address of a host
 # A catalog node that is missing from gossip was either reaped while there was no leader, or is not yet known to a
 # leader that just started. Only the first kind may be deregistered, so the grace period exceeds any startup time.
 UNKNOWN_NODE_GRACE_S = 300.0
@@ -132,6 +136,8 @@ class CatalogReconciler:
         self._has_left: set[str] = set()  # those of them that have left
         self._pending: dict[str, Member | None] = {}  # member name -> latest state; None if reaped
         self._event_arrived = trio.Event()
+        self._scanned_index = -1
+        self._pings = Counter[str]()  # by node, since the last full pass
 
     def handle_event(self, event: GossipEvent) -> None:
         """Queue the gossip member that the event is about, so that its node in the catalog is updated."""
@@ -152,22 +158,55 @@ class CatalogReconciler:
         self._pending.clear()  # left from an earlier term; the first full pass covers them
         self._unlisted_since.clear()
         self._has_left.clear()
-        full_pass_at = -math.inf
+        full_pass_at = proof_at = -math.inf
         while True:
             self._event_arrived = trio.Event()
             try:
                 if trio.current_time() >= full_pass_at:
                     await self.reconcile_all()
                     full_pass_at = trio.current_time() + RECONCILE_INTERVAL_S
+                    self._scanned_index, self._pings = -1, Counter()
                 while self._pending:
                     await self._reconcile_pending()
+                if trio.current_time() >= proof_at:
+                    await self.prove_addresses()
+                    proof_at = trio.current_time() + PROOF_INTERVAL_S if self._responding else math.inf
             except MeshError as error:
                 level = logging.DEBUG if isinstance(error, NotLeader | OutcomeUnknown) else logging.ERROR
                 _LOG.log(level, "reconciling the catalog failed, trying again: %s", error)
                 await trio.sleep(RETRY_INTERVAL_S)
                 continue
-            with trio.move_on_at(full_pass_at):
+            with trio.move_on_at(min(full_pass_at, proof_at)):
                 await self._event_arrived.wait()
+
+    async def prove_addresses(self) -> None:
+        """Note which hosts with discovered addresses respond at their address. See `mesh.model.discovered`."""
+        catalog, turn, due = self._store.catalog, Turn(), dict[str, Member]()
+        if not self._responding or self._scanned_index == (index := catalog.indexes.services):
+            return
+        for member in self._members():
+            await turn.share()
+            lacks_proof = member.status == "alive" and self._proof(member.name) != PROOF_PREFIX + member.address
+            if (
+                lacks_proof
+                and self._pings[member.name] < PROOF_PINGS_MAX
+                and has_discovered_port(self._store, member.name)
+            ):
+                due[member.name] = member
+        self._scanned_index = -1 if due else index
+        self._pings.update(due.keys())
+        reached = {self._own_name, *(member.name for member in await self._responding([*due.values()]))}
+        for name, member in due.items():
+            if name in reached and (node := catalog.nodes.get(fold(name))):
+                check = replace(serf_health(name, "passing"), notes=PROOF_PREFIX + member.address)
+                await self._commit(Register(node, None, (check,), skip_node_update=True))
+            elif self._pings[name] == PROOF_PINGS_MAX:
+                text = "routes do not apply to calls to %s, where %s does not respond; open its gossip port for TCP"
+                _LOG.warning(text, member.address, name)
+
+    def _proof(self, node: str) -> str:
+        check = self._store.catalog.checks.get((fold(node), fold(SERF_HEALTH_ID)))
+        return proof_in(check) if check else ""
 
     async def _reconcile_pending(self) -> None:
         batch = dict(self._pending)
@@ -282,7 +321,7 @@ class CatalogReconciler:
             existing = None
         node = self._desired_node(member, None if existing is None else existing.node)
         service = self._server_service(member)
-        check = serf_health(node.node, "passing")
+        check = replace(serf_health(node.node, "passing"), notes=self._proof(node.node))
         current_services = () if existing is None else existing.services
         has_service = service is None or any(same_service(service, other) for other in current_services)
         if existing is not None and existing.node == node and has_service and self._has_check(check):
@@ -362,7 +401,7 @@ class CatalogReconciler:
         await self._mark_critical(existing.node, "member %s failed, marking it critical")
 
     async def _mark_critical(self, node: Node, reason: str) -> None:
-        check = serf_health(node.node, "critical")
+        check = replace(serf_health(node.node, "critical"), notes=self._proof(node.node))
         if not self._has_check(check):
             _LOG.info(reason, node.node)
             await self._commit(Register(node, None, (check,), skip_node_update=True))

@@ -4,7 +4,7 @@ import math
 import socket
 import struct
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
@@ -13,9 +13,11 @@ from mesh.model.tuples import unpacks_as
 
 _SOCK_DIAG: Final = 4  # this and the following constants and structs are from sock_diag(7)
 _BY_FAMILY: Final = 20
+_ESTABLISHED: Final = 1
 _LISTEN: Final = 10  # TCP_LISTEN
 _UNCONNECTED: Final = 7  # TCP_CLOSE, the state of a UDP socket that receives from any address
-_REQUEST = struct.Struct("=BBBxIH46x")  # inet_diag_req_v2: family, protocol, extensions, states, local port or 0
+_REQUEST = struct.Struct("=BBBxIHH44x")  # inet_diag_req_v2: family, protocol, extensions, states, two ports or 0
+_PORTS = struct.Struct("!4xHH")  # inet_diag_msg: the local and the remote one
 _SOCKET = struct.Struct("!4xH2x16s16x12x12x")  # inet_diag_msg up to the user: local port and address
 _USER = struct.Struct("=I")
 _ADDRESS_BYTES: Final = {socket.AF_INET: 4, socket.AF_INET6: 16}
@@ -63,7 +65,7 @@ def listeners(
 ) -> Iterator[Listener]:
     """Yield the TCP or UDP listeners of an address family. Raises OSError if the kernel does not support the query."""
     protocol, state = (socket.IPPROTO_UDP, _UNCONNECTED) if is_udp else (socket.IPPROTO_TCP, _LISTEN)
-    request = _REQUEST.pack(family, protocol, 0, 1 << state, socket.htons(only_port))
+    request = _REQUEST.pack(family, protocol, 0, 1 << state, socket.htons(only_port), 0)
     for message in query(_SOCK_DIAG, _BY_FAMILY, request, limit=limit):
         port, address = _SOCKET.unpack_from(message)
         (user_id,) = _USER.unpack_from(message, _SOCKET.size)
@@ -100,6 +102,24 @@ def has_listener(address: str, port: int) -> bool:
         return any(listener.port == port and listener.accepts(address) for listener in found)
     except OSError:
         return False
+
+
+def other_callers(port: int, is_expected: Callable[[int, int], bool]) -> int:
+    """Count the connections to a port, except from local sockets with an expected user and cgroup. Raises OSError."""
+
+    def sockets(local: int, remote: int) -> Iterator[bytes]:
+        for family in _ADDRESS_BYTES:
+            request = _REQUEST.pack(
+                family, socket.IPPROTO_TCP, 0, 1 << _ESTABLISHED, *map(socket.htons, (local, remote))
+            )
+            yield from query(_SOCK_DIAG, _BY_FAMILY, request)
+
+    peers = {_PORTS.unpack_from(message)[1] for message in sockets(port, 0)}  # rules translate only their addresses
+    for message in sockets(0, port):
+        cgroup = int.from_bytes(attributes(message[_MESSAGE_BYTES:]).get(_CGROUP, b""), sys.byteorder)
+        if is_expected(_USER.unpack_from(message, _SOCKET.size)[0], cgroup):
+            peers.discard(_PORTS.unpack_from(message)[0])
+    return sum(_PORTS.unpack_from(message)[1] in peers for message in sockets(port, 0))  # some have ended meanwhile
 
 
 def is_dropped(address: str) -> bool:
