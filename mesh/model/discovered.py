@@ -21,7 +21,7 @@ from mesh.model.check import SERF_HEALTH_ID, Check
 AUTO_SIDECAR_KEY: Final = "mesh-auto-sidecar"  # in the metadata of a sidecar from `connect.auto_sidecars`
 DISCOVERED_KEY: Final = "consul-discovered"  # the port, and then any loopback addresses, separated by spaces
 LEAVING: Final = " leaving"  # ends a claim that callers still serve, while their rules stop redirecting it
-PROOF_PREFIX: Final = "The leader has reached this host at "
+PROOF_PREFIX: Final = "The leader has reached this host at "  # stored, so it never changes
 
 Address = tuple[str, int]
 

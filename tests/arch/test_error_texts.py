@@ -17,6 +17,7 @@ from agent.common.parsing import error_texts
 from mesh.ca.key_pairs import KEY_MISMATCH
 from mesh.errors import OverBudget
 from mesh.gateways import reports
+from mesh.model.discovered import PROOF_PREFIX
 from mesh.model.kubernetes_services import STILL_SERVING
 from mesh.model.last_resort import IN_MAINTENANCE, SILENT_AT_PEER, STARTING
 from mesh.model.users import ADDED_MARK
@@ -62,6 +63,7 @@ EXCEPTIONS = {
     "KEY_MISMATCH in problem",
     "rule.description.startswith(ADDED_MARK)",
     "rule.get('Description', '').startswith(ADDED_MARK)",
+    "check.notes.startswith(PROOF_PREFIX)",
     "LEFT_OUT in note",
     "note.partition(LEFT_OUT)",
     "one.output.endswith(STILL_SERVING)",
@@ -258,3 +260,7 @@ def test_the_web_ui_does_not_branch_on_the_text_of_a_message():
 
 def test_the_stored_mark_of_users_keeps_its_wording():
     assert ADDED_MARK == "Created by mesh user add"
+
+
+def test_the_stored_proof_of_an_address_keeps_its_wording():
+    assert PROOF_PREFIX == "The leader has reached this host at "

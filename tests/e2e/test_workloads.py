@@ -646,7 +646,7 @@ def test_a_unit_that_registers_itself_is_one_instance(world, own_id, registers_f
 
     if registers_first:
         register()
-    root.enroll("till", "till", Ports=[7007])
+    root.enroll("till", "till", Ports=[7007], JoinsRegistration=True)
     register()
     assert [service["ID"] for service in listed("service/till")] == [own_id]
     (sidecar,) = listed("connect/till?passing")
@@ -656,7 +656,7 @@ def test_a_unit_that_registers_itself_is_one_instance(world, own_id, registers_f
     root.call("PUT", f"/v1/agent/service/deregister/{own_id}")
     assert listed("service/till") == listed("connect/till?passing") == []
     register()
-    assert root.enroll("till", "till", Ports=[7007], Run="2")["Ready"]
+    assert root.enroll("till", "till", Ports=[7007], JoinsRegistration=True, Run="2")["Ready"]
     root.remove("till")
     assert [name for name in root.call("GET", "/v1/agent/services") if "till" in name] == [own_id]
     root.call("PUT", f"/v1/agent/service/deregister/{own_id}")
@@ -696,3 +696,14 @@ def test_an_open_port_is_captured_after_opting_in_and_outdated_rules_cause_no_pl
         logs = world.client.agent.log.parent.rglob("*.log")
         assert any("or has left the mesh" in log.read_text() for log in logs)
         root.call("DELETE", "/v1/connect/intentions/exact?source=web&destination=desk")
+
+
+def test_a_stale_registration_stops_no_calls_to_a_unit_from_an_earlier_release(world):
+    root, body = world.server, {"ID": "stale", "Name": "kiosk", "Port": 7009, "Check": {"TTL": "1h"}}
+    root.call("PUT", "/v1/agent/service/register", body)
+    status = root.enroll("kiosk", "kiosk", Ports=[7009])
+    assert status["Ready"]
+    assert "second instance" in str(status["Problems"])
+    assert not root.enroll("kiosk", "kiosk", Ports=[7009], JoinsRegistration=True)["Ready"]
+    root.remove("kiosk")
+    root.call("PUT", "/v1/agent/service/deregister/stale")

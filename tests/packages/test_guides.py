@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from tests.manual.pages import PACKAGE_SETUP, File, all_examples
+from tests.packages.registering import APPLICATION, define
 from tests.packages.workload_hosts import IMAGE, workload_hosts, write, write_unit
 
 RETRY_S = 60.0
@@ -24,6 +25,10 @@ def host():
         host.eventually(f"{psql} \"create user app password 'secret'\" && {psql} 'create database shop owner app'")
         write_unit(host, "worker@", "ExecStart=python3 -m http.server %i")
         write_unit(host, "report", "Type=oneshot\nExecStart=true")
+        write(host, "/srv/application.py", APPLICATION)
+        for name, port in (("ledger", "7002"), ("taxes", "0")):
+            define(host, name, port)
+            host.require(f"systemctl start {name}")
         yield host
 
 

@@ -10,6 +10,7 @@ from mesh.acl import host_addresses
 from mesh.errors import Refused
 from mesh.gateways.site_access import host_name_reason
 from mesh.model.catalog import Node, ServiceAddress, TransparentProxy
+from mesh.model.check import Check
 from mesh.model.command import (
     ConfigEntrySet,
     Deregister,
@@ -20,7 +21,7 @@ from mesh.model.command import (
     Transaction,
 )
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.discovered import DISCOVERED_KEY
+from mesh.model.discovered import DISCOVERED_KEY, PROOF_PREFIX
 from mesh.model.intention import Intention
 from mesh.model.node_ports import NODE_PORT_KEY
 from mesh.model.pairs import Pair
@@ -219,9 +220,12 @@ async def route_to_true_address(world, pick):
     await world.claim("evil", "aa-second")
     for port in (PORT, pick(UNIT_PORTS)):
         _register(world, "evil", "evil", _unit("aa-host", port, service_id=f"unit-{port}"))
-    _register(world, "evil", "evil", _sidecar("aa-second", address=NODES["evil"]))
-    redirect = {"Redirect": {"Service": "aa-second"}}
-    world.write("evil", ConfigEntrySet(ConfigEntry("service-resolver", "aa-host", redirect)))
+    holder, node, name = pick((("evil", "evil", "aa-second"), ("team", "pods", TEAM_SERVICE)))
+    _register(world, holder, node, _sidecar(name, address=NODES["evil"]))
+    world.write("evil", ConfigEntrySet(ConfigEntry("service-resolver", "aa-host", {"Redirect": {"Service": name}})))
+    if pick((True, False)):
+        proof = Check("evil", "serfHealth", "", "passing", PROOF_PREFIX + OUTSIDE)
+        world.write(pick(("evil", "agent")), Register(Node("evil", OUTSIDE), None, (proof,), skip_node_update=True))
 
 
 async def deregister(world, pick):

@@ -21,11 +21,12 @@ from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import has_listener, listeners
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import SIDECAR_KIND, Node
-from mesh.model.discovered import AUTO_SIDECAR_KEY, DISCOVERED_KEY
+from mesh.model.discovered import AUTO_SIDECAR_KEY, DISCOVERED_KEY, LEAVING
 from mesh.names import fold, is_service_label
 from mesh.proxy.external_match import is_ip_address
 
 SCAN_INTERVAL_S: Final = 1.0  # the kernel announces no new listener
+LEAVING_S: Final = 5.0  # for the callers' rules, once the setting no longer names a user
 
 
 def parse_auto_sidecars(items: Iterable[str]) -> dict[str, int | None]:
@@ -49,12 +50,13 @@ class AutoSidecars:
         self._node = node
         self._users: dict[str, int | None] = {}
         self._scanned: set[str] = set()  # the sidecars of services with a user
+        self._leaving_until = 0.0
         self._has_scanned = trio.Event()
         self._updates = state.track()
         state.subscribe(self._update_claims)  # a repeated registration must not reach the catalog without its claim
 
     def configure(self, users: dict[str, int | None]) -> None:
-        self._users = users
+        self._users, self._leaving_until = users, trio.current_time() + LEAVING_S if self._scanned else 0.0
         self._update_claims(self._state.keys())
 
     def completed(self, definition: ServiceDefinition) -> ServiceDefinition:
@@ -87,6 +89,10 @@ class AutoSidecars:
             if sidecar.kind != SIDECAR_KIND or sidecar.proxy is None or sidecar.proxy.is_host_workload:
                 continue
             user, port = self._users.get(fold(sidecar.proxy.destination_service_name)), sidecar.proxy.local_service_port
+            if user is None and DISCOVERED_KEY in sidecar.meta and trio.current_time() < self._leaving_until:
+                self._scanned.add(fold(sidecar.service_id))
+                self._state.set_meta(sidecar.service_id, DISCOVERED_KEY, f"{port}{LEAVING}")
+                continue
             if user is not None:
                 self._scanned.add(fold(sidecar.service_id))
                 self._has_scanned.set()

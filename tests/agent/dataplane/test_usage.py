@@ -4,17 +4,20 @@ import random
 import socket
 
 import pytest
+from msgspec.structs import replace
 
 from agent.dataplane.downstream import transparent
 from agent.dataplane.downstream.builder import AcceptorBuilder
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.io.resolver import Names
 from agent.dataplane.telemetry.tracing import Tracer
+from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.usage import UsageLog
 from mesh.proxy.host_counts import no_rows
 from mesh.proxy.resources import ServedListener
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.proxyconfig.listener import listener_config
+from tests.agent.dataplane.redirection import TRANSPARENT
 from tests.support.agents.workers import Authority
 
 API = ("web-proxy", "api")
@@ -71,3 +74,37 @@ async def test_waiting_connections_have_a_limit_and_a_deadline(monkeypatch):
     assert open_at(transparent.WAITING_S + 1) == [False, False, False]
     assert {labels["outcome"]: count for _, labels, count in listener.samples() if count} == {"not_loaded": 3}
     reactor.dispose()
+
+
+@pytest.mark.sources
+@pytest.mark.parametrize(
+    ("mode", "leaves_in_order", "expected"),
+    [("observe", False, [False, True]), ("observe", True, [True, True]), ("direct", True, [False, False])],
+)
+async def test_a_formerly_captured_address_is_relayed_only_once_it_is_outside_the_mesh(
+    monkeypatch, mode, leaves_in_order, expected
+):
+    clock, relayed = [0.0], []
+    reactor, sidecar = (
+        Reactor(clock=lambda: clock[0]),
+        replace(Authority().sidecar("web"), egress_mode=mode, workload_slot="web"),
+    )
+    builder = AcceptorBuilder(reactor, random.Random(1), Names(), UsageLog(), pytest.fail)
+    listener = builder.build(listener_config(sidecar, TRANSPARENT), Tracer(random.Random(1)), no_rows)
+    listener.update(listener_config(sidecar, TRANSPARENT), SidecarIdentity(sidecar))
+    with socket.create_server(("127.0.0.1", 0)) as application:
+        monkeypatch.setattr(transparent, "original_destination", lambda _sock: application.getsockname())
+        leaving = OutboundListener(*application.getsockname(), TargetConfig("api", ()), role="virtual")
+        for outbound in ((replace(leaving, is_discovered=True),), (leaving,) * leaves_in_order, ()):
+            listener.follow_captured(replace(sidecar, outbound=outbound))
+        for _ in expected:
+            with socket.create_connection(application.getsockname()) as sock:
+                sock.setblocking(False)
+                listener.accept(sock, sock.getsockname())
+                relayed.append(sock.fileno() >= 0)
+                for accepted in tuple(listener.accepted):
+                    accepted.abort()
+            clock[0] += transparent.OUTDATED_S
+            reactor.turn()
+    reactor.dispose()
+    assert relayed == expected

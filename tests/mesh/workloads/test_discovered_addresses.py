@@ -9,7 +9,7 @@ from agent.common.definitions import service_definition
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import AddressedService, Node, ServiceAddresses
 from mesh.model.check import Check, ServiceHealth
-from mesh.model.discovered import DISCOVERED_KEY, discovered_addresses
+from mesh.model.discovered import DISCOVERED_KEY, PROOF_PREFIX, discovered_addresses
 from mesh.nftables import capture_rules
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
 from mesh.proxyconfig.virtual import VirtualListeners
@@ -33,7 +33,14 @@ def instance(number, status="passing", **fields):
     meta = {DISCOVERED_KEY: str(30000 + number), "version": f"v{number % 2 + 1}"}
     sidecar = replace(proxy_of("api", local_service_port=30000 + number), **{"meta": meta} | fields)
     node = Node(f"n{number}", f"10.0.{number // 256}.{number % 256}")
-    return ServiceHealth(node, sidecar, (Check(node.node, "check", "check", status),))
+    return ServiceHealth(
+        node,
+        sidecar,
+        (
+            Check(node.node, "serfHealth", "", "passing", PROOF_PREFIX + node.address),
+            Check(node.node, "check", "check", status),
+        ),
+    )
 
 
 def render(rows, chain=WHOLE, deferred=()):
@@ -71,10 +78,11 @@ def test_a_failover_applies_once_its_first_group_has_no_healthy_instance(status,
     assert receivers(found["10.0.0.2", 30002].target) == [receiver]
 
 
-def test_a_route_does_not_lead_from_an_advertised_address_to_another_address_of_that_host():
-    second = replace(instance(1, address="10.6.6.6", service_id="second"), node=instance(2).node)
-    (listener,) = render([instance(2), second], SPLIT).values()
-    assert list(map(receivers, listener.targets)) == [["10.0.0.2"], []]
+@pytest.mark.parametrize("chain", [SPLIT, replace(WHOLE, target=ChainTarget("api", (V2,)))])
+def test_no_route_applies_at_an_address_where_the_leader_has_not_reached_the_host(chain):
+    moved = replace(instance(2), node=Node("n2", "192.0.2.1"))
+    listener = render([instance(1), moved], chain)["192.0.2.1", 30002]
+    assert (receivers(listener.target), listener.targets, listener.tcp_routes) == (["192.0.2.1"], (), ())
 
 
 def test_a_call_waits_for_a_service_that_is_not_loaded():

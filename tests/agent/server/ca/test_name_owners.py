@@ -63,6 +63,7 @@ from mesh.model.command import (
     RemoteClusterSet,
 )
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.discovered import DISCOVERED_KEY, is_proven
 from mesh.model.intention import Intention
 from mesh.model.node_ports import NODE_PORT_KEY
 from mesh.model.remotes import Origin, RemoteCluster
@@ -73,6 +74,7 @@ from mesh.state.store import Store
 from mesh.traffic.credentials import CredentialRef
 from tests.support.agents.clusters import until, world
 from tests.support.credentials.secrets import CHAIN, KEY_PEM
+from tests.support.sidecars.managed_sidecars import proxy_of
 
 pytestmark = pytest.mark.slow
 
@@ -677,3 +679,21 @@ async def test_labels_write_single_intentions_while_a_server_is_older():
             state = await set_labels(older, LabelCallersSet(node="good", service="db", callers=callers, sites=()))
             assert state["Warnings"] == []
             assert {rule.source for rule in good.store.intentions.all()} == {"ops", *callers}
+
+
+async def test_the_leader_notes_only_an_address_at_which_the_host_responds():
+    async with two_hosts() as (_, server, good, _):
+        catalog, gossip = good.store.catalog, server.cluster.gossip
+        unit = replace(proxy_of("api", local_service_port=80), meta={DISCOVERED_KEY: "80"})
+        await server.write(Register(Node("false", "127.0.0.9"), unit), Register(catalog.nodes["good"], unit))
+        member = next(member for member in gossip.members() if member.name == "good")
+        members = member, replace(member, name="false", address="127.0.0.9")
+        await CatalogReconciler(
+            store=good.store,
+            commit=server.write,
+            members=lambda: members,
+            datacenter="dc1",
+            own_name="s1",
+            responding=gossip.responding,
+        ).prove_addresses()
+        assert [name for name, node in catalog.nodes.items() if is_proven(node, catalog.checks_on(name))] == ["good"]
