@@ -2,6 +2,7 @@
 
 Only an owner reference with the Canary's UID relates them, within one namespace. Nothing is copied: each of their ports
 lists the original among the services whose intentions decide, which agents of earlier releases understand too.
+The name must also fit, because Flagger leaves its former Services behind when a Canary gets another original.
 """
 
 from collections.abc import Mapping
@@ -20,7 +21,8 @@ _OPT_IN: Final = (
     "The Services of a Canary do not inherit the intentions of its original Service. Write intentions for each, or set "
     "the chart's value canaryIntentions to true."
 )
-_UNKNOWN: Final = "The Service is not in the mesh until its Canary exists and names a valid Service."
+_UNKNOWN: Final = "The Service is not in the mesh, because its Canary is missing or now names another Service."
+_UNOWNED: Final = "The Service inherits no intentions, because no Canary owns it. Delete it, and Flagger recreates it."
 
 CanaryId = tuple[str, str]  # the namespace and the UID
 
@@ -51,12 +53,19 @@ class Inheritance:
         self._originals: dict[str, str] = {}
         self._problems: list[Problem] = []
         for service in selecting:
-            name, canary = service.metadata.name, canary_of(service)
-            if canary and canaries is None:
-                self._problems.append(Problem("IntentionsNotInherited", _OPT_IN, name))
-            elif canary and canaries and canaries.get(canary):
-                self._originals[qualified_name(name, service.metadata.namespace)] = canaries[canary]
-            elif canary:
+            name, namespace, canary = service.metadata.name, service.metadata.namespace, canary_of(service)
+            stem, _, role = name.rpartition("-")
+            own, original = qualified_name(name, namespace), qualified_name(stem, namespace)
+            if role not in ("primary", "canary"):
+                pass
+            elif canaries is None:
+                self._problems += [Problem("IntentionsNotInherited", _OPT_IN, name)] if canary else []
+            elif canary is None:
+                if original in canaries.values():
+                    self._problems.append(Problem("IntentionsNotInherited", _UNOWNED, name))
+            elif canaries.get(canary) == original:
+                self._originals[own] = original
+            elif canaries.get(canary) != own:
                 self._problems.append(Problem("ServiceIgnored", _UNKNOWN, name))
                 continue
             self.services.append(service)

@@ -25,7 +25,8 @@ def podinfo(*flags, name="podinfo"):
 
 def release(shop, *flags):
     manifest = deployment_of(podinfo(*flags)) | {"metadata": {"name": "podinfo"}}
-    manifest["spec"]["template"]["spec"]["containers"][0]["lifecycle"] = {"preStop": {"sleep": {"seconds": 10}}}
+    hook = {"exec": {"command": ["sleep", "10"]}}
+    manifest["spec"]["template"]["spec"]["containers"][0]["lifecycle"] = {"preStop": hook}
     apply(manifest, namespace=shop.name)
 
 

@@ -77,7 +77,7 @@ def traffic(shops):
     wait_for_version(shops, "v1")
     with ExitStack() as loads:
         for caller in callers(shops):
-            loads.enter_context(caller.no_request_fails(method="POST"))
+            loads.enter_context(caller.no_request_fails(per_second=10, method="POST"))
         yield
 
 

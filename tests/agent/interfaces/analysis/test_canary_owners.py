@@ -28,9 +28,12 @@ def outcome(cluster):
     ("owner", "selecting", "expected"),
     [
         (canary(), generated(PRIMARY), "back_shop"),
-        (canary(service={"name": "api"}), generated(PRIMARY), "api_shop"),
-        (canary(), PRIMARY, "back-primary_shop"),
-        (canary(), generated(PRIMARY, api_version="checker.example/v1"), "back-primary_shop"),
+        (canary(service={"name": "api"}), generated(service("api-canary", HTTP)), "api_shop"),
+        (canary(service={"name": "api"}), generated(PRIMARY), "ServiceIgnored"),
+        (canary("back-primary"), generated(PRIMARY), "back-primary_shop"),
+        (canary(), generated(service("secret", HTTP)), "secret_shop"),
+        (canary(), PRIMARY, "back-primary_shop IntentionsNotInherited"),
+        (canary("api"), generated(PRIMARY, api_version="checker.example/v1"), "back-primary_shop"),
         (canary(), generated(PRIMARY, uid="another"), "ServiceIgnored"),
         (canary(within="bank"), generated(PRIMARY), "ServiceIgnored"),
         (canary("vault_bank"), generated(PRIMARY), "ServiceIgnored"),
@@ -38,7 +41,7 @@ def outcome(cluster):
     ],
 )
 def test_only_an_owner_in_the_same_namespace_passes_on_its_rules(owner, selecting, expected):
-    assert outcome(cluster_with(owner, selecting)) == [expected]
+    assert outcome(cluster_with(owner, selecting)) == expected.split()
 
 
 def test_an_existing_installation_is_told_to_opt_in():
