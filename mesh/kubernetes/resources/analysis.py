@@ -51,6 +51,5 @@ def _subjects(wanted: Wanted) -> Iterator[str]:
     kind, name = wanted.entry or ("", "")
     yield name.replace("/", " ", 1) if kind == RESOURCE else f"{kind} {name}"
     if wanted.origin.kind == "VirtualService" and isinstance(wanted.subject, Resource):
-        yield from (
-            f"routes {qualified_name(key.name, key.namespace)}" for key in service_keys(wanted.subject, "hosts")
-        )
+        for key in service_keys(wanted.subject, "hosts"):  # a service without instances has no qualified name
+            yield from (f"routes {key}", f"routes {qualified_name(key.name, key.namespace)}")

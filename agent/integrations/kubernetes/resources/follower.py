@@ -256,7 +256,8 @@ class _Follower:
         for entry in applied:
             origin, texts = entry.origin, found[entry.origin] or ()
             if origin.kind in (INGRESS, MESH_CONFIG):
-                for text in texts:
+                notes = (outcomes[origin] or Outcome()).notes  # they have their own events
+                for text in (text for text in texts if not text.startswith(notes)):
                     self._warn(entry, "Analysis", text)
             elif origin.kind == "DestinationRule" and (missing := missing_secrets(entry, cluster, in_effect)):
                 fix = self._context.grant_advice(origin.key.namespace) or "create it there"

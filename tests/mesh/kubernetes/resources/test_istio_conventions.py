@@ -248,7 +248,8 @@ def test_each_finding_goes_to_the_object_that_it_is_about():
     )
     subjects = {
         "no-workload": "AuthorizationPolicy shop/web",
-        "no-instance": "api_shop",
+        "no-instance": "shop/api",
+        "never-reached": "api_shop",
         "needs-http": "web_shop => db_shop",
     }
     rows = [Analyzed(code=code, subject=subject, text=code) for code, subject in subjects.items()]
@@ -256,6 +257,6 @@ def test_each_finding_goes_to_the_object_that_it_is_about():
     assert {str(entry.origin.key): found[entry.candidates[0].version] for entry in wanted} == {
         "shop/web": ("no-workload",),
         "bank/web": (),
-        "shop/api": ("no-instance",),
+        "shop/api": ("never-reached", "no-instance"),
         "shop/db": ("needs-http",),
     }
