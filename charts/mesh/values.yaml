@@ -272,8 +272,8 @@ istioEgressGateway:
   enabled: false
   allNamespaces: true
   ports:
-  - {name: http2, port: 80, targetPort: 8080}
-  - {name: https, port: 443, targetPort: 8443}
+  - {name: http2, port: 80}
+  - {name: https, port: 443}
 
 # A mesh gateway, through which other clusters reach this one at a single address. Its pods take the other settings of
 # `gateways`.

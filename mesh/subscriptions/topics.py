@@ -10,7 +10,9 @@ from mesh.model.check import Check, ServiceHealth
 from mesh.model.discovered import proof_in
 from mesh.model.last_resort import last_resort_mark
 from mesh.model.workload_ports import WORKLOAD_PORTS
+from mesh.proxy_settings import ProxySettings
 
+_PORT_KEYS: Final = (INDIRECT_PORTS, WORKLOAD_PORTS, ProxySettings.port_map.key)  # they decide which port is dialed
 # The other queries are rare, or are woken by nearly every write.
 _SUBSCRIBABLE: Final = frozenset(
     {
@@ -57,7 +59,7 @@ def sidecar_row(row: object) -> object:
 def sidecar_instance(row: ServiceHealth) -> ServiceHealth:
     """Return an instance with only the fields that subset filters, load balancing and transparent mode read."""
     if (proxy := row.service.proxy) is not None:
-        config = {key: proxy.config[key] for key in (INDIRECT_PORTS, WORKLOAD_PORTS) if key in proxy.config}
+        config = {key: proxy.config[key] for key in _PORT_KEYS if key in proxy.config}
         proxy = replace(proxy, config=config, upstreams=(), expose=Expose())
     return ServiceHealth(
         replace(row.node, tagged_addresses={}, create_index=0, modify_index=0),

@@ -34,7 +34,7 @@ spec:
 {{- $found := dict }}
 {{- if .Values.istioIngressGateway.enabled }}{{ $_ := set $found "ingressgateway" .Values.istioIngressGateway }}{{ end }}
 {{- if (.Values.istioEgressGateway).enabled }}
-{{- $ports := fromYamlArray "[{name: http2, port: 80, targetPort: 8080}, {name: https, port: 443, targetPort: 8443}]" }}
+{{- $ports := fromYamlArray "[{name: http2, port: 80}, {name: https, port: 443}]" }}
 {{- $_ := set $found "egressgateway" (mergeOverwrite (dict "serviceType" "ClusterIP" "allNamespaces" true "ports" $ports) .Values.istioEgressGateway) }}
 {{- end }}
 {{- toJson $found }}

@@ -146,7 +146,7 @@ def place(
         services = list(access.services)
     elif own := next((one for one in usable if one.metadata.name == name), None):
         try:
-            gateway, port = _gateway(pod, own, config)
+            gateway, port = _gateway(pod, own, selecting, config)
         except ConfigError as error:
             return _rejected_placement(pod, settings, str(error), problems)
         services = [_gateway_service(pod, own, gateway, port, config)]
@@ -205,13 +205,15 @@ def _with_ports(
     return naming._replace(identity=identity), port_access(identity, services, unserved)
 
 
-def _gateway(pod: Pod, service: Service, config: ControllerConfig) -> tuple[WorkloadGateway, int]:
+def _gateway(
+    pod: Pod, service: Service, selecting: Sequence[Service], config: ControllerConfig
+) -> tuple[WorkloadGateway, int]:
     """Return the gateway that a pod runs behind a Service, and its registered port. Raises ConfigError."""
     if is_mesh_gateway(pod, config):
         return mesh_gateway(pod, service), MESH_GATEWAY_PORT
     pairs = ((port.port, target_port(port, pod)) for port in service.spec.ports if port.protocol == "TCP")
     port_map = tuple(pair for pair in pairs if pair[1] not in (0, pair[0]))
-    aliases = port_aliases(service, pod) if config.istio_conventions else {}
+    aliases = port_aliases(service, pod, selecting) if config.istio_conventions else {}
     return WorkloadGateway(port_map=port_map, port_aliases=tuple(aliases.items())), proxy_port(_name(service), ())
 
 

@@ -2,7 +2,7 @@
 
 import zlib
 from collections.abc import Container as Contains
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from mesh.kubernetes.objects import Container, Pod, Service, ServicePort
 from mesh.kubernetes.workload import PROXY_PORTS
@@ -16,14 +16,17 @@ def target_port(port: ServicePort, pod: Pod) -> int:
     return next(filter(None, (_port_by_name(port.target_port, container) for container in containers(pod))), 0)
 
 
-def port_aliases(service: Service, pod: Pod) -> dict[int, int]:
+def port_aliases(service: Service, pod: Pod, selecting: Iterable[Service]) -> dict[int, int]:
     """Return the ports of a gateway's Service by the target ports that Istio's resources may name instead.
 
     A standard gateway has Istio's target ports without binding them, because changing its Service would fail calls.
+    One that a Service in `selecting` targets stays separate, since it may be for an internal load balancer.
     """
     targets = {port.port: target_port(port, pod) for port in service.spec.ports if port.protocol == "TCP"}
     usual = {8080: 80, 8443: 443} if service.metadata.name in STANDARD_GATEWAYS else {}
-    found = usual | {target: port for port, target in targets.items() if target}
+    bound = {target_port(port, pod) for other in selecting for port in other.spec.ports}
+    found = {alias: port for alias, port in usual.items() if alias not in bound}
+    found |= {target: port for port, target in targets.items() if target}
     return {alias: port for alias, port in found.items() if port in targets and alias not in targets}
 
 

@@ -52,4 +52,5 @@ def _subjects(wanted: Wanted) -> Iterator[str]:
     yield name.replace("/", " ", 1) if kind == RESOURCE else f"{kind} {name}"
     if wanted.origin.kind == "VirtualService" and isinstance(wanted.subject, Resource):
         for key in service_keys(wanted.subject, "hosts"):  # a service without instances has no qualified name
-            yield from (f"routes {key}", f"routes {qualified_name(key.name, key.namespace)}")
+            if key.namespace == wanted.origin.key.namespace:  # another team's rules are not this object's fault
+                yield from (f"routes {key}", f"routes {qualified_name(key.name, key.namespace)}")

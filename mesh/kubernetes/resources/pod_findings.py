@@ -42,7 +42,7 @@ def pod_findings(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Itera
 def unmatched_names(wanted: Wanted, pods: Sequence[Pod]) -> Iterator[str]:
     """Yield what matches no pod, for the webhook. Its unauthenticated callers must not start an analysis."""
     (kind, key), spec = wanted.origin, wanted.candidates[0].manifest["spec"]
-    if (labels := _selector(wanted)) and kind != "ServiceEntry" and not _selected(wanted, pods):
+    if "namespace" in (labels := _selector(wanted)) and kind != "ServiceEntry" and not _selected(wanted, pods):
         yield f"no pod has {', '.join(f'{name}={value}' for name, value in labels.items())} yet"
     if kind != "AuthorizationPolicy":
         return
@@ -54,7 +54,7 @@ def unmatched_names(wanted: Wanted, pods: Sequence[Pod]) -> Iterator[str]:
         yield from (
             f"no pod has the service account {account} yet"
             for account in sorted(named - accounts)
-            if "*" not in str(account)
+            if account.namespace == key.namespace and "*" not in account.name
         )
 
 
@@ -80,11 +80,12 @@ def _unexposed_ports(spec: Json, pods: Sequence[Pod], cluster: Cluster) -> Itera
     gateways = {Key(pod.metadata.namespace, pod.metadata.labels.get(GATEWAY_LABEL, "")): pod for pod in pods}
     for key in sorted(gateways.keys() & cluster.services.keys()):
         pod, own = gateways[key], cluster.services[key]
-        exposed, aliases = {port.port for port in own.spec.ports}, port_aliases(own, pod)
-        for service in cluster.services.values():
-            selector = service.spec.selector
-            if service.key.namespace == key.namespace and selector and selector.items() <= pod.metadata.labels.items():
-                exposed.update(target_port(port, pod) for port in service.spec.ports)
+        near = (
+            other for at, other in cluster.services.items() if at.namespace == key.namespace and other.spec.selector
+        )
+        selecting = [other for other in near if other.spec.selector.items() <= pod.metadata.labels.items()]
+        exposed, aliases = {port.port for port in own.spec.ports}, port_aliases(own, pod, selecting)
+        exposed.update(target_port(port, pod) for other in selecting for port in other.spec.ports)
         for port in dict.fromkeys(values_at(spec, "servers.port.number")):
             if port not in exposed and not (cluster.istio_conventions and port in aliases):
                 fix = f"use {aliases[port]}, or {_OPT_IN}" if port in aliases else "add it there, or use another port"

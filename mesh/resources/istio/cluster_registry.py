@@ -21,7 +21,7 @@ def registry_host(service: str, namespace: str, node_suffix: str) -> str:
 
 def is_registered(entry: ExternalPort) -> bool:
     """Return whether an entry stands for a Service."""
-    return entry.names[0].endswith(REGISTRY_DOMAIN)
+    return len(entry.names) == 1 and entry.names[0].endswith(REGISTRY_DOMAIN)
 
 
 def registries(entries: Iterable[ExternalPort]) -> dict[str, list[ExternalPort]]:

@@ -493,4 +493,4 @@ def test_istios_conventions_and_egress_gateway_need_an_opt_in_also_with_the_valu
             config = msgspec.convert(controller_settings(objects, "0.5"), ControllerConfig)
             assert (config.istio_conventions, config.gateways.shares_istio_egress) == (True, is_shared)
             assert [objects[key]["spec"]["type"] for key in (ingress, egress)] == ["LoadBalancer", "ClusterIP"]
-            assert [port["targetPort"] for port in objects[egress]["spec"]["ports"]] == [8080, 8443]
+            assert [port["port"] for port in objects[egress]["spec"]["ports"]] == [80, 443]

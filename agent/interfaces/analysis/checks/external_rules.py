@@ -16,6 +16,7 @@ from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK, Service
 from mesh.model.egress import HTTPS_PORTS
+from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.proxyconfig.external import Egress, ExternalHost, egress_of
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.routed_hosts import RoutedHost, routed_hosts
@@ -56,7 +57,11 @@ def external_effects(workloads: Workloads, members: MemberTags) -> Iterator[Find
     seen: set[object] = set()
     for node, registered, proxy in workloads.sidecars:
         proxy = with_defaults(proxy, config)
-        if proxy.mode == "transparent" and not proxy.is_host_workload:
+        # A pod has a proxy for each of its Services, and the first one takes all of its redirected calls.
+        is_redirected_pod = (
+            registered.meta.get(EXTERNAL_SOURCE) == "kubernetes" and proxy.local_service_address != "127.0.0.1"
+        )
+        if is_redirected_pod or (proxy.mode == "transparent" and not proxy.is_host_workload):
             continue
         service, is_older = replace(registered, proxy=proxy), is_below(LEVEL_0_8, members.get(node))
         egress = egress_of(service, config)

@@ -20,13 +20,16 @@ from mesh.kubernetes.resources.registry import registry_entry, uses_registry
 from mesh.kubernetes.resources.validation import Write, validate
 from mesh.kubernetes.sync.endpoints import EndpointSlice
 from mesh.model import catalog
+from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
+from mesh.proxyconfig.off_mesh import port_of
 from mesh.proxyconfig.render import render
 from mesh.resources.document import Document
 from mesh.resources.istio.authorization import policy_of
 from mesh.resources.istio.binding import ISTIO_GATEWAY
 from mesh.resources.istio.gateway_accounts import gateway_identity
+from mesh.subscriptions.topics import sidecar_instance
 from mesh.traffic.credentials import Credential
 from tests.agent.host.sidecars.sidecar_inputs import HOST, PROXY, facts
 from tests.mesh.kubernetes.resources.clusters import CLASS, EDGE, cluster_of, key_of, wanted_in
@@ -122,7 +125,17 @@ def test_that_account_in_another_namespace_is_not_the_gateway():
     ],
 )
 def test_a_target_port_stands_for_its_services_port_unless_the_service_lists_it(name, ports, aliases):
-    assert port_aliases(service(f"istio-system/{name}", ports), PODS[0]) == aliases
+    assert port_aliases(service(f"istio-system/{name}", ports), PODS[0], ()) == aliases
+
+
+def test_a_subscribed_sidecar_dials_a_gateway_at_its_target_port():
+    instance = catalog.Service("out", "out", kind="api-gateway", proxy=catalog.Proxy(config={"port_map": {"80": 8080}}))
+    row = sidecar_instance(ServiceHealth(catalog.Node("host", "10.0.0.1"), instance, ()))
+    assert port_of(row.service, (80,)) == 8080
+
+
+def test_the_port_of_an_internal_load_balancer_is_not_published():
+    assert port_aliases(SERVICE, PODS[0], [SERVICE, service("istio-system/internal", {80: 8080})]) == {8443: 443}
 
 
 @pytest.mark.parametrize(("denied", "applies"), [("80", True), ("8080", True), ("8443", False)])
@@ -218,6 +231,7 @@ def client_tls(namespace, labels, mode="MUTUAL"):
         (policy("DENY", source(principals=[PRINCIPAL])), False, ""),
         (policy("ALLOW", source(principals=[PRINCIPAL])), False, "istioConventions=true"),
         (policy("DENY", source(serviceAccounts=["web", "wbe"])), True, "no pod has the service account shop/wbe"),
+        (policy("DENY", source(serviceAccounts=["bank/unknown"])), True, ""),
         (client_tls("shop", {"app": "web"}), True, "only gateways may read the key of the Secret client"),
         (client_tls("shop", {"app": "web"}, "SIMPLE"), True, ""),
         (client_tls("istio-system", LABELS), True, ""),
@@ -244,6 +258,7 @@ def test_each_finding_goes_to_the_object_that_it_is_about():
         policy("DENY", {}),
         policy("DENY", {}, "bank/web"),
         ("VirtualService", "shop/api", "{hosts: [api]}"),
+        ("VirtualService", "bank/api", "{hosts: [api.shop.svc.cluster.local], exportTo: [.]}"),
         ("ServiceIntentions", "shop/db", "{destination: {name: db}, sources: [{name: web, action: allow}]}"),
     )
     subjects = {
@@ -257,6 +272,7 @@ def test_each_finding_goes_to_the_object_that_it_is_about():
     assert {str(entry.origin.key): found[entry.candidates[0].version] for entry in wanted} == {
         "shop/web": ("no-workload",),
         "bank/web": (),
+        "bank/api": (),
         "shop/api": ("never-reached", "no-instance"),
         "shop/db": ("needs-http",),
     }
