@@ -129,6 +129,7 @@ nav:
       - kubernetes/canaries.md
       - kubernetes/annotations.md
       - kubernetes/migrating.md
+      - kubernetes/istio-tasks.md
   - Reference:
       - Services and traffic:
           - reference/service-definition.md
