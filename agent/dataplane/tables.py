@@ -49,7 +49,7 @@ from mesh.errors import ConfigError
 from mesh.filters.base import AskAgent
 from mesh.model.pairs import Pair
 from mesh.model.workload_ports import direct_port_number
-from mesh.proxy.any_port import inbound_at
+from mesh.proxy.any_port import inbound_at, may_finish
 from mesh.proxy.description import Description, Refusal
 from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.host_counts import HostCounts, Row, no_rows
@@ -425,7 +425,8 @@ class Tables:
             elif sidecar.inbound is None:
                 continue
             elif (port := _successor(listener, sidecar.inbound)) is None:
-                acceptor.abort_all()  # no rules exist for a port that is no longer served
+                if not may_finish(listener, item.sidecar.inbound, sidecar.inbound):
+                    acceptor.abort_all()  # no rules exist for a port that is no longer served
                 continue
             else:
                 successor = ServedListener(sidecar, port)

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from mesh.model.workload_ports import ANY_PORT, direct_port_name
+from mesh.model.workload_ports import ANY_PORT, direct_port_name, direct_port_number
 from mesh.proxy.sidecar_config import InboundListener, OutboundListener
 from mesh.traffic.ports import without_port
 
@@ -14,6 +14,21 @@ def inbound_at(inbound: InboundListener, number: int) -> InboundListener | None:
     if name in by_name or general is None or not number or number in general.except_ports:
         return by_name.get(name)
     return replace(general, port_name=name, local_port=number, is_default_port=False, other_ports=(), except_ports=())
+
+
+def may_finish(departed: InboundListener, before: InboundListener | None, after: InboundListener) -> bool:
+    """Return whether the connections of a Service that a pod has left keep their rules while another lists the port.
+
+    The pod's account has that Service's name, so a change of those rules shows in the listener for any port.
+    """
+    if before is None or direct_port_number(departed.port_name):
+        return False
+    rules = [
+        (port.intentions, port.default_allow, port.audit, port.user_logins)
+        for port in (*before.ports, *after.ports)
+        if port.is_for_any_port
+    ]
+    return len(rules) == 2 and rules[0] == rules[1]
 
 
 def is_for_any_port(listener: OutboundListener) -> bool:

@@ -93,8 +93,8 @@ class Pods:
             )
             yield from (parsed.service, replace(sidecar, proxy=proxy))
 
-    async def connect(self, port):
-        self._dialed = self.back, port
+    async def connect(self, port, address=""):
+        self._dialed = address or self.back, port
         return await trio.open_tcp_stream("127.0.0.1", self._outbound["client"])
 
     async def call(self, port, path="/", *, caller="client", address=""):
@@ -195,6 +195,26 @@ async def test_an_open_connection_survives_other_changes_and_ends_with_a_deny(po
                     await shop.mesh.apply(DENY_ALL)
                     with contextlib.suppress(trio.BrokenResourceError):
                         assert await stream.receive_some() == b""
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "http"])
+async def test_a_call_outlasts_the_membership_in_a_service_with_the_accounts_name(pods, protocol, autojump_clock):
+    port = {"name": protocol, "port": 7000}
+    services = service("back", port), service("preview", port)
+    async with pods(ALLOW_CLIENT, *services, all_ports=True, account_identity=True) as shop:
+        with socket.create_server((shop.back, 7000)) as server:
+            async with await shop.connect(7000, BACK_IP) as stream:
+                await stream.send_all(b"GET / HTTP/1.1\r\nHost: back\r\n\r\n")
+                await trio.lowlevel.wait_readable(server)
+                with server.accept()[0] as accepted:
+                    await trio.lowlevel.wait_readable(accepted)
+                    await shop.apply(service("back", port, selector={"app": "stranger"}))
+                    accepted.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+                    assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+                    if protocol == "tcp":
+                        await shop.mesh.apply(DENY_ALL)
+                        with contextlib.suppress(trio.BrokenResourceError):
+                            assert await stream.receive_some() == b""
 
 
 async def test_a_caller_that_tries_many_ports_leaves_few_listeners(pods, monkeypatch, autojump_clock):
