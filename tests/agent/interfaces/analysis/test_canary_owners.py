@@ -6,7 +6,7 @@ from mesh.authz.suggestion import IntentionIndex, as_calls_to_originals, unused
 from mesh.model.intention import Intention
 from mesh.model.pairs import Pair
 from mesh.model.workload_ports import original_service
-from tests.agent.interfaces.analysis.pod_cluster import findings, sidecars_of
+from tests.agent.interfaces.analysis.pod_cluster import PodCluster, findings, is_allowed, sidecars_of
 from tests.support.sidecars.kubernetes import Cluster, canary, generated, replica, service
 
 HTTP = {"name": "http", "port": 80}
@@ -42,6 +42,16 @@ def outcome(cluster):
 )
 def test_only_an_owner_in_the_same_namespace_passes_on_its_rules(owner, selecting, expected):
     assert outcome(cluster_with(owner, selecting)) == expected.split()
+
+
+async def test_an_inherited_allow_lifts_the_default_deny_only_for_its_caller(api):
+    shop = PodCluster(api, account_identity=True, canary_intentions=True)
+    shop.pods.index.set_canaries([canary()])
+    callers = "web", "stranger"
+    shop.pods.apply(generated(PRIMARY), replica("p"), *(replica(name, {"app": name}, owner=name) for name in callers))
+    await shop.apply(Intention("web_shop", "back_shop", "allow"))
+    listener = shop.listeners("p", ())["p", "back-primary_shop", 80]
+    assert [await is_allowed(listener, shop.caller(name)) for name in callers] == [True, False]
 
 
 def test_an_existing_installation_is_told_to_opt_in():
