@@ -29,6 +29,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 FALLBACK = Path(error_texts.__file__)
 READERS = {
+    "agent/cli/diagnosis/chat_services.py",  # the log of Apprise
     "agent/common/parsing/json_faults.py",  # the messages of Python's JSON parser
     "mesh/gateways/reports.py",  # the checks of gateways before 0.7.0
     "mesh/proxy/sidecar_errors.py",  # the responses of Envoy, and of sidecars before 0.7.0
@@ -185,7 +186,11 @@ def test_diagnosis_uses_no_regular_expressions(sources):
     folders = ("agent/interfaces/analysis/", "agent/cli/diagnosis/", "agent/cli/setup/status.py")
     imports = ((path, ast.unparse(one)) for path in sources if path.startswith(folders) for one in sources[path].body)
     users = {path for path, code in imports if code == "import re" or code.startswith("from re ")}
-    assert users == {"agent/interfaces/analysis/decision_text.py"}  # reads the names of rules, as in access logs
+    assert users == {
+        "agent/interfaces/analysis/decision_text.py",  # reads the names of rules, as in access logs
+        "agent/cli/diagnosis/chat_services.py",  # this and the next only deliver findings
+        "agent/cli/diagnosis/receivers.py",
+    }
 
 
 def test_the_patterns_for_older_agents_never_change():
