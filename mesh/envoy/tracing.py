@@ -78,7 +78,7 @@ def tracing_fields(builder: Builder, config: ListenerConfig) -> Json:
 
 def _tracing(config: ListenerConfig, settings: Json, default_sampling: float) -> Json:
     own, kind = config.stats.trace_sampling, f"{TYPE_PREFIX}envoy.config.trace.v3.OpenTelemetryConfig"
-    tracer = {"@type": kind, **settings, "service_name": config.stats.service}
+    tracer = {"@type": kind, "service_name": config.stats.service, **settings}
     return {
         "random_sampling": {"value": 100.0 * (default_sampling if own is None else own)},
         "provider": {"name": "envoy.tracers.opentelemetry", "typed_config": tracer},
@@ -117,7 +117,8 @@ def _to_provider(builder: Builder, provider: Collector, config: ListenerConfig, 
     kind = "tracers.opentelemetry.resource_detectors.v3.StaticConfigResourceDetectorConfig"
     resource = {"attributes": dict(builder.sidecar.resource)}
     detector = extension("envoy.tracers.opentelemetry.resource_detectors.static_config", kind, resource)
-    settings = {**export_service(builder, provider, config), "resource_detectors": [detector]}
+    settings: Json = {**export_service(builder, provider, config), "resource_detectors": [detector]}
+    settings["service_name"] = builder.sidecar.otlp_name or config.stats.service
     key = {"key": _METADATA, "path": [{"key": "path"}]}
     path = {"kind": {"request": {}}, "metadata_key": key, "default_value": "-"}
     without_query = {"tag": "http.url", "metadata": path}  # it replaces Envoy's own tag

@@ -589,6 +589,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     generates_trace_ids: Annotated[bool | None, ProxySettings.generate_trace_ids] = None
     otel_conventions: Annotated[bool, ProxySettings.otel_conventions] = False
     routed_ports: Annotated[RoutedPorts, HARMLESS_0_8] = UNROUTED  # of a container or unit; read by the agent
+    otlp_name: Annotated[str, HARMLESS_0_8] = ""  # replaces `service` in spans and logs
 
     @property
     def access_logs(self) -> tuple[AccessLogConfig, ...]:
@@ -603,7 +604,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     @cached_property
     def resource(self) -> Resource:
         """The attributes that identify it in OTLP."""
-        return proxy_resource(self.service, self.proxy_id, self.service_metadata)
+        return proxy_resource(self.otlp_name or self.service, self.proxy_id, self.service_metadata)
 
     def inbound_key(self, listener: InboundListener) -> ListenerKey:
         """Return the key of the socket for one of this sidecar's inbound ports."""

@@ -11,6 +11,7 @@ from mesh.effective.workload import MESH_ENTRY
 from mesh.filters.ext_authz.render import with_sidecar_providers
 from mesh.http.receiver import VERBATIM_HEAD_BYTES_MAX
 from mesh.jwt.rules import KeySource
+from mesh.model.kubernetes_services import POD_KEY
 from mesh.model.owners import socket_namespace
 from mesh.names import service_spiffe_id
 from mesh.proxy.istio_metrics import Reporter
@@ -126,6 +127,7 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
         scale_workers=settings.scale_workers,
         generates_trace_ids=settings.generate_trace_ids,
         otel_conventions=settings.otel_conventions,
+        otlp_name=_otlp_name(facts, proxy.destination_service_name),
         route_labels=settings.route_labels,
         istio_metrics=_istio_reporter(facts, proxy.destination_service_name),
         connection_defaults=connection_defaults(proxy.config, warnings),
@@ -140,6 +142,14 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
         host_address="" if facts.own_host is None else facts.own_host.address,
         is_revoked=facts.is_withdrawn or is_own_revoked(facts.certificate_chain_pem, holder, revoked),
     )
+
+
+def _otlp_name(facts: SidecarInputs, service: str) -> str:
+    """Return Istio's APP.NAMESPACE for a pod, so that the proxies of its Services and its account share one name."""
+    if not facts.service.meta.get(POD_KEY):
+        return ""
+    party = instance_party(service, facts.service.meta, facts.service.tags, facts.host.datacenter)
+    return f"{party.app}.{party.workload_namespace}"
 
 
 def _istio_reporter(facts: SidecarInputs, service: str) -> Reporter | None:

@@ -96,7 +96,7 @@ def test_after_one_apply_a_request_through_the_gateway_is_one_trace_with_each_ho
             expected = {"roots": 1} | {(kind, *hop): count for hop, count in both_ends for kind in ("client", "server")}
             eventually(partial(shape_of_new_trace, visit, entry, expected), [expected].__eq__)
         assert "provider jaeger" not in shop.mesh("check")
-        assert not traces(shop, shop.catalog_name("jaeger"), 1, "&operation=POST+/v1/traces")
+        assert not traces(shop, shop.catalog_name("jaeger").replace("_", "."), 1, "&operation=POST+/v1/traces")
     finally:
         shop.apply_settings({"enableTracing": False})
     eventually(is_traced, lambda has_header: not has_header)

@@ -164,3 +164,17 @@ async def test_a_log_has_the_name_of_the_applications_pod_and_not_the_agents(aut
         await mesh.request()
         await export_for(mesh, 3)
     assert sorted(path.read_text().splitlines()) == ["agent -", "api-0 shop"]
+
+
+@pytest.mark.parametrize(("labels", "name"), [({"app": "store"}, "store.default"), ({}, "store-v1.default")])
+async def test_the_proxies_of_one_pod_export_under_one_name(labels, name, autojump_clock):
+    pod = {"pod-name": "store-v1-5d-x", "pod-template-hash": "5d", **labels}
+    async with manifest_mesh() as mesh:
+        await mesh.add("api", **pod)
+        await mesh.add("web", calls=("api",), **pod)
+        mesh.listen("collector", mesh.address, 4318)
+        await mesh.apply(HTTP, settings(mesh.address))
+        await mesh.request()
+        mesh.tables.flush_logs()
+        received = (await mesh.request(headers={"x-delay": "1"})).received
+        assert [name in request.body for request in received if request.app == "collector"] == [True] * 2
