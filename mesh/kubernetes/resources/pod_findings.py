@@ -10,6 +10,7 @@ from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.objects import Pod
 from mesh.kubernetes.resources.cluster import Cluster, objects_at, values_at
 from mesh.kubernetes.resources.fallbacks import CLIENT_TLS_PATHS
+from mesh.kubernetes.resources.services import unlisted_ports
 from mesh.kubernetes.resources.wanted import Wanted
 from mesh.kubernetes.settings import GATEWAY_LABEL
 from mesh.resources.document import Document
@@ -26,6 +27,8 @@ def pod_findings(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Itera
     (kind, key), spec = wanted.origin, wanted.candidates[0].manifest.get("spec", {})
     if kind == ISTIO_GATEWAY:
         yield from _unexposed_ports(spec, _selected(wanted, pods), cluster)
+    elif kind == "VirtualService":
+        yield from dict.fromkeys(unlisted_ports(spec, key.namespace, cluster))
     elif kind == "AuthorizationPolicy" and with_gateway_accounts(spec, key.namespace, may_widen=True) != spec:
         if any(pod.key.namespace == ROOT_NAMESPACE and service_account(pod) in STANDARD_GATEWAYS for pod in pods):
             yield f"an account that ends in {ACCOUNT_SUFFIX} does not admit the chart's gateway; {_OPT_IN}"

@@ -2,13 +2,13 @@
 
 from collections.abc import Iterator
 
-from mesh.kubernetes.kinds import Key
+from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.objects import Service
-from mesh.kubernetes.resources.cluster import Cluster, values_at
+from mesh.kubernetes.resources.cluster import Cluster, objects_at, values_at
 from mesh.kubernetes.resources.kinds import Resource
 from mesh.names import fold
 from mesh.resources.gateway_api.parents import SERVICE_ENTRY
-from mesh.resources.istio.binding import applies_to_sidecars, is_service_host
+from mesh.resources.istio.binding import MESH, applies_to_sidecars, is_service_host
 from mesh.resources.names import service_of
 from mesh.traffic.fields import LenientTable
 
@@ -58,3 +58,20 @@ def service_keys(resource: Resource, path: str) -> Iterator[Key]:
         if isinstance(host, str) and is_service_host(fold(host)):
             name, namespace = service_of(fold(host), path)
             yield Key(namespace or resource.metadata.namespace, name)
+
+
+def unlisted_ports(spec: Json, namespace: str, cluster: Cluster) -> Iterator[str]:
+    """Yield a sentence for each port that a VirtualService matches at sidecars, but that none of its Services has."""
+    hosts = [fold(str(host)) for host in values_at(spec, "hosts")]
+    named = (service_of(host, "hosts") for host in hosts if is_service_host(host))
+    keys = [Key(given or namespace, name) for name, given in named]
+    services = [cluster.services[key] for key in keys if key in cluster.services]
+    if not hosts or len(services) < len(hosts) or MESH not in (spec.get("gateways") or (MESH,)):
+        return
+    if any(map(frontend_problem, keys, services)):  # without a cluster IP, other ports can be reached
+        return
+    listed = {port.port for service in services for port in service.spec.ports}
+    for match in objects_at(spec, "http.match"):
+        number, proxies = match.get("port"), match.get("gateways") or spec.get("gateways") or [MESH]
+        if proxies == [MESH] and isinstance(number, int) and number and number not in listed:
+            yield f"the Service {keys[0]} has no port {number}, so calls to that port fail; add it with the name http"

@@ -4,7 +4,7 @@ from mesh.errors import ConfigError
 from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.resources.cluster import Cluster, values_at
 from mesh.names import fold, split_qualified_name
-from mesh.resources.istio.binding import ISTIO_GATEWAY, applies_to_sidecars, is_service_host
+from mesh.resources.istio.binding import ISTIO_GATEWAY, MESH, applies_to_sidecars, is_service_host
 from mesh.resources.names import ROOT_NAMESPACE, service_of
 from mesh.traffic.fields import Table
 
@@ -28,10 +28,12 @@ def confine_to_namespace(kind: str, namespace: str, spec: Json, cluster: Cluster
     if takes_calls and not set(spec.get("exportTo") or ("*",)) <= {".", namespace}:
         for host in values_at(spec, "hosts"):
             if (own_namespace := _namespace_of(host, cluster)) not in ("", namespace):
+                advice = f'or set `exportTo: ["."]` to apply it only to the callers in {namespace}'
+                if any(name != MESH for name in values_at(spec, "gateways")):  # exportTo would hide it from a gateway
+                    advice = "and write each Gateway in `gateways`, also in matches, as NAMESPACE/NAME"
                 raise ConfigError(
                     f"spec.hosts: {host} is a service of the namespace {own_namespace}; create this resource "
-                    f"there, or set "
-                    f'`exportTo: ["."]` to apply it only to the callers in {namespace}'
+                    f"there, {advice}"
                 )
     return spec
 

@@ -20,7 +20,7 @@ from mesh.model.intention import WILDCARD, Intention, wildcard_for
 from mesh.model.kubernetes_services import declared_namespace
 from mesh.model.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
-from mesh.proxyconfig.off_mesh import gateway_names, originates, other_spellings
+from mesh.proxyconfig.off_mesh import gateway_names, originates, other_spellings, registered_services
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
 from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances, compile_chain
@@ -51,6 +51,8 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     # An egress gateway has no sidecars to count.
     labels = ((chain.service, *chain.service.rpartition("/")) for chain in chains)
     names = {(label, name) for label, namespace, _, short in labels for name in gateway_names(short, namespace)}
+    backends = ((target.name, target.instances[0]) for chain in chains for target in chain.targets)
+    names |= {(label, name) for label, group in backends for name in gateway_names(group.service, group.namespace)}
     await located.read_registered(name for _label, name in names if not instances.get(name) and not is_external(name))
     gateways = {
         label
@@ -72,7 +74,7 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
             *_check_invalid_chains(invalid, config),
             *_check_permissive(config),
             *_shadowed_intentions(intentions),
-            *dict.fromkeys(_check_chains(chains, partly_hidden | gateways | idle, instances, datacenter)),
+            *dict.fromkeys(_check_chains(chains, partly_hidden | gateways | idle, instances, datacenter, gateways)),
         ),
     )
 
@@ -187,7 +189,11 @@ def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
 
 
 def _check_chains(
-    chains: Iterable[Chain], uncounted: Set[str], instances: Mapping[str, Sequence[ServiceHealth]], datacenter: str
+    chains: Iterable[Chain],
+    uncounted: Set[str],
+    instances: Mapping[str, Sequence[ServiceHealth]],
+    datacenter: str,
+    gateways: Set[str],
 ) -> Iterator[Finding]:
     here = CallerContext(datacenter, "", None)
     for chain in chains:
@@ -213,7 +219,12 @@ def _check_chains(
                 continue  # a datacenter's instances are known here only while they are called
             made = render.target(target)
             count = len(made.endpoints)
-            if not count:
+            if not count and target.name in gateways:
+                if target.instances[0].service not in registered_services(chain) and not chain.selected:
+                    text = f"{target.name} is a gateway, so callers that have no TLS settings for it get 503"
+                    advice = "in a DestinationRule in its namespace, set tls.mode ISTIO_MUTUAL with tls.sni, or DISABLE"
+                    yield config_finding("no-instance", service, text, advice)
+            elif not count:
                 what = "a subset" if target.instances[0].filter else "a service"
                 yield config_finding(
                     "no-instance",

@@ -16,6 +16,8 @@ from mesh.model.catalog import Node, Proxy, Service, ServicePort, Upstream
 from mesh.model.command import FormatsBegin, Register
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.formats import LEVEL
+from tests.support.resources.field_table import manifest
+from tests.support.sidecars.manifest_mesh import manifest_mesh
 from tests.support.state.state_backend import MemoryBackend
 
 TO_API = [{"destination": {"host": "api"}}]
@@ -140,3 +142,26 @@ async def test_a_kubernetes_service_without_pods_is_reported_only_if_a_route_lea
     assert await analyse(await catalog(), [declared], datacenter="dc1") == ()
     route = resource("VirtualService", "shop", hosts=["api"], http=[{"route": TO_API}])
     assert [one.code for one in await analyse(await catalog(), [declared, route], datacenter="dc1")] == ["no-instance"]
+
+
+@pytest.mark.parametrize(
+    ("tls", "is_reached"),
+    [({"mode": "ISTIO_MUTUAL", "sni": "api"}, True), ({"mode": "DISABLE"}, True), ({"mode": "ISTIO_MUTUAL"}, False)],
+)
+async def test_a_services_route_to_a_gateway_is_reported_only_if_it_has_no_endpoint(tls, is_reached, autojump_clock):
+    host, port = "out.istio-system.svc.cluster.local", {"number": 443}
+    gateway = Service("out_istio-system", "out_istio-system", kind="api-gateway", meta={"namespace": "istio-system"})
+    subset = {"name": "api", "trafficPolicy": {"portLevelSettings": [{"port": port, "tls": tls}]}}
+    rule = {"route": [{"destination": {"host": host, "subset": "api", "port": port}}]}
+    async with manifest_mesh() as mesh:
+        await mesh.backend.apply(Register(Node("edge", mesh.address), service=gateway))
+        await mesh.add("api")
+        await mesh.add("web", calls=("api",))
+        await mesh.apply(
+            manifest("DestinationRule", {"host": host, "subsets": [subset]}, namespace="istio-system"),
+            manifest("VirtualService", {"hosts": ["api"], "http": [rule]}),
+        )
+        (listener,) = (listener for proxy in mesh.tables.config.sidecars for listener in proxy.outbound)
+        assert any(endpoint.port == 443 for target in listener.targets for endpoint in target.endpoints) == is_reached
+        found = await analyse(mesh.backend, (), datacenter="dc1")
+        assert ["is a gateway" in finding.text for finding in found] == ([] if is_reached else [True]), found

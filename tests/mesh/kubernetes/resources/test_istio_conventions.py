@@ -213,6 +213,18 @@ def warnings(given, *, is_on=True, annotations=()):
     return " ".join(verdict.warnings)
 
 
+def port_route(match, namespace="istio-system", hosts=()):
+    rule = {"match": [match], "redirect": {"uri": "/"}}
+    spec = {"hosts": [f"{INGRESS}.istio-system.svc.cluster.local", *hosts], "gateways": ["mesh", "out"], "http": [rule]}
+    return "VirtualService", f"{namespace}/route", json.dumps(spec)
+
+
+def test_a_route_for_a_gateway_is_not_advised_to_hide_from_it():
+    (wanted,) = wanted_in(installed(port_route({"port": 80}, "shop")))
+    assert "NAMESPACE/NAME" in wanted.rejection.message
+    assert "exportTo" not in wanted.rejection.message
+
+
 def client_tls(namespace, labels, mode="MUTUAL"):
     tls = {"mode": mode, "credentialName": "client"}
     spec = {"host": "pay.example", "workloadSelector": {"matchLabels": labels}, "trafficPolicy": {"tls": tls}}
@@ -222,6 +234,10 @@ def client_tls(namespace, labels, mode="MUTUAL"):
 @pytest.mark.parametrize(
     ("given", "is_on", "expected"),
     [
+        (port_route({"port": 81, "gateways": ["mesh"]}), True, "has no port 81"),
+        (port_route({"port": 81, "gateways": ["mesh"]}, hosts=["unknown"]), True, ""),
+        (port_route({"port": 80, "gateways": ["mesh"]}), True, ""),
+        (port_route({"port": 81}), True, ""),
         (gateway(80), False, ""),
         (gateway(8080), True, ""),
         (gateway(8080), False, "use 80, or set the chart's istioConventions=true"),
