@@ -165,7 +165,7 @@ class _Graph:
         self._shares = {name: service.own_share for name, service in self._services.items()}
         self._with_routes = {service for name, service in self._services.items() if name in mix_ms}
         for name, service in self._services.items():
-            service.mix_ms = mix_ms.get(name, 0.0)
+            service.mix_ms = mix_ms[name] if name in mix_ms else _forwarded_mix_ms(service)
             service.returned = self._delayed_by(service) if service.is_slow else []
         self._victims: dict[Symptoms, list[_Service]] = defaultdict(list)
         for service in self._services.values():
@@ -308,6 +308,21 @@ class _Graph:
             affected=tuple(caller.name for caller in toward),
             doubts=tuple(dict.fromkeys(service.doubts)),
         )
+
+
+def _forwarded_mix_ms(service: _Service) -> float:
+    """Return the extra time that more calls to a slow upstream cause in a service that forwards each request once.
+
+    A gateway reports no routes, so its upstreams stand for them.
+    """
+
+    def at_normal_speed(edges: list[Symptoms]) -> tuple[int, float]:
+        pairs = [trends.comparable(edge.counts, edge.normal.counts) for edge in edges if not edge.is_tcp]
+        calls = [(sum(now.latencies), trends.mean_ms(normal)) for now, normal in pairs]
+        return sum(count for count, _ in calls), sum(count * mean_ms for count, mean_ms in calls)
+
+    (served, served_ms), (sent, sent_ms) = at_normal_speed(service.inbound), at_normal_speed(service.outbound)
+    return max(0.0, sent_ms - served_ms) if math.isclose(served, sent, rel_tol=_PART_MIN) else 0.0
 
 
 def _bar_ms(service: _Service, edge: Symptoms) -> float:

@@ -98,7 +98,15 @@ def tcp(normal_ms, *, responses=100):
     return EdgeMetrics("web", "db", "tcp", 0.0, Counts(bytes_sent=1, total_ms=60_000.0), open=1, trend=trend)
 
 
+def gateway(now_ms):
+    """Return a gateway whose calls were mostly fast, and now go equally to three slow upstreams and a fast one."""
+    upstreams = [edge(f"gateway>{name}", ms, ms) for name, ms in zip("abcd", (700, 700, 700, 20), strict=True)]
+    return [*(edge(f"{name}>gateway", 60, now_ms) for name in "wxyz"), *upstreams]
+
+
 GRAPHS = {
+    "more calls to a gateway's slow upstreams": (gateway(530), []),
+    "the same with a slow gateway": (gateway(3000), ["gateway"]),
     "background errors": ([edge(">web", failed=100), edge("web>ads", failed=1)], ["web"]),
     "permanent errors": ([edge(">web", failed=60), edge("web>ads", normally_failed=50, failed=50)], ["web"]),
     "few errors for each caller": ([edge(f"{name}>api", failed=2) for name in "abcde"], ["api"]),
