@@ -27,12 +27,12 @@ from mesh.resources.istio.cluster_registry import is_registered, registries
 from mesh.resources.istio.collectors import MeshTracing, mesh_tracing
 from mesh.resources.istio.destination_rule import limit
 from mesh.resources.istio.log_providers import LogProviders, log_providers
+from mesh.resources.istio.mesh_config import default_retry
 from mesh.resources.istio.schemas import PEER_AUTHENTICATION
 from mesh.resources.istio.service_entry import Endpoint, ExternalPort, endpoint_of, external_ports
 from mesh.resources.istio.sidecar import EgressScope, egress_scope, includes_service
 from mesh.resources.istio.target_refs import require_targets, target_services
 from mesh.resources.istio.telemetry_metrics import has_default_provider, metric_overrides
-from mesh.resources.istio.virtual_service import retry_policy
 from mesh.resources.names import ROOT_NAMESPACE, Labels
 from mesh.resources.schema import validate_schema
 from mesh.resources.token_providers import REQUEST_AUTHENTICATION, Authentication, authentication_of
@@ -163,12 +163,6 @@ def workload_policies(documents: Iterable[Document]) -> WorkloadPolicies:
         default_retry=_stored_retry(settings),
         requires_tls_1_3=settings.table("meshMTLS").text("minProtocolVersion") == "TLSV1_3",
     )
-
-
-def default_retry(settings: Table) -> RetryPolicy | None:
-    """Return the retry policy of a MeshConfig. Raises ConfigError."""
-    key = "defaultHttpRetryPolicy"
-    return retry_policy(settings.table(key), attempts=0) if key in settings else None
 
 
 def mesh_access_log(settings: Table) -> AccessLogConfig:

@@ -9,7 +9,6 @@ from mesh.errors import ConfigError, InvalidField
 from mesh.names import ServiceRef, is_service_wildcard
 from mesh.proxy.access_log.formats import compile_log
 from mesh.proxy.access_log.record import LogContext
-from mesh.proxy.rule_validation import check_retry
 from mesh.resources import canary
 from mesh.resources.cert_manager import certificate_of, issuer_of
 from mesh.resources.document import Document
@@ -22,7 +21,7 @@ from mesh.resources.istio.delegation import Expansion, delegate_keys, expand_del
 from mesh.resources.istio.service_entry import endpoint_of, external_ports
 from mesh.resources.istio.tcp_routes import connection_rules, tcp_rules
 from mesh.resources.istio.workload_group import definition_of
-from mesh.resources.mesh_wide import default_retry, mesh_access_log, workload_of
+from mesh.resources.mesh_wide import mesh_access_log, workload_of
 from mesh.resources.names import NameScope, Namespaces, local_name, service_of
 from mesh.resources.token_providers import authentication_of
 from mesh.resources.validity import SELECTING_KINDS, check_peer_authentication, check_selector
@@ -131,7 +130,6 @@ def translate(document: Document, homes: Namespaces | None = None) -> Translatio
         case "Sidecar" | "PeerAuthentication" | "Telemetry":
             workload_of(document)
         case "MeshConfig":
-            check_retry("defaultHttpRetryPolicy", default_retry(spec))
             log = mesh_access_log(spec)
             try:
                 compile_log(log.text_format, log.json_format, LogContext())

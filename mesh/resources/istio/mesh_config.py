@@ -10,16 +10,19 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.causes import no_effect
-from mesh.errors import InvalidField
+from mesh.errors import ConfigError, InvalidField
 from mesh.filters.ext_authz.istio import PROVIDER, provider_faults
+from mesh.proxy.rule_validation import check_retry
 from mesh.resources.caveats import Caveat
 from mesh.resources.document import Document
 from mesh.resources.istio.collectors import ENVOY_OTEL_ALS, OPENTELEMETRY, PROXY_TRACING, collector_of, mesh_tracing
 from mesh.resources.istio.log_providers import provider_log
 from mesh.resources.istio.schemas import FLAG, RETRIES, TEXT, TEXTS
+from mesh.resources.istio.virtual_service import retry_policy
 from mesh.resources.istio.workload_schemas import OUTBOUND_POLICY
 from mesh.resources.schema import ANY, ByName, Fields, Leaf, Many, Remark, Schema, Unsupported, WithNote, remark_of
 from mesh.traffic.fields import Table
+from mesh.traffic.policy import RetryPolicy
 
 
 def _ignored(names: str, reason: str) -> dict[str, Schema]:
@@ -30,6 +33,7 @@ def _rejected(names: str, advice: str, *harmless: object) -> dict[str, Schema]:
     return dict.fromkeys(names.split(), Unsupported(advice, harmless))
 
 
+_RETRY: Final = "defaultHttpRetryPolicy"
 _ISTIOS_OWN: Final = "it tunes Istio's own processes"
 _STATISTICS: Final = "it concerns Envoy's own statistics"
 _BY_RULE: Final = "set it in a DestinationRule, whose host may be `*.local`"
@@ -145,7 +149,7 @@ MESH_CONFIG: Final = Fields(
         **_RESTRICTIONS,
         "enableAutoMtls": Unsupported("calls between sidecars always use mTLS", harmless=(True,)),
         "enableEnvoyAccessLogService": Unsupported(_LOGS, harmless=(False,)),
-        "defaultHttpRetryPolicy": RETRIES,
+        _RETRY: RETRIES,
         **_rejected("ca caCertificates certificates", _OWN_CA, []),
         **_rejected("configSources", "apply the resources of these sources to Mesh", []),
         **_ignored("connectTimeout tcpKeepalive h2UpgradePolicy", _BY_RULE),
@@ -174,9 +178,20 @@ def provider_problem(settings: Table, signal: str, name: str) -> str:
     return f"the provider {name!r} is not defined; add it to the mesh-wide extensionProviders as {' or '.join(kinds)}"
 
 
+def default_retry(settings: Table) -> RetryPolicy | None:
+    """Return the mesh-wide retry policy. Raises ConfigError."""
+    policy = retry_policy(settings.table(_RETRY), attempts=0) if _RETRY in settings else None
+    check_retry(_RETRY, policy)
+    return policy
+
+
 def settings_faults(settings: Table) -> Iterator[Remark]:
     """Yield the reasons to reject mesh-wide settings that fit the schema."""
     yield from provider_faults(settings)
+    try:
+        default_retry(settings)
+    except ConfigError as error:
+        yield remark_of(error, settings.where) if isinstance(error, InvalidField) else Remark((_RETRY,), str(error))
     for provider in settings.tables("extensionProviders"):
         try:
             provider_log(provider)

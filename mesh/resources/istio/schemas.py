@@ -253,8 +253,14 @@ _LOAD_BALANCER = Fields(
         "localityLbSetting": Fields(
             {
                 "enabled": FLAG,
-                "distribute": Many(
-                    Fields({"from": TEXT, "to": ByName(Leaf("integer", least=1, most=100))}, required=("from", "to"))
+                "distribute": WithNote(
+                    Many(
+                        Fields(
+                            {"from": TEXT, "to": ByName(Leaf("integer", least=1, most=100))}, required=("from", "to")
+                        )
+                    ),
+                    "localities must not overlap",
+                    told=False,
                 ),
                 "failover": Many(Fields({"from": TEXT, "to": TEXT}, required=("from", "to"))),
                 "failoverPriority": Unsupported(_NO_LOCALITY_RULES),
