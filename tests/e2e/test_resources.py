@@ -414,7 +414,7 @@ Sources: [{Name: "*", Action: deny}, {Name: web, Action: allow}]
 def test_rules_for_an_external_host_note_only_their_bypass_and_then_show_no_diff(mesh):
     notes = [line for line in mesh.mesh("apply", "-f", "-", stdin=EXTERNAL).splitlines() if "Note" in line]
     assert ["which bypass the sidecar" in note for note in notes] == [True]
-    assert mesh.mesh("diff", "-f", "-", stdin=EXTERNAL).splitlines() == notes
+    assert mesh.mesh("diff", "-f", "-", stdin=EXTERNAL) == ""
     mesh.mesh("delete", "-f", "-", stdin=EXTERNAL)
 
 
