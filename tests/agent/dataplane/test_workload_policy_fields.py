@@ -520,7 +520,8 @@ def test_each_field_has_a_test():
     # test_telemetry_and_mesh_settings_take_effect and test_sidecar_fields_take_effect cover these.
     # test_ext_authz.py covers the providers.
     of_providers = "extensionProviders.", "defaultProviders.", "defaultConfig.tracing.", "enableTracing"
-    assert {one for one in supported_fields(MESH_SETTINGS.spec) if not one.startswith(of_providers)} == {
+    elsewhere = (*of_providers, "defaultHttpRetryPolicy", "meshMTLS")  # test_mesh_settings.py has the last two
+    assert {one for one in supported_fields(MESH_SETTINGS.spec) if not one.startswith(elsewhere)} == {
         "accessLogFile",
         "accessLogFormat",
         "accessLogEncoding",
