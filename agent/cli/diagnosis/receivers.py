@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from agent.cli.common.output import printable
 from agent.system.net.external_tls import external_context
-from mesh.errors import Unreachable, shortened
+from mesh.errors import Unreachable, format_list, shortened
 from mesh.notifications import Problem
 
 DELIVERY_S: Final = 15.0
@@ -75,7 +75,8 @@ def _fitted(message: Message, size_bytes: int) -> Message:
     if len(message.text.encode()) <= size_bytes and len(message.findings) <= LISTED_MAX:
         return message
     title, entries = _cut(message.title, size_bytes // 3), re.split(r"\n(?! )", message.body)[:LISTED_MAX]
-    room = size_bytes - len(f"{title}\n\nand {len(message.findings)} more{_MORE}".encode())
+    frame = shortened([title, ""], 2, total=len(message.findings) + 2, suffix=_MORE)
+    room = size_bytes - len("\n".join(frame).encode())
     while len(entries) > 1 and len("\n".join(entries).encode()) > room:
         entries.pop()
     entries[0] = _cut(entries[0], room)
@@ -151,9 +152,8 @@ def _send_with_apprise(receivers: Receivers, message: Message, level: str) -> No
     os.environ.update(receivers.proxies)
     if (service := find_service(receivers.url.removeprefix(_BY_APPRISE))) is None:
         raise Unreachable("-notify-url must begin with https:// or http://, or be a complete URL for Apprise")
-    if others := len(message.findings[1:]):  # a phone may show only the title
-        title = f"{message.title}, and {others} more"
-        message = replace(message, title=title, text=f"{title}\n{message.body}")
+    title = format_list([message.title], 1, total=len(message.findings))  # a phone may show only the title
+    message = replace(message, title=title, text=f"{title}\n{message.body}")
     fitted = _fitted(message, service.body_maxlen * 9 // 10)  # markup and escapes take the rest
     try:
         send(service, fitted.title, fitted.body, level, DELIVERY_S)

@@ -62,7 +62,7 @@ def test_a_webhook_that_rejects_a_large_message_gets_a_shorter_one_with_the_same
 def test_ntfy_gets_a_title_and_a_text(receiver):
     deliver(Receivers(url=f"ntfy://{receiver.address}/alerts?mode=private"), compose_message("h", problems(200), []))
     (sent,) = receiver.received
-    assert (sent["topic"], sent["title"]) == ("alerts", "Mesh on h: failure: s0, and 199 more")
+    assert (sent["topic"], sent["title"]) == ("alerts", "Mesh on h: failure: s0 and 199 more")
     assert sent["message"].endswith("and 190 more; run `mesh check`")
 
 
