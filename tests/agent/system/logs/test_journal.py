@@ -1,0 +1,47 @@
+"""Priorities in systemd's journal."""
+
+import logging
+import os
+import socket
+from contextlib import closing
+
+import pytest
+
+from agent.system.logs.journal import WorkerWarnings
+from agent.system.logs.lines import TextFormatter, agent_log
+
+
+def logged_lines(capfd, *, as_json=False):
+    with agent_log("DEBUG", as_json=as_json, unix_time_s=float) as output:
+        output.write("two\nlines")
+        for level in (logging.DEBUG, logging.INFO, logging.WARNING, logging.CRITICAL):
+            logging.getLogger("mesh.test").log(level, "text\n<0>forged")
+        logging.getLogger("mesh.test").error("failed", exc_info=ValueError("\n<0>forged\0<0>forged"))
+    return capfd.readouterr().out.replace("\0", "\n").splitlines()
+
+
+@pytest.mark.parametrize(("as_json", "priorities"), [(False, "667642333"), (True, "6676423")])
+def test_each_line_has_the_priority_of_its_record(capfd, monkeypatch, as_json, priorities):
+    monkeypatch.setenv("JOURNAL_STREAM", f"{os.fstat(1).st_dev}:{os.fstat(1).st_ino}")
+    assert [line[:3] for line in logged_lines(capfd, as_json=as_json)] == [f"<{digit}>" for digit in priorities]
+
+
+def test_redirected_output_has_no_priority(capfd, monkeypatch):
+    monkeypatch.setenv("JOURNAL_STREAM", "1:2")
+    assert not any(line.startswith("<") for line in logged_lines(capfd, as_json=True))
+
+
+def test_a_worker_copies_only_warnings_and_never_waits_for_the_journal():
+    logger = logging.Logger("mesh.worker")
+    with socket.socket(socket.AF_UNIX) as journal:
+        journal.bind("")
+        journal.listen()
+        with closing(WorkerWarnings(TextFormatter(), journal.getsockname())) as handler:
+            logger.addHandler(handler)
+            logger.info("routine")
+            for _ in range(2000):
+                logger.warning("problem" * 200)
+        with journal.accept()[0] as stream, stream.makefile() as file:
+            lines = file.read().splitlines()
+    assert lines[0] == "mesh-worker"
+    assert {(line[:3], line[-7:]) for line in lines[7:]} == {("<4>", "problem")}
