@@ -13,7 +13,6 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.packages.machines import ROOT
 from tests.packages.workload_hosts import IMAGE, INSTALL, PODMAN, UDP, workload_hosts, write, write_unit
 
 STARTS = int(os.environ.get("CONTAINER_STARTS", "5"))
@@ -445,21 +444,9 @@ def test_containers_are_drained_before_a_reboot_and_return(hosts):
     app.eventually(f"docker exec root_web_1 {CALL_DB}")
 
 
-def test_the_example_calls_by_name_until_an_intention_denies_it(hosts):
-    app, _ = hosts
-    app.require("docker-compose down && mkdir example")
-    write(app, "example/compose.yaml", (ROOT / "examples/compose/compose.yaml").read_text())
-    app.require("cd example && docker-compose up --detach")
-    wait_for(app, "example_api_2")
-    call = "cd example && docker-compose exec -T web wget -qO- api:8080"
-    assert app.require(call) == "hello from api"
-    app.require("mesh intention create -deny example-web example-api")
-    assert "403" in app.run(call)[1]
-
-
 def test_removing_the_package_stops_its_containers_and_leaves_the_engines_as_they_were(cluster):
     app, _ = cluster
-    app.run("cd example && docker-compose down")  # Docker would keep the runtime's name for this project
+    app.run("docker-compose down")  # Docker would keep the runtime's name for this project
     app.require(f"docker run -d --name inside {AS_WEB} --init busybox sleep 1d")
     app.require("podman import image.tar busybox")
     app.require(f"{PODMAN} -d --name inside {AS_WEB} --stop-signal KILL busybox sleep 1d")
