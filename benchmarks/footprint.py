@@ -1,91 +1,148 @@
-"""What agents and workers cost when nothing happens, and how fast they come and go.
+"""What a whole installation costs when nothing happens, and how fast agents start and stop.
 
-A `mesh init` server and a joined host with three services and an ingress gateway serve a few requests, and are then
-idle for `--seconds`. After that, agents start and stop. Run as root: `make bench ARGS="footprint [--seconds 60]"`.
+The README's two hosts run under systemd: a server with a database container, and a client with a web container, an
+ingress gateway and a gateway for users. Both have scheduled checks with a receiver and a ping. Run as root, after
+`make packages` and `.ci/install compose_root`: `make bench ARGS="footprint [--earlier FOLDER]"`.
+MESH_PACKAGES names the folder with the deb, instead of `dist`.
 """
 
 import argparse
-import mmap
+import os
+import re
 import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.cluster import Machine, joined
-from benchmarks.peers import APPLICATION_PORT, cpu_s, end, nginx_command, require
-from benchmarks.service import start_service
+from benchmarks.cgroups import memory_mib, used_s
+from benchmarks.page import print_heading, print_row
 from benchmarks.sidecar_pairs import verdict
+from tests.packages.machines import COMPOSE_ROOT, ROOT, Machine, machines
+from tests.packages.workload_hosts import INSTALL, RECEIVER, write
 from tests.support.agents.meshed_cluster import meshed
 from tests.support.agents.processes import AgentProcess, wait_until
 
-SETTLE_S = 20.0
-HOST = "The whole host"
-HOST_MIB_MAX, HOST_PERCENT_MAX = 140.0, 0.7
-_PRESENT, _FRAME = 1 << 63, (1 << 55) - 1  # in an entry of /proc/PID/pagemap
+SETTLE_S = 60.0
+CPU_RATIO_MAX = 0.4  # against 0.7.0
+MEMORY_SAMPLES = 5  # their median leaves out a check that happens to run
+HOSTS = {"host1": "Server", "host2": "Web host"}
+MESH, OTHERS = "All of Mesh", "Scheduled checks and other units"
+AGENT, WORKLOADS = "The agent and its workers", "`mesh-workloads`"
+UNITS = {  # patterns of cgroups
+    MESH: ("system.slice/*mesh*",),
+    AGENT: ("system.slice/mesh.service",),
+    WORKLOADS: ("system.slice/mesh-workloads.service",),
+    OTHERS: (),
+    "Docker and containerd": ("system.slice/docker.service", "system.slice/containerd.service"),
+    "systemd and its journal": ("init.scope", "system.slice/systemd-journald.service"),
+}
 
+# The containers run the host's own MariaDB and PHP. A full image would be in memory, like all of Docker's files here.
+_IMAGE = """install -dm 1777 image/{tmp,run} && cp /opt/sources/tests/packages/stacks/mariadb.sh image
+echo '<?php new mysqli("db", "root", "change-me", "wordpress");' >image/tmp/index.php
+tar -c --exclude=etc/mesh.d -C / bin sbin lib lib64 etc var/lib/mysql -C /root/image . | docker import - debian"""
+_PROJECT = "{name: shop, services: {%s: {image: debian, volumes: ['/usr:/usr:ro'], runtime: mesh, %s}}}"
+_DB = """command: /mariadb.sh, environment: {MARIADB_DATABASE: wordpress, MARIADB_ROOT_PASSWORD: change-me},
+labels: {mesh.port: '3306', mesh.allow: shop-web}"""
+_WEB = "command: 'php -S 0.0.0.0:80 -t /tmp', labels: {mesh.port: '80', mesh.upstreams: db=shop-db}"
 _CERTIFICATE = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout shop.key -out shop.crt"
     " -subj /CN=shop.example -addext subjectAltName=DNS:shop.example"
 )
-_URLS = ("https://shop.example --cacert shop.crt --connect-to ::127.0.0.1:", "127.0.0.1:9001", "127.0.0.1:9002")
+_VISIT = "curl -fsS --cacert shop.crt --connect-to ::127.0.0.1: https://shop.example"
+
+Costs = dict[str, tuple[float, float]]  # the percentage of a core and the MiB, for each of UNITS
 
 
-def pss_mib(pids: Iterable[int]) -> float:
-    """Return the sum of the processes' PSS, as it would be if no other process mapped any of their pages.
-
-    The kernel's figure is lower while another Mesh runs on the machine, so this counts distinct physical pages.
-    """
-    return len({frame for pid in pids for frame in _page_frames(pid)}) * mmap.PAGESIZE / 2**20
-
-
-def _page_frames(pid: int) -> Iterator[int]:
-    with open(f"/proc/{pid}/pagemap", "rb", buffering=0) as pagemap:
-        for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
-            first, last = (int(address, 16) // mmap.PAGESIZE for address in line.split()[0].split("-"))
-            pagemap.seek(first * 8)
-            entries = memoryview(pagemap.read((last - first) * 8)).cast("Q")
-            frames = [entry & _FRAME for entry in entries if entry & _PRESENT]
-            assert not frames or any(frames), "the kernel shows page frames only with CAP_SYS_ADMIN"
-            yield from frames
-
-
-@contextmanager
-def idle_cluster() -> Iterator[tuple[Machine, Machine]]:
-    """Yield the server and the host, once the gateway and the sidecars have carried requests."""
-    require("nginx", "curl", "openssl")
-    with tempfile.TemporaryDirectory() as name, joined(Path(name)) as (server, host):
-        application = start_service(nginx_command(Path(name), "127.0.0.1"))
-        try:
-            for service in ("api", "db", "web -calls api:9001,db:9002 -yes"):
-                host.require(f"mesh service add {service} -port {APPLICATION_PORT}")
-            host.require(f"{_CERTIFICATE} && mesh expose web -host shop.example -cert shop.crt -key shop.key")
-            for url in _URLS:
-                host.require(f"for _ in $(seq 10); do curl -fsS --retry 5 --retry-all-errors {url}; done")
-            time.sleep(SETTLE_S)
-            yield server, host
-        finally:
-            end(application)
+def install(server: Machine, web: Machine) -> None:
+    """Follow the README until the site has served a few requests, and both hosts have scheduled their checks."""
+    for host in (server, web):
+        host.require(f"systemctl stop '*.timer' && echo nameserver 127.0.0.1 >/etc/resolv.conf && {INSTALL}")
+        host.require(f"set -e; systemctl enable --now docker; {RECEIVER}; {_IMAGE}")
+    web.require(re.findall(r"mesh join mesh1\.client\S+", server.require("mesh init"))[0])
+    server.require(f"mesh service grant shop-web={web.name} && mesh snapshot key && mesh snapshot key -confirm")
+    for host, service in ((server, ("db", _DB)), (web, ("web", _WEB))):
+        write(host, "compose.yaml", _PROJECT % service)
+        host.require("mesh compose add && docker compose up -d")
+    web.require(f"{_CERTIFICATE} && mesh expose shop-web -host shop.example -cert shop.crt -key shop.key")
+    invitation = server.require(f"mesh user add ann -calls shop-db -via {web.name}")
+    web.require(re.findall(r"mesh gateway -users .*", invitation)[0])
+    for _ in range(10):
+        web.eventually(_VISIT)
+    for host in (server, web):
+        receiver = f"http://{host.address}:7000"
+        host.require(f"mesh check -schedule -notify-url {receiver}/notify -ping-url {receiver}/ping")
+        host.require("for _ in 1 2 3; do systemctl start mesh-check; done")  # the first runs after a change cost more
 
 
-def idle(server: Machine, host: Machine, seconds: float) -> dict[str, tuple[float, float]]:
-    """Return the percentage of one core and the MiB of each group of processes."""
-    client = host.mesh()
-    groups = {
-        HOST: (*client.others, *client.carriers),
-        "Its agent alone": client.others,
-        f"Its {client.workers} workers alone": client.carriers,
-        "The server": server.mesh().others,
+def _groups(host: Machine, *patterns: str) -> list[Path]:
+    return [group for pattern in patterns for group in host.path("/sys/fs/cgroup").glob(pattern)]
+
+
+def _cpu_s(host: Machine) -> dict[str, float]:
+    """Return the CPU time so far. A finished unit has no cgroup, so Mesh is charged all that no other unit has used."""
+    foreign = [group for group in _groups(host, "system.slice/*/") if "mesh" not in group.name]
+    used = {label: sum(map(used_s, _groups(host, *UNITS[label]))) for label in UNITS if label != MESH}
+    used[MESH] = used_s(*_groups(host, "system.slice")) - sum(map(used_s, foreign))
+    return used | {OTHERS: used[MESH] - used[AGENT] - used[WORKLOADS]}
+
+
+def _memory_mib(host: Machine) -> dict[str, float]:
+    groups = {label: _groups(host, *patterns) for label, patterns in UNITS.items()}
+    groups[OTHERS] = [group for group in groups[MESH] if group not in groups[AGENT] + groups[WORKLOADS]]
+    return {label: memory_mib(groups[label]) for label in UNITS}
+
+
+def _pings(host: Machine) -> int:
+    return host.path("/srv/received").read_text().count("/ping")
+
+
+def idle(host: Machine, minutes: int) -> Costs:
+    """Measure a host for whole minutes, so that each has one scheduled check."""
+    began, before, pings, samples = time.monotonic(), _cpu_s(host), _pings(host), []
+    for number in range(1, MEMORY_SAMPLES + 1):
+        samples.append(_memory_mib(host))
+        time.sleep(max(0.0, began + 60 * minutes * number / MEMORY_SAMPLES - time.monotonic()))
+    after, seconds = _cpu_s(host), time.monotonic() - began
+    print(f"{host.name} sent {_pings(host) - pings} pings in {seconds:.0f} s")
+    return {
+        label: (100 * (after[label] - before[label]) / seconds, statistics.median(sample[label] for sample in samples))
+        for label in UNITS
     }
-    before = {label: cpu_s(pids) for label, pids in groups.items()}
-    time.sleep(seconds)
-    assert host.mesh() == client, "a process of Mesh was replaced, so its CPU time is missing"
-    percent = {label: (cpu_s(pids) - before[label]) / seconds * 100 for label, pids in groups.items()}
-    return {label: (percent[label], pss_mib(pids)) for label, pids in groups.items()}
+
+
+def measure(folders: Sequence[Path], minutes: int) -> list[list[Costs]]:
+    """Return the costs of both hosts for each folder's deb. The clusters run concurrently."""
+    with ExitStack() as stack, ThreadPoolExecutor(len(HOSTS) * len(folders)) as threads:
+        clusters = [[*stack.enter_context(machines([*HOSTS], folder, COMPOSE_ROOT)).values()] for folder in folders]
+        list(threads.map(lambda hosts: install(*hosts), clusters))
+        time.sleep(SETTLE_S)
+        running = [[threads.submit(idle, host, minutes) for host in hosts] for hosts in clusters]
+        costs = [[future.result() for future in futures] for futures in running]
+        for _, web in clusters:
+            web.require(_VISIT)
+        return costs
+
+
+def report(current: Sequence[Costs], earlier: Sequence[Costs] = ()) -> bool:
+    """Print the table and the comparison. Return whether both hosts meet the bar."""
+    print_heading("At rest", *(f"{title}: {what}" for title in HOSTS.values() for what in ("CPU", "memory")))
+    for label in UNITS:
+        print_row(label, *(f"{costs[label][0]:z.2f} % | {costs[label][1]:.0f} MiB" for costs in current))
+    met = True
+    for title, ours, theirs in zip(HOSTS.values(), current, earlier, strict=False):
+        for label, (percent, mib) in theirs.items():
+            print(f"{title}, {label}: earlier {percent:.2f} %, {mib:.0f} MiB; CPU ratio {ours[label][0] / percent:.2f}")
+        met = met and ours[MESH][0] <= CPU_RATIO_MAX * theirs[MESH][0] and ours[MESH][1] <= theirs[MESH][1]
+    if earlier:
+        verdict(f"at most {CPU_RATIO_MAX} times the earlier CPU time, and no more memory", met=met)
+    return met
 
 
 def version_ms() -> float:
@@ -121,18 +178,14 @@ def stop_s(number: signal.Signals) -> tuple[float, float]:
 def main(arguments=()):
     """Prints the table; 0 when every bar is met."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=60.0)
+    parser.add_argument("--earlier", type=Path, help="a folder with an earlier release's deb, to compare with")
+    parser.add_argument("--minutes", type=int, default=2)
     parser.add_argument("--idle-only", action="store_true", help="do not measure how fast agents start and stop")
     options = parser.parse_args(list(arguments))
-    with idle_cluster() as (server, host):
-        rows = idle(server, host, options.seconds)
-    print("| Idle | CPU | Memory | Target |\n|---|---|---|---|")
-    for label, (percent, mib) in rows.items():
-        target = f"{HOST_PERCENT_MAX} %, {HOST_MIB_MAX:.0f} MiB" if label == HOST else ""
-        print(f"| {label} | {percent:.2f} % of a core | {mib:.0f} MiB | {target} |")
-    met = rows[HOST][0] <= HOST_PERCENT_MAX and rows[HOST][1] <= HOST_MIB_MAX
+    packages = Path(os.environ.get("MESH_PACKAGES", ROOT / "dist"))
+    met = report(*measure([packages, *filter(None, [options.earlier])], options.minutes))
     if options.idle_only:
-        return verdict("the idle host", met=met)
+        return 0 if met else 1
     version, dev = statistics.median(version_ms() for _ in range(9)), statistics.median(dev_s() for _ in range(3))
     print(f"mesh version: {version:.0f} ms (bar 150); -dev until a write succeeds: {dev:.2f} s (bar 1)")
     met = met and version < 150 and dev < 1.0
