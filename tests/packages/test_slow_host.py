@@ -1,0 +1,111 @@
+"""A host with a tenth of a core upgrades, boots and serves. Only processes that make no progress are killed.
+
+The host is a server with a container, a unit and a gateway. MESH_TEST_CORES sets another quota.
+"""
+
+import os
+import shlex
+import threading
+import time
+from collections import Counter
+from contextlib import contextmanager
+
+import pytest
+
+from tests.packages.cpu_quota import cpu_quota
+from tests.packages.machines import ROOT, WORKLOADS_ROOT, mounted
+from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write, write_unit
+
+pytestmark = pytest.mark.skipif(not WORKLOADS_ROOT.exists(), reason="needs `.ci/install workloads_root nfpm`")
+
+CORES = float(os.environ.get("MESH_TEST_CORES", "0.1"))
+RELEASE = "cc2c5015"  # 0.7.0
+NGINX = """daemon off; pid /tmp/nginx.pid; error_log stderr; worker_rlimit_nofile 4096; events {worker_connections 4096;}
+http {access_log off; server {listen 9000 backlog=4096; return 200 unit;}}"""
+SETUP = f"""set -e; systemctl enable --now docker api; mesh workloads enable; {IMAGE}
+mesh service add api -port 9000 -unit api -callers web
+docker run -d --name web --restart always --stop-signal KILL --runtime mesh -l mesh.service=web busybox sleep 1d
+openssl req -x509 -newkey rsa:2048 -nodes -keyout k -out c -subj /CN=s -addext subjectAltName=DNS:shop.example
+mesh expose api -host shop.example -cert c -key k"""
+# The callers are outside the quota.
+IN_CONTAINER = "nsenter --target $(pgrep -fx 'sleep 1d') --net"
+CALLS = f"{IN_CONTAINER} --mount /bin/timeout 60 /bin/wget -qO- api", (
+    "curl -fsSkm60 --connect-to ::127.0.0.1: https://shop.example"
+)
+BURST = 1000
+KILLS = (
+    "(mesh[^ ]*|api).service: .*(timed out|Watchdog timeout|Failed with|Killing process)|is stalled"
+    "|(killing|replacing) proxy worker|killing it|proxy worker .* (is down|exited)|Traceback"
+)
+
+
+@contextmanager
+def without_kills(host, step):
+    started_s = time.time()
+    yield
+    print(f"{step}: {time.time() - started_s:.0f} s with {CORES} cores")
+    assert host.run(f"journalctl --merge --since=@{started_s:.3f} | grep -E {shlex.quote(KILLS)}") == (1, "")
+
+
+@contextmanager
+def light_traffic(host):
+    """Call the unit from the container and through the gateway, each once a second. No call may fail."""
+    results, is_over = [], threading.Event()
+
+    def call(command):
+        while not is_over.wait(1):
+            results.append(host.run(command)[1])
+
+    callers = [threading.Thread(target=call, args=(command,)) for command in CALLS]
+    for caller in callers:
+        caller.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        for caller in callers:
+            caller.join()
+        print(Counter(results))
+    assert set(results) == {"unit"}
+
+
+def wait_until_serving(host):
+    for command in CALLS:
+        host.eventually(command, "unit")
+
+
+@pytest.fixture(scope="module")
+def released_host():
+    with workload_hosts("slow", release=RELEASE) as (host,):
+        write(host, "/srv/nginx.conf", NGINX)
+        write_unit(host, "api", "ExecStart=nginx -c /srv/nginx.conf")
+        host.require(SETUP)
+        wait_until_serving(host)
+        yield host
+
+
+@pytest.fixture(scope="module")
+def host(released_host):
+    host = released_host
+    former = host.require("readlink /usr/lib/mesh/current")
+    with cpu_quota(host, CORES):
+        with without_kills(host, "upgrade"), light_traffic(host):
+            host.require(f"systemd-run --wait --pipe sh -c '{INSTALL}'")
+            host.eventually(f"! pgrep -f '[/]{former}/'")
+        yield host
+
+
+def test_it_boots_and_serves(host):
+    with without_kills(host, "reboot"):
+        host.reboot()
+        wait_until_serving(host)
+    with without_kills(host, "traffic"), light_traffic(host):
+        time.sleep(20)
+
+
+def test_a_burst_of_connections_queues(host):
+    burst = f"python3 {mounted(ROOT / 'tests/packages/burst.py')}"
+    address = host.require("awk '/ api/ {print $1; exit}' /proc/$(pgrep -fx 'sleep 1d')/root/etc/hosts")
+    with without_kills(host, "bursts"):
+        commands = f"{burst} https://127.0.0.1:443", f"{IN_CONTAINER} {burst} http://{address}:80"
+        assert [host.require(f"{command} {BURST}") for command in commands] == [str({"200": BURST})] * 2
