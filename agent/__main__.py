@@ -5,12 +5,18 @@ import gc
 import sys
 
 _INTERRUPTED_STATUS = 130  # 128 + SIGINT, as shells report it
+_START_TIMEOUTS_S = {("agent",): 90.0, ("workloads", "run"): 30.0}  # TimeoutStartSec of their units
 
 
 def main() -> None:
     """Run the command line. Ctrl-C exits without a traceback, even during imports."""
     atexit.register(gc.freeze)  # the interpreter's last collections would delay the exit by seconds on a busy host
     try:
+        for command, timeout_s in _START_TIMEOUTS_S.items():
+            if tuple(sys.argv[1 : len(command) + 1]) == command:
+                from agent.system.unit_timeouts import extend_timeout
+
+                extend_timeout(timeout_s)
         from agent.system.imports import gc_paused, hidden_modules
 
         with hidden_modules("httpx._main"):  # httpx's own command line, which imports rich and pygments

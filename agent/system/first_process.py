@@ -9,7 +9,9 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+
+from agent.system.progress import timeout_steps
 
 _SI_KERNEL = 0x80  # from <asm-generic/siginfo.h>; Ctrl-C has this code and reaches the child directly
 STEADY_S = 60.0  # an agent killed sooner is left to the container runtime, which restarts with backoff
@@ -49,20 +51,22 @@ class _Pulse:
 
     def __init__(self) -> None:
         self._shared = mmap.mmap(-1, 1)
-        self._missed: int | None = None  # until the first beat
+        self._steps: Iterator[float] | None = None  # until the first beat
+        self.step_s = BEAT_S
 
     @property
     def has_stopped(self) -> bool:
-        return (self._missed or 0) >= MISSED_BEATS_MAX
+        return not self.step_s
 
     def beat(self) -> None:
         self._shared[0] = 1
 
-    def check(self) -> None:
+    def check(self, child: int) -> None:
         if self._shared[0]:
-            self._shared[0] = self._missed = 0
-        elif self._missed is not None:
-            self._missed += 1
+            self._shared[0] = 0
+            self._steps, self.step_s = timeout_steps((MISSED_BEATS_MAX - 1) * BEAT_S, child), BEAT_S
+        elif self._steps is not None:
+            self.step_s = next(self._steps, 0.0)
 
 
 def _supervise_child(child: int, awaited: set[signal.Signals], pulse: _Pulse) -> tuple[int, bool]:
@@ -72,9 +76,9 @@ def _supervise_child(child: int, awaited: set[signal.Signals], pulse: _Pulse) ->
     """
     is_wanted = False
     while True:
-        received = signal.sigtimedwait(awaited, BEAT_S)
+        received = signal.sigtimedwait(awaited, pulse.step_s or BEAT_S)
         if received is None:
-            pulse.check()
+            pulse.check(child)
             if pulse.has_stopped:
                 print("mesh agent: hangs; killing it", file=sys.stderr, flush=True)
                 os.kill(child, signal.SIGKILL)

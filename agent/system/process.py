@@ -6,13 +6,15 @@ import os
 import resource
 import signal
 import socket
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import trio
 
 from agent.system.disk_space import DISK_FULL_ERRORS
+from agent.system.unit_timeouts import STARTED, connect_to_systemd, extend_timeout
 from mesh.errors import ConfigError
 
 _LOG = logging.getLogger("mesh.agent")
@@ -22,6 +24,7 @@ EXPIRY_FILE = "expiry.json"  # also in the data directory, for `mesh check`
 DESCRIPTORS_MAX = 65_536
 _START_CHECK_S = 0.1  # interval between readiness checks
 _START_ROUND_S = 5.0
+_STOP_S = 10.0  # the shorter TimeoutStopSec of the units
 _START_EXTENSION_S = 60  # startup timeout extension per round; generous, for overloaded hosts
 
 
@@ -93,21 +96,12 @@ def raise_descriptor_limit() -> None:
             _LOG.warning("cannot raise the limit of open files from %d to %d: %s", soft, wanted, error)
 
 
-def connect_to_systemd() -> socket.socket:
-    """Return a connection to NOTIFY_SOCKET. Raises OSError."""
-    address = os.environ.get("NOTIFY_SOCKET", "")
-    with ExitStack() as on_error:
-        sock = on_error.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
-        sock.settimeout(1.0)
-        sock.connect("\0" + address[1:] if address.startswith("@") else address)
-        on_error.pop_all()
-    return sock
-
-
 def notify_systemd(state: str) -> None:
     """Send a state such as `READY=1` to systemd if NOTIFY_SOCKET is set (sd_notify(3)). A failure is only logged."""
     if not os.environ.get("NOTIFY_SOCKET", "").startswith(("/", "@")):
         return
+    if state == "READY=1":
+        STARTED.set()
     try:
         with connect_to_systemd() as sock:
             sock.send(state.encode())
@@ -143,4 +137,5 @@ async def _stops(received: AsyncIterator[int], hang_up: Callable[[], None]) -> A
         if number == signal.SIGHUP:
             hang_up()
         else:
+            extend_timeout(_STOP_S, threading.Event())
             yield signal.Signals(number)

@@ -1,4 +1,10 @@
-"""The kernel scheduler's statistics of a process."""
+"""The kernel scheduler's statistics of a process and of the host."""
+
+import os
+import time
+from contextlib import suppress
+
+from mesh.progress import Sample
 
 
 def cpu_wait_s(pid: int) -> float:
@@ -8,3 +14,28 @@ def cpu_wait_s(pid: int) -> float:
             return int(file.read().split()[1]) / 1e9
     except (OSError, ValueError, IndexError):
         return 0.0
+
+
+def take_sample(pid: int = 0) -> Sample:
+    """Sample a process, or else this process and the whole host. Figures that are unavailable are left out."""
+    waits_s: dict[str, float] = {}
+    sample, ticks_per_s = Sample(time.monotonic(), waits_s), os.sysconf("SC_CLK_TCK")
+    if pid and (fields := _read(f"{pid}/stat").rpartition(")")[2].split()):
+        sample.state, sample.cpu_s = fields[0], sum(map(int, fields[11:13])) / ticks_per_s
+    with suppress(OSError):
+        waits_s |= {thread: cpu_wait_s(int(thread)) for thread in os.listdir(f"/proc/{pid or 'self'}/task")}
+    with suppress(ValueError, LookupError, ZeroDivisionError):
+        host = {name: values for name, *values in (line.split(None, 9) for line in _read("stat").splitlines())}
+        stolen_s = {name: int(values[7]) / ticks_per_s for name, values in host.items() if name[3:].isdecimal()}
+        waits_s |= stolen_s
+        if not pid and (pressure := _read("pressure/cpu")):
+            waits_s["pressure"] = int(pressure.split()[4].removeprefix("total=")) / 1e6
+        elif not pid:  # some kernels have that file turned off
+            sample.load = (int(host["procs_running"][0]) - 1) / len(stolen_s)
+    return sample
+
+
+def _read(name: str) -> str:
+    with suppress(OSError), open(f"/proc/{name}", "rb", buffering=0) as file:
+        return file.read().decode(errors="replace")
+    return ""

@@ -11,12 +11,14 @@ from typing import Final
 import trio
 
 from agent.system import watchdog_process
-from agent.system.process import connect_to_systemd, notify_systemd
+from agent.system.process import notify_systemd
 from agent.system.ticks import tick_after
+from agent.system.unit_timeouts import connect_to_systemd
 
 _LOG = logging.getLogger("mesh.agent")
 
-HEARTBEAT_S: Final = 2.0
+HEARTBEAT_S: Final = 5.0
+_EXIT_S: Final = 2.0
 _RETRY_S: Final = 5.0
 
 
@@ -26,11 +28,12 @@ async def run_watchdog() -> None:
     if not limit.isdecimal() or os.environ.get("WATCHDOG_PID", pid) != pid:
         return
     faulthandler.enable(2)  # systemd's SIGABRT then logs where each thread was
+    notify_systemd(watchdog_process.TIMER_OFF)  # before READY=1 starts the timer; the child may start much later
     while True:
         try:
             await _send_heartbeats(limit)
         except (OSError, trio.BrokenResourceError) as error:
-            notify_systemd("WATCHDOG_USEC=0")
+            notify_systemd(watchdog_process.TIMER_OFF)
             _LOG.warning("the watchdog's process has failed, and is started again: %s", str(error) or "it has exited")
         await trio.sleep(_RETRY_S)
 
@@ -53,6 +56,6 @@ async def _send_heartbeats(limit: str) -> None:
                 await process.stdin.send_all(b".")
                 await trio.sleep_until(tick_after(HEARTBEAT_S))
     finally:
-        with suppress(OSError), trio.CancelScope(shield=True, deadline=trio.current_time() + HEARTBEAT_S):
+        with suppress(OSError), trio.CancelScope(shield=True, deadline=trio.current_time() + _EXIT_S):
             process.kill()
             await process.wait()

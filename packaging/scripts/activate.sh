@@ -14,6 +14,15 @@ getent passwd mesh >/dev/null || useradd --system --gid mesh --home-dir /var/lib
 # An agent that waits to join, or to be restarted, is activating.
 is_running() { [ -d /run/systemd/system ] && systemctl is-active mesh | grep -qxE 'active|activating|reloading'; }
 
+# The agent sets this status while it extends its start for lack of CPU time.
+starts_slowly() {
+    for _ in $(seq 180); do
+        systemctl show -p StatusText mesh | grep -q 'Waiting for CPU time' || break
+        sleep 5
+    done
+    systemctl --quiet is-active mesh
+}
+
 if is_running && ! error=$(package/bin/mesh validate /etc/mesh.d 2>&1) &&
     current/bin/mesh validate /etc/mesh.d >/dev/null 2>&1; then
     echo "$error" >&2
@@ -58,7 +67,7 @@ if [ -z "$previous" ] && [ -d /run/systemd/system ]; then # a removal has disabl
 fi
 if is_running; then
     # The workers keep serving meanwhile. Debian's wrapper lets an administrator forbid restarts with policy-rc.d.
-    if ! timeout 120 "$(command -v deb-systemd-invoke || echo systemctl)" try-restart mesh.service; then
+    if ! timeout 120 "$(command -v deb-systemd-invoke || echo systemctl)" try-restart mesh.service && ! starts_slowly; then
         echo "The agent is not ready after its restart. See: journalctl -u mesh" >&2
         exit 1
     fi

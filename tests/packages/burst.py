@@ -1,32 +1,29 @@
-"""`burst.py URL COUNT` opens that many connections together, sends a request on each, and counts the results."""
+"""`burst.py HOST PORT COUNT` opens that many connections together, sends a request on each, and counts the results."""
 
-import asyncio
 import resource
+import socket
 import ssl
 import sys
+import threading
 from collections import Counter
-from urllib.parse import urlsplit
+from concurrent.futures import ThreadPoolExecutor
 
-URL = urlsplit(sys.argv[1])
-TLS = {"ssl": ssl._create_unverified_context(), "server_hostname": "shop.example", "ssl_handshake_timeout": 300}
+HOST, PORT, COUNT = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+TLS = ssl.create_default_context(cafile="c")
+TOGETHER = threading.Barrier(COUNT)
 
 
-async def call() -> str:
+def call(_number: int) -> str:
+    TOGETHER.wait()
     try:
-        async with asyncio.timeout(300):
-            options = TLS if URL.scheme == "https" else {}
-            reader, writer = await asyncio.open_connection(URL.hostname, URL.port, **options)
-            writer.write(b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
-            status = (await reader.readline())[9:12].decode()
-            writer.close()
-            return status or "closed"
+        plain = socket.create_connection((HOST, PORT), timeout=300)
+        with TLS.wrap_socket(plain, server_hostname="shop.example") if PORT == 443 else plain as sock:
+            sock.sendall(b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
+            return sock.recv(4096)[9:12].decode() or "closed"
     except OSError as error:
         return type(error).__name__
 
 
-async def main() -> None:
-    print(dict(Counter(await asyncio.gather(*(call() for _ in range(int(sys.argv[2])))))))
-
-
 resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
-asyncio.run(main())
+with ThreadPoolExecutor(COUNT) as pool:
+    print(dict(Counter(pool.map(call, range(COUNT)))))

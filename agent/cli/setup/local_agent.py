@@ -33,12 +33,14 @@ from agent.cli.common.platform import require_linux
 from agent.cli.setup.changes import Changes
 from agent.cli.setup.contents import AGENT_FILE, Settings, as_file
 from agent.system.process import LOCK_FILE
+from agent.system.progress import run_process, timeout_steps
 from agent.system.reload_requests import request_reload
 from mesh.errors import Refused
 
 T = TypeVar("T")
 
 WAIT_S: Final = 120.0  # for each step; a new server must first receive the whole state
+_EXTENDED_S_MIN: Final = 60.0  # a command goes on after a shorter wait, so a slow host does not extend that
 _POLL_S: Final = 0.1
 _USER: Final = "mesh"
 _LOG_LINES: Final = 10
@@ -77,15 +79,17 @@ def connect_new(token: str) -> Api:
 
 def wait_for(what: str, condition: Callable[[], T | None], timeout_s: float = WAIT_S) -> T:
     """Poll until `condition` returns a true value. Raise Refused, with the last API error, after `timeout_s`."""
-    deadline, reason = time.monotonic() + timeout_s, ""
-    while time.monotonic() < deadline:
-        try:
-            if found := condition():
-                return found
-            reason = ""
-        except CallFailed as error:
-            reason = f": {error}"
-        time.sleep(_POLL_S)
+    deadline, reason = time.monotonic(), ""
+    for step_s in timeout_steps(timeout_s) if timeout_s >= _EXTENDED_S_MIN else (timeout_s,):
+        deadline += step_s
+        while time.monotonic() < deadline:
+            try:
+                if found := condition():
+                    return found
+                reason = ""
+            except CallFailed as error:
+                reason = f": {error}"
+            time.sleep(_POLL_S)
     raise Refused(f"waited {timeout_s:g} s in vain for {what}{reason}")
 
 
@@ -205,7 +209,7 @@ def allow_port(changes: Changes, port: int, advice: str = "use -port 80=8080 -po
 def systemctl(*arguments: str) -> None:
     """Run systemctl. Raise Refused if it fails."""
     try:
-        result = subprocess.run(["systemctl", *arguments], capture_output=True, text=True, timeout=WAIT_S, check=False)
+        result = run_process(["systemctl", *arguments], WAIT_S)
     except subprocess.TimeoutExpired:
         raise Refused(f"`systemctl {' '.join(arguments)}` did not finish within {WAIT_S:g} s") from None
     if result.returncode:

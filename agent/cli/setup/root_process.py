@@ -14,7 +14,7 @@ from agent.integrations.workloads.systemd import run_program
 from mesh.errors import Refused
 
 SETTINGS_FILE: Final = installation.CONFIG_DIR / "workloads.json"
-REQUEST_S: Final = 90.0  # mesh-runtime gives up before that
+REQUEST_S: Final = 90.0  # root's process gives up before that
 _PROGRAMS: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 

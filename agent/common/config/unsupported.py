@@ -16,6 +16,7 @@ disable_kv_key_validation discovery_max_stale
 dns_config.cache_max_age
 enable_file_watch
 experiments http_config.max_header_bytes
+http_config.idle_timeout http_config.read_header_timeout http_config.read_timeout http_config.write_timeout
 limits.http_max_header_bytes
 limits.rpc_burst limits.rpc_client_timeout
 limits.write_max locality

@@ -13,6 +13,7 @@ import msgspec
 
 from agent.common.parsing.error_texts import code_of_response, code_of_text, position_of_response
 from agent.system.net.reasons import short_reason
+from agent.system.progress import move_on_unless_starved
 from mesh.errors import MeshError, Position, Unreachable
 
 T = TypeVar("T")
@@ -145,13 +146,11 @@ class AgentClient(_Base[httpx.AsyncClient]):
     async def _send(
         self, method: str, path: str, body: object, params: Params | None, token: str, timeout_s: float
     ) -> httpx.Response:
-        import trio  # late: most commands start without Trio
-
         request = self._request(method, path, body, params)
         if token:
             request.headers[TOKEN_HEADER] = token
         with self._reaching(method, path):
-            with trio.move_on_after(timeout_s) as deadline:
+            with move_on_unless_starved(timeout_s) as deadline:
                 response = await self._http.send(request)
             if deadline.cancelled_caught:
                 raise httpx.TimeoutException("")

@@ -28,6 +28,7 @@ from agent.dataplane.control import (
 )
 from agent.dataplane.descriptors import DescriptorStream
 from agent.system.net.unix_peers import peer_of
+from agent.system.progress import STARVED_S_MAX, move_on_unless_starved
 from agent.system.scheduler import cpu_wait_s
 from agent.system.syscalls import pidfd_open, pidfd_send_signal
 from mesh.errors import LimitExceeded, ProtocolError, Unreachable
@@ -37,9 +38,6 @@ CONNECT_TIMEOUT_S = 2.0
 CALLS_MAX = 64  # calls awaiting a reply; the agent normally has only a few
 
 _UNLIMITED = (Ping, Adopt, Configure, Reconfigure, Drain)  # only a few tasks send these, one call at a time
-
-# Timeouts that exclude the time a process waits for a CPU, so that a worker on a busy host is not taken for hung.
-STARVED_S_MAX = 300.0  # beyond this, a starved worker is as useless as a hung one
 _SLACK_S = 0.05  # normal scheduling delay on a busy host
 
 
@@ -155,19 +153,16 @@ class ControlClient:
             raise LimitExceeded(f"more than {CALLS_MAX} calls wait for the worker's reply")
         data = frame(request)
         call = _Call()
-        deadline = Deadline(self.pid, timeout_s)
+        sending = trio.CancelScope(shield=True)
         try:
-            with trio.move_on_after(timeout_s) as timeout:
+            with move_on_unless_starved(timeout_s, self.pid, sending):
                 async with self._sending:
                     if self.over.is_set():
                         raise Unreachable("the control connection to the worker has ended")
                     # Cancelling a send closes the connection, which one caller must not do to the others.
-                    with trio.CancelScope(deadline=timeout.deadline, shield=True):
+                    with sending:
                         await self._send(data, call, sockets)
                 await call.done.wait()  # if cancelled here, the reply is dropped when it arrives
-            while call in self._calls and (left_s := deadline.left_s()) > 0:
-                with trio.move_on_after(left_s):
-                    await call.done.wait()
             if call.reply is not None:
                 return call.reply, call.sockets
             if call.done.is_set():
@@ -216,8 +211,10 @@ async def connect(path: Path) -> ControlClient:
     """Connect to the worker's control socket. Raises Unreachable on failure."""
     sock = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
     try:
-        with trio.fail_after(CONNECT_TIMEOUT_S):
+        with move_on_unless_starved(CONNECT_TIMEOUT_S, os.getpid()) as connecting:
             await sock.connect(str(path))
+        if connecting.cancelled_caught:
+            raise trio.TooSlowError
     except (OSError, trio.TooSlowError) as error:
         sock.close()
         raise Unreachable(f"cannot connect to a worker at {path}: {error}") from error
@@ -228,7 +225,7 @@ async def connect(path: Path) -> ControlClient:
 
 
 class Deadline:
-    """The deadline for a worker process's reply. Time that the process waits for a CPU extends it, by up to 300 s."""
+    """A deadline that a process's waits for a CPU extend. Only programs written for earlier releases use it."""
 
     def __init__(self, pid: int, timeout_s: float, wait_s: Callable[[int], float] = cpu_wait_s) -> None:
         self._pid = pid

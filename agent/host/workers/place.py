@@ -40,7 +40,7 @@ from mesh.proxy.sidecar_config import WorkerConfig
 _LOG = logging.getLogger("mesh.supervisor")
 
 CALL_TIMEOUT_S = 5.0  # for calls whose failure does not affect the worker
-HUNG_S = 20.0  # a worker that is silent for this long is replaced; swapping or a throttled cgroup pause it for less
+HUNG_S = 20.0  # a worker that is silent for this long is replaced, unless it is starved (`mesh.progress`)
 SIDECARS_AT_ONCE = 128
 CONFIGURE_TIMEOUT_S = HUNG_S
 

@@ -11,6 +11,7 @@ This module keeps a worker in each slot, and `scaler` decides which slots exist.
 """
 
 import logging
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -39,6 +40,7 @@ from agent.host.workers.usage import ServiceUsage
 from agent.system.backoff import Backoff
 from agent.system.netns.client import BrokerClient
 from agent.system.netns.protocol import Added, Removed
+from agent.system.progress import move_on_unless_starved
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
@@ -289,7 +291,7 @@ class WorkerSupervisor:
         self._ready = trio.Event()
 
     async def _wait_ready(self) -> None:
-        with trio.move_on_after(CONFIGURE_TIMEOUT_S):
+        with move_on_unless_starved(CONFIGURE_TIMEOUT_S):
             while not self.workers:
                 await self._ready.wait()
             return
@@ -414,7 +416,7 @@ class WorkerSupervisor:
         earlier worker. Clients then fail over instead of waiting in the backlog.
         """
         while not self._wanted.is_set() and (place.serves or self._configurator.accepted is None):
-            with trio.move_on_after(QUEUE_S) as waiting:
+            with move_on_unless_starved(QUEUE_S, os.getpid()) as waiting:
                 await self._ready.wait()
             if waiting.cancelled_caught and not self._wanted.is_set() and not place.serves:
                 self._sockets.close_place(place.number)

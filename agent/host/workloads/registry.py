@@ -37,6 +37,7 @@ from agent.host.workloads.restarts import Restarts
 from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import has_listener
 from agent.system.polling import poll_until
+from agent.system.progress import move_on_unless_starved
 from agent.system.server_contact import ServerContact
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import TRANSPARENT_PORT, declared_ports
@@ -319,8 +320,11 @@ class Workloads:
                 return self._status(workload_id) or former
             self._unreported.add(workload_id)
             await self._register(workload_id, spec, token, rights)
-        with trio.move_on_after(SERVED_S):
+        servers_due_at = trio.current_time() + SERVED_S  # a busy host must not prolong the wait in an outage
+        with move_on_unless_starved(SERVED_S) as waiting:
             while self._proxy_of(workload_id) is not None and not self._is_serving(workload_id):
+                is_outage = self._sidecars.awaits_servers(workload_id + SIDECAR_SUFFIX)
+                waiting.deadline = servers_due_at if is_outage else float("inf")
                 await self.wait_for_change()
         status = self._status(workload_id)
         if status is None:

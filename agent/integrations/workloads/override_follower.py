@@ -20,6 +20,7 @@ from agent.integrations.workloads.override_update import Update, Versions, file_
 from agent.integrations.workloads.project_store import ProjectStore
 from agent.system.backoff import Backoff
 from agent.system.program import command
+from agent.system.progress import move_on_unless_starved
 from mesh.errors import MeshError
 from mesh.workloads.labels import COMPOSE_PROJECT
 from mesh.workloads.project_record import AddedProject
@@ -78,7 +79,7 @@ class OverrideFollower:
         arguments = command(override_update.__name__, f"{self._store.folder}/{name}.json", str(self._store.lock_file))
         try:
             async with self._children:
-                with trio.fail_after(_UPDATE_S):
+                with move_on_unless_starved(_UPDATE_S):
                     child = await trio.run_process(
                         arguments,
                         capture_stdout=True,
@@ -86,7 +87,8 @@ class OverrideFollower:
                         start_new_session=True,
                         deliver_cancel=_kill_group,
                     )
-            return msgspec.json.decode(child.stdout, type=Update)
+                    return msgspec.json.decode(child.stdout, type=Update)
+            raise trio.TooSlowError
         except (OSError, subprocess.SubprocessError, trio.TooSlowError, msgspec.MsgspecError) as error:
             reason = str(error) or "reading them timed out"
             return Update(problems=[f"its override cannot follow its files: {reason}; run `mesh compose add`"])

@@ -17,6 +17,7 @@ from agent.integrations.workloads.units import Units
 from agent.system.netns.broker import Broker
 from agent.system.netns.requests import REQUEST_S, Request, RequestSocket
 from agent.system.process import notify_systemd
+from agent.system.progress import move_on_unless_starved
 from agent.system.watchdog import run_watchdog
 from mesh.errors import MeshError, ProtocolError, Unreachable
 
@@ -41,7 +42,8 @@ async def run(client: AgentClient, agent_user: int) -> None:
         async def handle(request: Request) -> None:
             if request.command not in commands:
                 raise ProtocolError(f"unknown command {request.command!r}; restart mesh-workloads.service")
-            with trio.move_on_after(START_S if request.command == "start-container" else REQUEST_S):
+            timeout_s = START_S if request.command == "start-container" else REQUEST_S
+            with trio.move_on_after(START_S), move_on_unless_starved(timeout_s):
                 return await commands[request.command](request)
             raise Unreachable(f"{request.command} timed out; see `journalctl -u mesh-workloads`")
 

@@ -44,8 +44,8 @@
 #define DEFERRAL "Mesh: the start is deferred"
 
 /* The times to connect cover a restart of the process. A signal is sent even if the drain fails. */
-enum { START_CONNECT_S = 10, START_S = 60, KILL_CONNECT_S = 2, KILL_S = 15, FORCED_KILL_S = 1, ATTEMPTS_PER_S = 20 };
-enum { CONTAINER_S = 300 }; /* a large Compose project starts all its containers together */
+enum { START_CONNECT_S = 10, KILL_CONNECT_S = 2, KILL_S = 15, FORCED_KILL_S = 1, ATTEMPTS_PER_S = 20 };
+enum { START_S = 300 }; /* for a large Compose project or a slow host; the watchdog ends a hung process much sooner */
 
 static const char *const RUNTIMES[] = {"runc", "crun", "/usr/sbin/runc", "/usr/bin/runc", "/usr/bin/crun", NULL};
 static const char *const OPTIONS_WITH_VALUE[] = {
@@ -386,7 +386,7 @@ int main(int count, char **arguments) {
     if (equal(command, "start")) {
         if (!append("start-container") || !append_state(arguments, at, id))
             return fail("Mesh cannot read the container's state from the runtime");
-        if ((problem = call(START_CONNECT_S, CONTAINER_S))) {
+        if ((problem = call(START_CONNECT_S, START_S))) {
             const char *state = request + sizeof "start-container";
             if ((is_unanswered || begins(problem, DEFERRAL)) && defer(arguments, at, id, state, problem)) return 0;
             kill_container(pid_in(state));

@@ -18,6 +18,7 @@ import msgspec
 
 from agent.integrations.workloads.source import RUN_DIR
 from agent.system.files import replace_file
+from agent.system.progress import run_process
 from mesh.errors import ConfigError, Refused
 from mesh.workloads.bypasses import unit_bypasses
 from mesh.workloads.hosts import has_names
@@ -124,16 +125,7 @@ def run_program(
 ) -> str:
     """Run a program, and return its output. Raises OSError, or Refused with the program's message."""
     try:
-        result = subprocess.run(
-            command,
-            input=stdin,
-            cwd=folder,
-            env={**os.environ, **(variables or {})},
-            capture_output=True,
-            encoding="utf-8",
-            errors="replace",
-            timeout=timeout_s,
-        )
+        result = run_process(command, timeout_s, stdin, cwd=folder, env={**os.environ, **(variables or {})})
     except subprocess.TimeoutExpired:
         raise Refused(f"`{' '.join(command[:2])}` did not finish within {timeout_s:g} s") from None
     if result.returncode:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 
+from agent.system.progress import run_process, timeout_steps
 from mesh.errors import ConfigError
 from mesh.nftables import KERNEL_OPTIONS, NAT_OUTPUT, chain
 from mesh.source_ip import without_source_ip
@@ -32,9 +33,7 @@ class _NotPermitted(ConfigError):
 def run_nft(*arguments: str, script: str = "") -> str:
     """Run `nft` with `script` as its input, and return its output. Raises ConfigError if it fails."""
     try:
-        result = subprocess.run(
-            [_program(), *arguments], input=script, capture_output=True, text=True, timeout=_NFT_TIMEOUT_S
-        )
+        result = run_process([_program(), *arguments], _NFT_TIMEOUT_S, script)
     except subprocess.TimeoutExpired as error:
         raise ConfigError(f"the `nft` command timed out after {_NFT_TIMEOUT_S:.0f} s; nothing was changed") from error
     if result.returncode == 0:
@@ -108,13 +107,18 @@ def list_table(name: str) -> str:
     command = _program(), "list", "table", "inet", name
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         assert process.stdout is not None
-        timeout = threading.Timer(_LISTING_TIMEOUT_S, process.kill)
-        timeout.start()
+        done = threading.Event()
+
+        def kill_at_timeout() -> None:
+            if not any(map(done.wait, timeout_steps(_LISTING_TIMEOUT_S, process.pid))):
+                process.kill()
+
+        threading.Thread(target=kill_at_timeout).start()
         try:
             listing = process.stdout.read(LISTING_BYTES_MAX)
             is_complete = len(listing) < LISTING_BYTES_MAX and process.wait() == 0
         finally:
-            timeout.cancel()
+            done.set()
             process.kill()
     return listing.decode(errors="replace") if is_complete else ""
 

@@ -22,7 +22,7 @@ from mesh.errors import MeshError
 _LOG = logging.getLogger("mesh.netns")
 
 REQUESTS_MAX: Final = 256  # further ones wait in the backlog
-REQUEST_S: Final = 55.0  # mesh-runtime waits for 60 s
+REQUEST_S: Final = 55.0
 _REQUEST_BYTES_MAX: Final = 65_536
 _RESPONSE_CHARACTERS_MAX: Final = 500  # the programs read 2,047 bytes
 _ACCEPT_PAUSE_S: Final = 0.1

@@ -79,10 +79,11 @@ A busy process must not be restarted, so the liveness probe fails only after a m
 {{- define "mesh.probes" -}}
 {{- $request := dict "port" .port "scheme" (.scheme | default "HTTP") -}}
 {{- $live := merge (dict "path" .live) $request -}}
+{{- /* In a supervised container, the first process replaces a hung agent, and tells it from a slow one. */ -}}
 {{- $probes := dict
   "startupProbe" (dict "httpGet" $live "periodSeconds" 1 "timeoutSeconds" 5 "failureThreshold" 600)
   "readinessProbe" (dict "httpGet" (merge (dict "path" .ready) $request) "periodSeconds" 2 "timeoutSeconds" 5)
-  "livenessProbe" (dict "httpGet" $live "periodSeconds" 10 "timeoutSeconds" 5 "failureThreshold" 6 "terminationGracePeriodSeconds" 5) -}}
+  "livenessProbe" (dict "httpGet" $live "periodSeconds" 10 "timeoutSeconds" (ternary 30 10 (hasKey . "supervised")) "failureThreshold" 6 "terminationGracePeriodSeconds" 5) -}}
 {{- range $name, $probe := $probes }}
 {{- $given := get $.values $name | default dict }}
 {{- if dig "enabled" true $given }}

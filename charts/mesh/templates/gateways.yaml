@@ -104,7 +104,7 @@ spec:
         {{- range $values.env }}
         - {{ toJson . }}
         {{- end }}
-        {{- include "mesh.probes" (dict "values" $values "port" 15021 "live" "/live" "ready" "/ready") | indent 8 }}
+        {{- include "mesh.probes" (dict "values" $values "supervised" true "port" 15021 "live" "/live" "ready" "/ready") | indent 8 }}
         resources: {{ toJson $.Values.gateways.resources }}
         volumeMounts:
         - {name: data, mountPath: /var/lib/mesh}

@@ -92,7 +92,7 @@ spec:
         {{- with (.Values.metrics).port }}
         ports: [{name: mesh-metrics, containerPort: {{ int . }}}]
         {{- end }}
-        {{- include "mesh.probes" (dict "values" .Values.node "port" 15021 "live" "/live" "ready" "/sidecars") | indent 8 }}
+        {{- include "mesh.probes" (dict "values" .Values.node "supervised" true "port" 15021 "live" "/live" "ready" "/sidecars") | indent 8 }}
         resources: {{ toJson .Values.node.resources }}
         volumeMounts:
         - {name: run, mountPath: /run/mesh}

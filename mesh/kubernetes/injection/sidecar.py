@@ -156,7 +156,8 @@ def guard_container(
 
 def _probes(changes: ProbesConfig) -> Json:
     # A busy agent must not be restarted, and a hung one does not react to SIGTERM.
-    liveness = _probe("/live", period_s=10, failures=6) | {"terminationGracePeriodSeconds": 5}
+    # This is only the final deadline: the first process replaces a hung agent, and tells it from a slow one.
+    liveness = _probe("/live", period_s=10, failures=6) | {"timeoutSeconds": 30, "terminationGracePeriodSeconds": 5}
     probes = {
         "startupProbe": _probe("/sidecars", period_s=1, failures=_START_S_MAX) | changes.startup_probe,
         "readinessProbe": _probe("/ready", period_s=2, failures=3) | changes.readiness_probe,

@@ -2,26 +2,33 @@
 
 import os
 import signal
+import socket
 import subprocess
+import sys
 
-import pytest
+from agent.system.watchdog_process import inspect
 
-from agent.system.watchdog_process import SILENCE_S, inspect, stall_s
+PROGRAM = """
+import trio
+from agent.system.process import notify_systemd
+from agent.system.watchdog import run_watchdog
+
+async def main():
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run_watchdog)
+        await trio.sleep(0.001)
+        notify_systemd("READY=1")
+        nursery.cancel_scope.cancel()
+trio.run(main)
+"""
 
 
-@pytest.mark.parametrize(
-    ("state", "cpu_s", "wake_ups", "share"),
-    [
-        pytest.param("T", 0, 1, 1, id="stopped"),
-        pytest.param("S", 0, 0, 1, id="deadlock"),
-        pytest.param("R", SILENCE_S, 0, 1 / 8, id="endless loop"),
-        pytest.param("S", 0, 600, 1 / 8, id="another thread has the GIL"),
-        pytest.param("D", 0, 0, 0, id="slow disk"),
-        pytest.param("R", 0, 0, 0, id="busy host"),
-    ],
-)
-def test_waiting_for_a_disk_or_a_cpu_is_no_stall(state, cpu_s, wake_ups, share):
-    assert stall_s(state, cpu_s, wake_ups) == share * SILENCE_S
+def test_the_timer_is_off_before_readiness_also_on_systemd_239():
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("")
+        variables = {"NOTIFY_SOCKET": f"@{systemd.getsockname()[1:].decode()}", "WATCHDOG_USEC": "20000000"}
+        subprocess.run([sys.executable, "-c", PROGRAM], env=os.environ | variables, check=True)
+        assert 10**15 < int(systemd.recv(100).removeprefix(b"WATCHDOG_USEC=")) < 2**63
 
 
 def test_the_kernel_reports_a_stopped_process():
