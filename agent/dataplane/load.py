@@ -10,7 +10,7 @@ from agent.dataplane.io.reactor import Reactor
 from agent.system.capacity import client_descriptors_max
 from agent.system.cgroups import usable_memory_bytes
 from agent.system.scheduler import cpu_wait_s
-from mesh.proxy.scaling import CONNECTIONS_MAX, Load
+from mesh.proxy.scaling import CONNECTIONS_MAX, Load, busy_share
 
 
 class LoadMeter:
@@ -30,7 +30,7 @@ class LoadMeter:
         """Update `load`. One busy second does not count, because a configuration or a scrape can cause it."""
         reactor = self._reactor
         now, busy_s, number = reactor.time(), _busy_s(), reactor.next_number()
-        share = min(1.0, (busy_s - self._busy_s) / max(1.0, now - self._measured_at))
+        share = busy_share(busy_s[0] - self._busy_s[0], busy_s[1] - self._busy_s[1], now - self._measured_at)
         if connections or number != self._number + 1:  # each connection takes a number
             self._used_at = now
         handlers = reactor.handlers() if 0 < connections < CONNECTIONS_MAX else ()
@@ -53,8 +53,8 @@ class LoadMeter:
         reactor.capacity.resize(client_descriptors_max(), self._memory_bytes)
 
 
-def _busy_s() -> float:
-    return time.thread_time() + cpu_wait_s(os.getpid())
+def _busy_s() -> tuple[float, float]:
+    return time.thread_time(), cpu_wait_s(os.getpid())
 
 
 def request_reconnects(reactor: Reactor) -> None:

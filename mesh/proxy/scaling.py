@@ -19,6 +19,7 @@ from typing import Final, Literal
 import msgspec
 
 BUSY_SHARE: Final = 0.5  # from here on, a request waits about as long as it is served
+WAIT_RATIO_MAX: Final = 9  # of the wait for a CPU to the time on it; on a host that is slower, more workers do harm
 CONNECTIONS_MAX: Final = 256
 RELAYS_MAX: Final = 16
 SOCKETS_MIN: Final = 16_384  # with a lower limit, a burst could fill one worker before the others have started
@@ -26,6 +27,11 @@ QUIET_STRAIN: Final = 0.5  # of all workers together, so that the remaining one 
 QUIET_S: Final = 300.0
 UNUSED_S: Final = 30.0  # handshakes have ended by then, and the agent has read the last traffic metrics
 SILENT_S: Final = 7.0  # a worker reports at least every 5 s
+
+
+def busy_share(cpu_s: float, wait_s: float, elapsed_s: float) -> float:
+    """Return the share of a period that a worker has spent on a CPU or waiting for one."""
+    return min(1.0, (cpu_s + min(wait_s, WAIT_RATIO_MAX * cpu_s)) / max(1.0, elapsed_s))
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -612,6 +612,7 @@ async def test_a_namespace_keeps_its_listeners_through_scaling_also_while_the_br
                 return {get(host.address, OUTBOUND)[0] for _ in range(30)} == {200}
 
         broker.kill()
+        caplog.set_level("DEBUG", "mesh.supervisor")
         with monkeypatch.context() as patch:
             patch.setattr(scaling, "SILENT_S", 0.0)
             await until(lambda: "cannot add a proxy worker" in caplog.text)

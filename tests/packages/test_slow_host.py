@@ -4,7 +4,7 @@ The host is a server with a container, a unit and a gateway. MESH_TEST_CORES set
 """
 
 import os
-import shlex
+import re
 import threading
 import time
 from collections import Counter
@@ -66,11 +66,14 @@ trio.run(main)
 
 
 @contextmanager
-def without_kills(host, step):
+def without_kills(host, step, tolerated="^$"):
     started_s = time.time()
     yield
     print(f"{step}: {time.time() - started_s:.0f} s with {CORES} cores")
-    assert host.run(f"journalctl --merge --since=@{started_s:.3f} | grep -E {shlex.quote(KILLS)}") == (1, "")
+    journal = host.require(f"journalctl --merge --since=@{started_s:.3f}")
+    kills = [line for line in journal.splitlines() if re.search(KILLS, line)]
+    print(*kills, sep="\n")
+    assert [line for line in kills if not re.search(tolerated, line)] == []
 
 
 @contextmanager
@@ -114,8 +117,10 @@ def released_host():
 def host(released_host):
     host = released_host
     former = host.require("readlink /usr/lib/mesh/current")
+    # 0.7.0 adds a second worker when the first is starved, and discards it if root's process is restarting just then.
+    discarded = rf"\[{host.require('systemctl show -P MainPID mesh')}\]: .*(worker [2-8] of . is down|with status -9)"
     with cpu_quota(host, CORES):
-        with without_kills(host, "upgrade"), light_traffic(host):
+        with without_kills(host, "upgrade", discarded), light_traffic(host):
             host.require(f"systemd-run --wait --pipe sh -c '{INSTALL}'")
             host.eventually(f"! pgrep -f '[/]{former}/'")
         yield host

@@ -19,6 +19,10 @@ from mesh.proxy.sidecar_config import WorkerConfig
 _LOG = logging.getLogger("mesh.supervisor")
 
 
+class BrokerNotReady(Unreachable):
+    """An additional worker's failure to get any socket from the broker, which may be restarting."""
+
+
 class Configurator:
     """The owner of the configuration that the workers serve. Callers of its methods must hold `lock`."""
 
@@ -122,6 +126,8 @@ class Configurator:
             keys = bound_keys(*config.sidecars)
             # The broker may be down, and a socket that is bound in vain resets the connections that it has received.
             bound = await self._sockets.fetch([key for key in keys if key.namespace], [place.number])
+            if bound.taken and not bound.new:
+                raise BrokerNotReady(f"cannot add a proxy worker: {min(bound.taken.values())}")
             if not bound.taken:
                 _, bound = await self._bind(config, keys, [place.number])
             if bound.taken:

@@ -23,7 +23,7 @@ from agent.dataplane.control import Drain, Ping, Pong
 from agent.dataplane.tls.host_certificates import HostSecret
 from agent.dataplane.tls.tickets import TicketSecret
 from agent.host.workers.adoption import Adoption
-from agent.host.workers.configurator import Configurator
+from agent.host.workers.configurator import BrokerNotReady, Configurator
 from agent.host.workers.control_client import ControlClient
 from agent.host.workers.drainer import BeforeDrain, Drainer
 from agent.host.workers.former_configs import FormerConfigs
@@ -40,7 +40,7 @@ from agent.host.workers.usage import ServiceUsage
 from agent.system.backoff import Backoff
 from agent.system.netns.client import BrokerClient
 from agent.system.netns.protocol import Added, Removed
-from agent.system.progress import move_on_unless_starved
+from agent.system.progress import move_on_unless_starved, timeout_steps
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
@@ -64,6 +64,7 @@ DRAIN_IDLE_S = 1.0
 OUTBOUND_S = 30.0
 REPLACED_TIMEOUT_S = 600.0  # default drain time of a replaced worker, as in Envoy
 QUEUE_S = 10.0  # how long connections may wait in the backlog for a new agent's first configuration
+BROKER_WAIT_S = 10.0  # an additional worker waits for a broker that restarts
 UNSUPERVISED_MIN = 2  # the workers that a stopping agent leaves, if it may run as many
 STOP_PATIENCE_S = 2.0  # wait for restarting workers on stop, because only the agent holds their sockets
 
@@ -428,7 +429,7 @@ class WorkerSupervisor:
         """
         try:
             if place.worker is not worker:
-                await self._introduce(place, worker)
+                await self._introduce_with_retries(place, worker)
             while place.worker is not None:
                 watched = place.worker
                 try:
@@ -454,6 +455,17 @@ class WorkerSupervisor:
                 place.last_statistics = last.last_statistics
             for one in {last, worker} - {place.predecessor}:
                 one.client.close()
+
+    async def _introduce_with_retries(self, place: WorkerSlot, worker: Worker) -> None:
+        for step_s in timeout_steps(BROKER_WAIT_S):
+            if self._stopping:
+                break
+            try:
+                return await self._introduce(place, worker)
+            except BrokerNotReady as error:
+                _LOG.debug("%s; retrying", error)
+            await trio.sleep(step_s)
+        return await self._introduce(place, worker)
 
     async def _introduce(self, place: WorkerSlot, worker: Worker) -> None:
         """Apply the current configuration to a new proxy worker, then let it take over its share of the traffic."""

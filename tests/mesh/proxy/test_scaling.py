@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.proxy.scaling import QUIET_S, SILENT_S, UNUSED_S, Decision, Load, Report, Scaling
+from mesh.proxy.scaling import BUSY_SHARE, QUIET_S, SILENT_S, UNUSED_S, Decision, Load, Report, Scaling, busy_share
 
 UNUSED, USED = Load(unused_s=1000.0), Load(connections=1)
 NOTHING, RECONNECT = Decision(), Decision(reconnects=True)
@@ -64,3 +64,7 @@ def test_load_ends_the_shrinking():
     assert decide(core, UNUSED_S, busy, busy, UNUSED) == RECONNECT
     assert core.state == "full"
     assert decide(shrinking(), UNUSED_S, busy, busy).growth_reason
+
+
+def test_a_starved_worker_with_little_to_do_is_not_busy():
+    assert busy_share(0.01, 0.9, 1.0) < BUSY_SHARE < busy_share(0.2, 0.4, 1.0)
