@@ -33,7 +33,9 @@ nav:
   - Home: index.md
   - Get started:
       - tutorial/index.md
+      - tutorial/compose.md
       - how-to/install.md
+      - how-to/choose-how-to-join.md
       - how-to/production-checklist.md
       - tutorial/sample-application.md
   - Concepts:

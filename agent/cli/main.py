@@ -65,7 +65,7 @@ class LazyGroup(GoGroup):
 
 @click.command("mesh", cls=LazyGroup)
 def cli() -> None:
-    """A service mesh for hosts, VMs and containers: discovery, identity, policy and routing.
+    """A service mesh for VMs, containers and Kubernetes: discovery, identity, policy and routing.
 
     `mesh COMMAND -h` shows a command's help, and `mesh help -all` lists all commands. `mesh -autocomplete-install` sets
     up shell completion.

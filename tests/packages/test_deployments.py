@@ -1,4 +1,4 @@
-"""The README's project stays in the mesh under ordinary deploy scripts, and still starts after Mesh is gone."""
+"""The tutorial's project stays in the mesh under ordinary deploy scripts, and still starts after Mesh is gone."""
 
 import os
 import re
@@ -22,14 +22,14 @@ MIGRATION = """    depends_on: {NAME: {condition: service_completed_successfully
 """
 
 
-def readme_file(host_name):
+def tutorial_file(host_name):
     (example,) = (example for example in all_examples() if example.setup == COMPOSE_SETUP)
     files = {(step.host, step.name): step.text for step in example.steps if isinstance(step, File)}
     return files[host_name, "compose.yaml"].rstrip() + "\n"
 
 
 def release(version, migration=""):
-    text = f"{readme_file('host2')}    hostname: {version}\n    stop_signal: SIGINT\n"
+    text = f"{tutorial_file('host2')}    hostname: {version}\n    stop_signal: SIGINT\n"
     return text + (migration and MIGRATION.replace("NAME", migration))
 
 
@@ -53,7 +53,7 @@ def web_host():
         host.require(WORDPRESS)
         for name in ("git", "git-upload-pack"):
             shutil.copy(shutil.which("git"), host.path(f"/usr/bin/{name}"))
-        save(server, "shop", readme_file("host1").replace("shop-web", "shop-web,shop-orders,shop-carts"))
+        save(server, "shop", tutorial_file("host1").replace("shop-web", "shop-web,shop-orders,shop-carts"))
         for name in ("shop-web", "shop-orders", "shop-carts", "visitor"):
             server.require(f"mesh service grant {name}=host2")
         server.require(f"cd shop && mesh compose add && {UP} && mesh intention create visitor shop-web")

@@ -1,4 +1,4 @@
-"""Three hosts that run both stacks. The stack in the mesh is set up as in the README."""
+"""Three hosts that run both stacks. The stack in the mesh is set up as in the Compose tutorial."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The README's steps put a Compose stack on two hosts, publish it, admit a laptop and verify a backup."""
+"""The tutorial's steps put a Compose stack on two hosts, publish it, admit a laptop and verify a backup."""
 
 import os
 from pathlib import Path
