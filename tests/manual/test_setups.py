@@ -26,8 +26,6 @@ EXCEPTIONS = {
     ("index", "empty"): "the tutorial continues the README's example, without root",
     ("migrate-from-consul", "consul"): "it starts from a Consul cluster, and keeps that cluster's tokens and CA",
     ("nomad", "nomad"): "it sets up an agent for Nomad, which registers the services",
-    ("sidecar-mode", "empty"): "it converts a manifest, and needs no agent",
-    ("traffic", "empty"): "it updates a cluster whose defaults are not those of `mesh init`",
     ("upgrade", "released"): "it starts from an earlier release",
 }
 
