@@ -20,7 +20,8 @@ def _table(name: str) -> str:
         rows = [("Key", "Meaning"), *((f"`{key}`", text) for key, text in UPSTREAM_SETTINGS.items())]
     else:
         chosen = (one for one in SETTINGS.values() if (one.proxies == "gateways") == (name == "gateways"))
-        rows = [("Key", "Meaning", "Value", "Default"), *map(_row, chosen)]
+        for_operators = (setting for setting in chosen if not setting.description.startswith("Set by the agent"))
+        rows = [("Key", "Meaning", "Value", "Default"), *map(_row, for_operators)]
     lines = [f"| {' | '.join(row)} |\n" for row in rows]
     return "".join(("\n", lines[0], "|---" * len(rows[0]) + "|\n", *lines[1:], "\n"))
 

@@ -23,7 +23,6 @@ INTENDED = {
     "intentions": {"permissive-mtls"},
     "migrate-from-ingress-nginx": {"no-effect"},
     "transparent-proxy": {"no-effect"},  # the sample's other services are not redirected
-    "acl-tokens": {"gateway-status"},  # it starts no gateway
 }
 
 
