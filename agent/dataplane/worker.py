@@ -56,7 +56,7 @@ from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit
 from agent.dataplane.tables import DEPARTED_IDLE_S, Tables
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_environment
 from agent.system.garbage import GrowthCollector, postpone_old_objects
-from agent.system.logs.journal import name_worker_process, worker_handlers
+from agent.system.logs.journal import worker_handlers
 from agent.system.logs.lines import TextFormatter
 from agent.system.net.spare_descriptors import WORKER_SPARES, hold_spares
 from agent.system.net.steering import spread
@@ -365,7 +365,6 @@ def main(arguments: list[str]) -> int:
     if not controls:
         print("--control <socket path> is required", file=sys.stderr)
         return 1
-    name_worker_process()
     code = worker_code()  # before the fork, so that the workers share the memory that it leaves behind
     try:
         helper = start_helper(controls, first_grants(controls, data_dir)) if confines else None

@@ -10,6 +10,7 @@ import importlib.util
 import os
 import runpy
 import sys
+from contextlib import suppress
 from importlib.machinery import PathFinder
 
 _PACKAGES = ("agent", "mesh")
@@ -32,7 +33,19 @@ def load_from(folder: str) -> None:
         sys.path.append(folder)  # for dependencies installed next to them, as with `pip install --target`
 
 
+def _name_worker() -> None:
+    """Name this process `(mesh-worker)`.
+
+    Workers outlive the agent by design. At each restart, systemd warns of an "unclean termination" for every process
+    that remains in the unit, unless its name starts with a parenthesis.
+    """
+    with suppress(OSError), open("/proc/self/comm", "w") as file:
+        file.write("(mesh-worker)")
+
+
 if __name__ == "__main__":
+    if "INVOCATION_ID" in os.environ and sys.argv[1] == "agent.dataplane.worker":
+        _name_worker()
     load_from(os.path.abspath(os.path.join(os.path.dirname(__file__), "..", "..")))
     del sys.argv[0]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

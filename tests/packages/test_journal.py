@@ -36,6 +36,9 @@ def test_routine_work_causes_no_warning(hosts):
     steps = {
         "setup": lambda: None,
         "deployment": lambda: client.require(f"docker stop web && docker rm web && {WEB} && systemctl restart api"),
+        "deployment under traffic": lambda: client.require(
+            f"while [ ! -e done ]; do {VISIT}; sleep 0.1; done & docker restart web; touch done; wait"
+        ),
         "remote deployment": lambda: server.require(f"docker stop db && docker rm db && {DB}"),
         "restart": lambda: client.require("systemctl restart mesh mesh-workloads"),
         "upgrade": lambda: [host.require(INSTALL) for host in hosts],
@@ -54,9 +57,10 @@ def test_routine_work_causes_no_warning(hosts):
     assert not found, "\n".join(f"{name}: {line}" for line, name in found.items())
 
 
-def test_problems_of_a_worker_and_of_the_agent_are_shown(hosts):
-    _, client = hosts
-    client.require("pkill -KILL --full '[a]gent.dataplane.worker'")
-    client.eventually(WARNINGS, "[WARN]")
+def test_the_problems_of_each_process_are_shown(hosts):
+    server, client = hosts
+    client.require(f"ip route add unreachable {server.address}")
+    client.eventually(f"docker exec web wget -T 2 -qO- http://db:8000; {WARNINGS} -t mesh-worker", "cannot be reached")
     client.require("echo 'no_such_key = 1' >/etc/mesh.d/wrong.hcl; systemctl --no-block restart mesh")
     client.eventually("journalctl -p err -u mesh", "no_such_key")
+    client.eventually(WARNINGS, "cannot list the agent's workloads")

@@ -59,6 +59,7 @@ _STATE_EXCHANGES = Gate()
 # Limits on concurrent streams. The inbound limit is memberlist's cap on concurrent push-pulls.
 INBOUND_STREAMS_MAX = 128
 INBOUND_STREAMS_PER_HOST_MAX = 32  # keeps one host from occupying all inbound streams
+_FAILED_EXCHANGES_MAX = 1024
 OUTBOUND_STREAMS_MAX = 32
 # Packets read before other tasks get a turn.
 _DATAGRAM_BATCH = 64
@@ -139,6 +140,7 @@ class GossipDriver:
         self._queries: dict[int, QueryResult] = {}
         self._inbound = 0
         self._inbound_from: Counter[str] = Counter()
+        self._failed_exchanges: set[tuple[str, int]] = set()
         self._outbound = 0
         self._streams = GossipStreams(lambda: self._node.stream_decoder())
         self._repeats = RepeatedLog(_LOG)
@@ -564,10 +566,17 @@ class GossipDriver:
 
     async def _push_pull_quietly(self, output: ConnectAndPushPull) -> None:
         failure = await self._push_pull(output.endpoint, join=output.join)
-        if failure is not None:
-            self._node.counters["push-pull-failed"] += 1
-            where = join_address(output.endpoint)
-            self._log("push-pull-failed", f"exchanging state with {where} failed: {failure}")
+        if failure is None:
+            self._failed_exchanges.discard(output.endpoint)
+            return
+        self._node.counters["push-pull-failed"] += 1
+        # One failure is normal while a member restarts.
+        level = logging.WARNING if output.endpoint in self._failed_exchanges else logging.INFO
+        if len(self._failed_exchanges) >= _FAILED_EXCHANGES_MAX:
+            self._failed_exchanges.pop()
+        self._failed_exchanges.add(output.endpoint)
+        text = "exchanging state with %s failed: %s"
+        self._repeats.log("push-pull-failed", level, text, join_address(output.endpoint), failure)
 
     async def _push_pull(self, endpoint: tuple[str, int], *, join: bool, ignore_history: bool = False) -> str | None:
         """Exchange gossip state with the member at `endpoint` over TCP. Return an error message, or None on success."""

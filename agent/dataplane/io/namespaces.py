@@ -3,6 +3,7 @@
 A connection takes a socket from the stock, or waits for the next delivery. The event loop never waits for the broker.
 """
 
+import logging
 import socket
 from collections import deque
 from collections.abc import Callable
@@ -233,7 +234,8 @@ class Namespaces:
 
     def _lose(self, error: Exception) -> None:
         self._disconnect(f"the connection to the broker at {self._path} ended: {error}")
-        self._reactor.repeats.warning("broker", "%s; reconnecting", self._problem)
+        # The agent warns if the broker stays away.
+        self._reactor.repeats.log("broker lost", logging.INFO, "%s; reconnecting", self._problem)
 
     def _disconnect(self, problem: str) -> None:
         sock, self._sock, self._problem = self._sock, None, problem

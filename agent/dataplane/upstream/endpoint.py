@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from typing import Final
 
 from agent.dataplane.io.connection import HANDSHAKE_TIMED_OUT, NEVER, Connection
 from agent.dataplane.io.sockets import HOST_LOOPBACK, is_dual_stack
@@ -19,6 +20,9 @@ from mesh.proxy.sidecar_config import VIA, EndpointConfig
 from mesh.traffic_metrics.instances import SLOW_HANDSHAKE, UNREACHABLE
 
 _LOG = logging.getLogger("mesh.dataplane")
+
+_NOT_FAILING: Final = -1.0
+_DEREGISTRATION_S: Final = 5.0  # in a deployment, calls can briefly reach an instance that has stopped
 
 FAILURE_EWMA_S = 5.0  # the latency that a failed attempt counts as in the endpoint's peak EWMA
 
@@ -41,7 +45,7 @@ class Endpoint:
     """
 
     __slots__ = (
-        "_failing", "_is_ejected", "active", "address", "config", "connect_failed_at", "denied", "denies_caller",
+        "_is_ejected", "_warn_at", "active", "address", "config", "connect_failed_at", "denied", "denies_caller",
         "envoy_rules", "ewma", "handshakes", "health", "host", "hosts", "id", "idle_relays", "imported",
         "is_callers_choice", "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority",
         "refuses_quick_curve", "rejects_alpn", "removed", "server_name", "source_ip", "spiffe_id", "target",
@@ -81,7 +85,7 @@ class Endpoint:
         self.idle_relays: dict[Connection, None] = {}  # least recently used first
         self.ewma: PeakEwma | None = None
         self.unanswered: dict[Attempt, float] = {}
-        self._failing = False
+        self._warn_at = _NOT_FAILING  # the time from which a failure is logged
         self.handshakes = HandshakeQueue()
         self.was_reached = False  # it has completed a TCP handshake, so no firewall was in the way
         self.connect_failed_at = -NEVER
@@ -160,15 +164,17 @@ class Endpoint:
         return address
 
     def connect_failed(self, reason: str) -> None:
-        """Count a failed connect and log the first of a series. The caller gets no more detail than from Envoy."""
+        """Count a failed connect. Log the first of a series, and warn if it lasts. The caller gets no more detail."""
         self.target.metrics.connect_failures += 1
         self.target.metrics.endpoint(self.place).failed(
             SLOW_HANDSHAKE if reason == HANDSHAKE_TIMED_OUT else UNREACHABLE
         )
-        self.connect_failed_at = self.target.reactor.now
-        if not self._failing:
-            self._failing = True
-            _LOG.warning("%s cannot be reached at %s: %s", self.target.name, self.host, reason)
+        now = self.connect_failed_at = self.target.reactor.now
+        if now >= self._warn_at:
+            is_first = self._warn_at == _NOT_FAILING
+            self._warn_at = now + _DEREGISTRATION_S if is_first else NEVER
+            level = logging.INFO if is_first else logging.WARNING
+            _LOG.log(level, "%s cannot be reached at %s: %s", self.target.name, self.host, reason)
 
     def has_alternative(self, began_at: float) -> bool:
         """Return whether an attempt could move to an endpoint at which its call has not already failed."""
@@ -176,7 +182,7 @@ class Endpoint:
 
     def connect_succeeded(self) -> None:
         """End a series of failures, so that the next one is logged."""
-        self._failing = False
+        self._warn_at = _NOT_FAILING
 
     def occupy(self, attempt: Attempt) -> None:
         """Assign an attempt to this endpoint and count it as active."""

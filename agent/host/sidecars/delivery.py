@@ -154,9 +154,8 @@ class Delivery:
         former, changes = self.taken, self._changes
         self.taken = await self._data_plane.configure(self._worker_config(sidecars))
         for key in self.taken.keys() - former.keys():
-            is_gone = as_caused(self.taken[key]).cause == Cause.UNKNOWN_NAMESPACE
-            if is_gone and any(key in one.sockets for one in self.accepted.values()):
-                _LOG.info("a sidecar listener was closed: %s", self.taken[key])  # as when a pod is deleted
+            if as_caused(self.taken[key]).cause == Cause.UNKNOWN_NAMESPACE:  # a deleted pod, or a former container
+                _LOG.info("a sidecar listener was closed: %s", self.taken[key])
             elif not any(one.gateway for one in sidecars.values()):  # a gateway logs it with its listener's name
                 _LOG.error("a sidecar listener is disabled: %s; the other listeners are not affected", self.taken[key])
         self.accepted = dict(sidecars)

@@ -159,7 +159,10 @@ class CachedRenderer:
         for warning in warnings if warnings != former.warnings else ():
             _LOG.warning("sidecar %s: %s", proxy_id, warning)
         for upstream in idle - former.unserved:
-            _LOG.warning("sidecar %s: upstream %s has no instance with a sidecar: calls to it fail", proxy_id, upstream)
+            # Only a declared upstream can be misspelled. For the others, this is normal during a deployment.
+            level = logging.INFO if sidecar.proxy.mode == "transparent" else logging.WARNING
+            text = "sidecar %s: upstream %s has no instance with a sidecar: calls to it fail"
+            _LOG.log(level, text, proxy_id, upstream)
         rendered = Rendered(config, warnings, sources, former.virtual, idle, result.providers, result.key_sources)
         self._rendered[proxy_id] = rendered
         if rendered.key_sources != former.key_sources:

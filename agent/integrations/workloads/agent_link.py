@@ -15,6 +15,7 @@ from agent.integrations.workloads.source import RANGE_FILE
 from agent.integrations.workloads.unused_names import UnusedNames
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
+from agent.system.logs.repeats import OutageLog
 from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.host_workloads import (
@@ -147,21 +148,21 @@ class AgentLink:
 
     async def run(self) -> NoReturn:
         """Follow the agent's list, and correct it. Start this after the sources have named their workloads."""
-        known, problem = "", ""
+        known, outage = "", OutageLog(_LOG)
         while True:
             try:
                 response = await self._call("GET", "workloads", None, {"hash": known, "wait": _LIST_WAIT})
                 listed = _decode(response, WorkloadList)
                 self._follow_range(*listed.workloads)
             except MeshError as error:
-                if str(error) != problem:
-                    _LOG.warning("cannot list the agent's workloads: %s", error)
+                outage.fail(f"cannot list the agent's workloads: {error}")
                 if self.is_connected:
                     self._lost_at = trio.current_time()
-                known, problem, self.is_connected = "", str(error), False
+                known, self.is_connected = "", False
                 await trio.sleep(_RETRY_S)
                 continue
-            known, problem = listed.hash, ""
+            known = listed.hash
+            outage.end()
             self.statuses = {one.id: one for one in listed.workloads if one.enrolled}
             self.addresses = NameAddresses(listed.addresses, self.virtual_network)
             real = {own.partition("/")[0]: one.service for one in listed.workloads for own in one.interfaces}
@@ -198,15 +199,15 @@ class AgentLink:
             self._nursery.start_soon(self._sync, workload_id)
 
     async def _sync(self, workload_id: str) -> None:
-        backoff = Backoff(*_SYNC_RETRY_S)
+        backoff, outage = Backoff(*_SYNC_RETRY_S), OutageLog(_LOG)
         while workload_id in self._unsent:
             try:
                 async with self._lock(workload_id):
                     self._unsent.remove(workload_id)
                     await self._send(workload_id)
             except MeshError as error:
-                if not backoff.failures and not isinstance(error, Unreachable):
-                    _LOG.warning("cannot update %s, retrying: %s", workload_id, error)
+                if not isinstance(error, Unreachable):  # in an upgrade, the former agent rejects new fields
+                    outage.fail(f"cannot update {workload_id}, retrying: {error}")
                 self._unsent.add(workload_id)
                 with trio.move_on_after(backoff.fail()):
                     await self.changed.wait()

@@ -524,7 +524,7 @@ class AgentAuthority:
             return replace(state, join_tokens=_unexpired_tokens([*rest, used], now_s))
 
         await self.change(spent)
-        _LOG.warning(
+        _LOG.info(
             "node %s is joining the cluster as a %s, using the join token with ID %s",
             call.node,
             call.role,

@@ -8,10 +8,8 @@ import logging
 import os
 import socket
 from contextlib import suppress
-from pathlib import Path
 
 STREAMS = "/run/systemd/journal/stdout"
-_WORKER = "mesh-worker"
 _PRIORITIES = {logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 _DEBUG = 7
 
@@ -52,7 +50,7 @@ class WorkerWarnings(logging.Handler):
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as stream:
             stream.connect(path)
             # The identifier, no unit, the default priority, prefixes on, and three kinds of forwarding off.
-            stream.sendall(f"{_WORKER}\n\n4\n1\n0\n0\n0\n".encode())
+            stream.sendall(b"mesh-worker\n\n4\n1\n0\n0\n0\n")
             self._stream = stream.dup()
         super().__init__(logging.WARNING)
         self.setFormatter(JournalFormatter(form))
@@ -74,14 +72,3 @@ def worker_handlers(form: logging.Formatter) -> list[logging.Handler]:
         with suppress(OSError):
             handlers.append(WorkerWarnings(form))
     return handlers
-
-
-def name_worker_process() -> None:
-    """Under systemd, name this process `(mesh-worker)`.
-
-    Workers outlive the agent by design. At each restart, systemd warns of an "unclean termination" for every process
-    that remains in the unit, unless its name starts with a parenthesis.
-    """
-    if "INVOCATION_ID" in os.environ:
-        with suppress(OSError):
-            Path("/proc/self/comm").write_text(f"({_WORKER})")

@@ -7,6 +7,7 @@ from collections.abc import Hashable, Iterable
 import trio
 
 AGAIN_S = 10.0
+RESTART_S = 30.0  # an outage that ends sooner is taken for a restart
 KINDS_MAX = 64  # a safeguard only: kinds are constants and never come from a peer
 
 
@@ -61,3 +62,25 @@ class OnceLog:
         self._logged.intersection_update(current)
         for problem in current:
             self.log(problem, logging.WARNING, "%s", problem)
+
+
+class OutageLog:
+    """A logger for the failures to reach another process. They become warnings once they outlast a restart."""
+
+    def __init__(self, logger: logging.Logger) -> None:
+        self._logger = logger
+        self._since = math.inf
+        self._logged = logging.NOTSET, ""
+
+    def fail(self, text: str) -> None:
+        """Log a failure, unless its text and level are those of the previous one."""
+        now = trio.current_time()
+        self._since = min(self._since, now)
+        level = logging.WARNING if now - self._since >= RESTART_S else logging.INFO
+        if (level, text) != self._logged:
+            self._logged = level, text
+            self._logger.log(level, "%s", text)
+
+    def end(self) -> None:
+        """Record a success."""
+        self._since, self._logged = math.inf, (logging.NOTSET, "")

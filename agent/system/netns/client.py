@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from agent.system.logs.repeats import OutageLog
 from agent.system.netns import protocol
 from agent.system.netns.link import Link
 from agent.system.netns.protocol import Added, Dial, Listen, Message, Release, Removed, Slot, Sockets
@@ -49,13 +50,14 @@ class BrokerClient:
         """Stay connected until cancelled. `watcher` gets each change, and every namespace after each connect."""
         task_status.started()
         self._started.set()
+        outage = OutageLog(_LOG)
         while True:
-            former = self._problem
             try:
                 link = self._link = Link(protocol.connect(self.path))
             except OSError as error:
                 self._problem = f"cannot connect to the broker at {self.path}: {error.strerror or error}"
             else:
+                outage.end()
                 _LOG.info("connected to the network namespace broker at %s", self.path)
                 try:
                     reason = await link.run(lambda message, descriptors: self._receive(message, descriptors, watcher))
@@ -64,8 +66,7 @@ class BrokerClient:
                     self._link = None
                     while self._calls:
                         self._calls.popleft().done.set()
-            if self._problem != former:
-                _LOG.warning("%s; retrying", self._problem)
+            outage.fail(f"{self._problem}; retrying")
             await trio.sleep(RETRY_S)
 
     async def wait_until_started(self) -> None:

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import threading
+from contextlib import suppress
 
 PACKET_BYTES_MAX = 65_536
 ADDRESSES_MAX = 512  # of one lookup, so that they fit in a packet
@@ -119,5 +120,8 @@ class _Helper:
 if __name__ == "__main__":
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):  # sent to all of a service
         signal.signal(number, signal.SIG_IGN)
+    if "INVOCATION_ID" in os.environ:  # `agent.system.program` explains the name
+        with suppress(OSError), open("/proc/self/comm", "w") as _file:
+            _file.write("(mesh-helper)")
     _sockets = [socket.socket(fileno=int(text)) for text in sys.argv[1].split(",")]
     _Helper(_sockets[0], _sockets[1:], sys.argv[2:]).run()

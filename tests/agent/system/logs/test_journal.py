@@ -6,9 +6,11 @@ import socket
 from contextlib import closing
 
 import pytest
+import trio
 
 from agent.system.logs.journal import WorkerWarnings
 from agent.system.logs.lines import TextFormatter, agent_log
+from agent.system.logs.repeats import OutageLog
 
 
 def logged_lines(capfd, *, as_json=False):
@@ -45,3 +47,14 @@ def test_a_worker_copies_only_warnings_and_never_waits_for_the_journal():
             lines = file.read().splitlines()
     assert lines[0] == "mesh-worker"
     assert {(line[:3], line[-7:]) for line in lines[7:]} == {("<4>", "problem")}
+
+
+async def test_only_an_outage_that_outlasts_a_restart_is_a_warning(caplog, autojump_clock):
+    caplog.set_level(logging.INFO)
+    outage = OutageLog(logging.getLogger("mesh.test"))
+    for seconds in (25, 25, 90):
+        for _ in range(seconds):
+            outage.fail("refused")
+            await trio.sleep(1)
+        outage.end()
+    assert [record.levelname for record in caplog.records] == ["INFO", "INFO", "INFO", "WARNING"]
