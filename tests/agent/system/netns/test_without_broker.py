@@ -32,6 +32,7 @@ async def test_the_agent_reports_the_listener_instead_of_binding_it():
 
 
 async def test_a_worker_binds_nothing_and_fails_connections_by_name(tmp_path, caplog):
+    caplog.set_level("INFO")
     address, reactor = loopback_address(), Reactor(clock=system_clock())
     tables = Tables(reactor, random.Random(1))
     config = WorkerConfig(1, (sidecar(address),), netns_broker=str(tmp_path / "missing.sock"))
