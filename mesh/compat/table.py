@@ -1255,7 +1255,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "mesh.proxyconfig.virtual": {
         "PRELOAD_SERVICES": "mesh.compat.proxy_config:PRELOAD_SERVICES",
         "preload_limit": "mesh.compat.proxy_config:preload_limit",
-        "home_in": "mesh.proxyconfig.virtual:namespace_in",
+        "home_in": "mesh.proxyconfig.plain_names:namespace_in",
+        "name_network": "mesh.proxyconfig.plain_names:name_network",
         "homes_in": "mesh.proxyconfig.virtual:namespaces_in",
     },
     "mesh.resources.conflicts": {

@@ -11,7 +11,8 @@ from mesh.model.catalog import VirtualIp
 from mesh.model.discovered import Address
 from mesh.proxy.directory import directory_key
 from mesh.proxyconfig.endpoints import ip_address
-from mesh.proxyconfig.virtual import addresses_of, has_placeholders
+from mesh.proxyconfig.plain_names import addresses_of
+from mesh.proxyconfig.virtual import has_placeholders
 
 
 class MeshServices:

@@ -25,8 +25,9 @@ from mesh.proxyconfig.endpoints import LOOPBACK
 from mesh.proxyconfig.external_listeners import ExternalListeners, sharing_ports
 from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.neighbours import with_neighbours
+from mesh.proxyconfig.plain_names import namespace_in
 from mesh.proxyconfig.upstreams import UpstreamInputs, outbound_listener
-from mesh.proxyconfig.virtual import VirtualListeners, namespace_in
+from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.proxyconfig.workload_egress import allowed_hosts, redirected_hosts
 
 LOOPBACK_V6 = "::1"

@@ -8,6 +8,7 @@ Servers assign virtual IPs from the start of the range, and those keep working u
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
+from ipaddress import IPv4Network
 from itertools import count
 from typing import Final
 
@@ -19,10 +20,39 @@ from mesh.model.check import ServiceHealth
 from mesh.model.destinations import is_local, split_label
 from mesh.model.intention import WILDCARD, Intention
 from mesh.names import fold, is_mesh_name, short_name
-from mesh.proxyconfig.virtual import name_network, name_prefixes, namespace_in
+from mesh.resources.names import service_namespace
 
 NAMES_MAX: Final = 8192  # on one host; beyond it, the least recently used name loses its address
 DENIED_MAX: Final = 256  # services for each workload; each costs its host a DNS look-up now and then
+
+
+@lru_cache(maxsize=4)
+def name_network(virtual_network: str) -> IPv4Network:
+    """Return the third quarter of the range of virtual IPs, which has the addresses of names."""
+    return list(IPv4Network(virtual_network).subnets(2))[2]
+
+
+@lru_cache(maxsize=4)
+def name_prefixes(virtual_network: str) -> tuple[str, ...]:
+    """Return the prefixes of those addresses with a dot appended. They spare parsing thousands of addresses."""
+    network = name_network(virtual_network)
+    octets = (network.prefixlen + 7) // 8
+    return tuple(
+        "".join(f"{byte}." for byte in one[0].packed[:octets]) for one in network.subnets(new_prefix=8 * octets)
+    )
+
+
+def addresses_of(row: VirtualIp) -> ServiceAddresses | None:
+    """Return the other addresses of a service, or None if the server is too old to report them."""
+    return row.addresses if isinstance(row, AddressedService) else None
+
+
+def namespace_in(row: VirtualIp, otherwise: str) -> str:
+    """Return the namespace of a service's instances, or `otherwise` if the server is too old to report it."""
+    addresses = addresses_of(row)
+    if addresses is None:
+        return otherwise
+    return service_namespace(row.service, ({"namespace": name} for name in addresses.namespaces))
 
 
 @lru_cache(maxsize=4096)

@@ -6,8 +6,6 @@ a connection waits for the service instead of leaving the mesh.
 
 import operator
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
-from ipaddress import IPv4Network
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -18,7 +16,6 @@ from mesh.model.catalog import (
     DECLARED_TAGS,
     TERMINATING_KIND,
     VIRTUAL_NETWORK,
-    AddressedService,
     Proxy,
     ServiceAddresses,
     Upstream,
@@ -41,11 +38,12 @@ from mesh.proxy_settings import WORKLOAD_PRELOAD_SERVICES, ProxySettings
 from mesh.proxyconfig.discovered import discovered_listeners
 from mesh.proxyconfig.endpoints import endpoint_id, ip_address
 from mesh.proxyconfig.external_listeners import RenderedHosts
+from mesh.proxyconfig.plain_names import addresses_of, name_prefixes, namespace_in
 from mesh.proxyconfig.port_routes import PortTarget
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.server_names import destination_server_name
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, listener_limit
-from mesh.resources.names import qualified_namespaces, service_namespace
+from mesh.resources.names import qualified_namespaces
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import Entries
 from mesh.traffic.ports import Port, application_port
@@ -53,22 +51,6 @@ from mesh.traffic.route import RouteTable
 from mesh.traffic.service_ports import matched_ports
 
 _HTTPS_PORT = 443
-
-
-@lru_cache(maxsize=4)
-def name_network(virtual_network: str) -> IPv4Network:
-    """Return the third quarter of the range of virtual IPs, which has the addresses of `plain_names`."""
-    return list(IPv4Network(virtual_network).subnets(2))[2]
-
-
-@lru_cache(maxsize=4)
-def name_prefixes(virtual_network: str) -> tuple[str, ...]:
-    """Return the prefixes of those addresses with a dot appended. They spare parsing thousands of addresses."""
-    network = name_network(virtual_network)
-    octets = (network.prefixlen + 7) // 8
-    return tuple(
-        "".join(f"{byte}." for byte in one[0].packed[:octets]) for one in network.subnets(new_prefix=8 * octets)
-    )
 
 
 def preloaded_services_max(proxy: Proxy) -> int:
@@ -82,23 +64,10 @@ def preloaded_services_max(proxy: Proxy) -> int:
     return WORKLOAD_PRELOAD_SERVICES if proxy.is_host_workload and not is_set else settings.preload_services
 
 
-def addresses_of(row: VirtualIp) -> ServiceAddresses | None:
-    """Return the other addresses of a service, or None if the server is too old to report them."""
-    return row.addresses if isinstance(row, AddressedService) else None
-
-
 def has_placeholders(row: VirtualIp) -> bool:
     """Return whether placeholders can claim all addresses of a service. They cannot claim a `Destination`'s names."""
     addresses = addresses_of(row)
     return addresses is not None and all(ip_address(address) == address for address, _port in addresses.direct)
-
-
-def namespace_in(row: VirtualIp, otherwise: str) -> str:
-    """Return the namespace of a service's instances, or `otherwise` if the server is too old to report it."""
-    addresses = addresses_of(row)
-    if addresses is None:
-        return otherwise
-    return service_namespace(row.service, ({"namespace": name} for name in addresses.namespaces))
 
 
 def namespaces_in(rows: Iterable[VirtualIp]) -> dict[str, str]:

@@ -46,6 +46,7 @@ from mesh.proxyconfig.plain_names import (
     denied_services,
     host_names,
     name_address,
+    namespace_in,
     remote_choice,
     wildcard_names,
     with_name_addresses,
@@ -55,7 +56,6 @@ from mesh.proxyconfig.upstreams import UpstreamInputs, are_unmeshed
 from mesh.proxyconfig.virtual import (
     SERVICES_MAX,
     has_placeholders,
-    namespace_in,
     preloaded_services_max,
     virtual_services,
 )
