@@ -39,6 +39,7 @@ from agent.host.host import Host, keep_running, own_node
 from agent.host.remote_exec import RemoteExecutor
 from agent.host.watches.definition import configured_watches
 from agent.host.watches.handlers import WatchHandlers
+from agent.host.workers.preloading import dismiss_unused
 from agent.interfaces.api.metrics_port import MetricsPort
 from agent.interfaces.api.middleware.audit_log import AuditLog
 from agent.interfaces.api.probes import Probes, Running
@@ -408,6 +409,7 @@ class Agent:
             self._print_banner()
             self._watches = WatchHandlers(http.get, configured_watches(config.watches))
             self._is_built.set()
+            nursery.start_soon(dismiss_unused)
             nursery.start_soon(serve_reloads, self.reload)
             if config.data_dir:
                 nursery.start_soon(store_expiry, host, Path(config.data_dir))

@@ -99,7 +99,9 @@ class Machine(Shell):
         """Return the agent, its workers, their sandbox's helper and root's process."""
         agents, others, workers = [], [], []
         for pid, words in self._python_processes():
-            (agents if b"-config-dir" in words else workers if b"--control" in words else others).append(pid)
+            (agents if b"-config-dir" in words else workers if b"agent.dataplane.worker" in words else others).append(
+                pid
+            )
         assert len(agents) == 1, f"{self.name} has the agents {agents}"
         return Peer("Mesh", "127.0.0.1", len(workers), tuple(workers), (*agents, *others), self.host.entered)
 

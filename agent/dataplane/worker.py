@@ -52,7 +52,7 @@ from agent.dataplane.process.confinement import confine, first_grants
 from agent.dataplane.process.control_socket import bind_control_socket, is_same_file, remove_control_socket
 from agent.dataplane.process.responder import Responder
 from agent.dataplane.process.shutdown import DEFAULT_DRAIN, Shutdown
-from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit, reap_children
+from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit, reap_children, wait_for_launch
 from agent.dataplane.tables import DEPARTED_IDLE_S, Tables
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_environment
 from agent.system.garbage import GrowthCollector, postpone_old_objects
@@ -344,6 +344,7 @@ def main(arguments: list[str]) -> int:
     controls: list[Path] = []
     lifelines: list[int] = []
     exit_with_agent, confines, may_listen, data_dir = False, False, False, ""
+    code = worker_code()  # before the fork, so that the workers share the memory that it leaves behind
     rest = list(arguments)
     while rest:
         match rest.pop(0):
@@ -351,6 +352,8 @@ def main(arguments: list[str]) -> int:
                 controls.append(Path(rest.pop(0)))
             case "--lifeline" if rest and rest[0].isdecimal():
                 lifelines.append(int(rest.pop(0)))
+            case "--preload" if rest and rest[0].isdecimal():
+                rest, lifelines = wait_for_launch(int(rest[0]))
             case "--data-dir" if rest:
                 data_dir = rest.pop(0)
             case "--exit-with-agent":
@@ -365,7 +368,6 @@ def main(arguments: list[str]) -> int:
     if not controls:
         print("--control <socket path> is required", file=sys.stderr)
         return 1
-    code = worker_code()  # before the fork, so that the workers share the memory that it leaves behind
     try:
         helper = start_helper(controls, first_grants(controls, data_dir)) if confines else None
     except OSError as error:

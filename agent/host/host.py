@@ -40,6 +40,7 @@ from agent.host.services.registrants import FILE as REGISTRANTS_FILE
 from agent.host.services.registrants import Registrants
 from agent.host.services.synchronizer import Synchronizer
 from agent.host.sidecars import HostInputs, Problem, SidecarManager
+from agent.host.sidecars.boot_gate import BootGate
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.sidecars.isolation import Isolation
@@ -164,6 +165,7 @@ class Host:
         self.node = node
         self.data_dir = data_dir = Path(config.data_dir) if config.data_dir else None
         self.contact = ServerContact(has_leader, lambda: any(server.alive for server in servers.all()), is_rejected)
+        self._boot_gate = BootGate(config.sources)
         self._set_up_records(backend, time)
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
         self.state = LocalState(
@@ -391,6 +393,7 @@ class Host:
             stored=self.stored,
             local=self._local,
             records=self.records,
+            boot_gate=self._boot_gate,
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)
@@ -437,12 +440,14 @@ class Host:
         )
 
     def _is_for_workers(self, config: SidecarConfig) -> bool:
-        """Return whether the proxy of a stored configuration is still registered, and is not an Envoy."""
+        """Return whether the proxy of a stored configuration is still registered, may listen, and is not an Envoy."""
         service = self.state.service(config.proxy_id)
         if service is None or self.owners.is_external(config.proxy_id):
             return False
         if service.kind != SIDECAR_KIND or service.proxy is None:
             return service.kind in GATEWAY_KINDS and bool(config.gateway)
+        if self._boot_gate.holds(service.proxy):
+            return False
         name = service.proxy.destination_service_name
         return (fold(name), socket_namespace(service)) == (fold(config.service), config.network_namespace)
 

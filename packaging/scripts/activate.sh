@@ -32,6 +32,8 @@ if is_running && ! error=$(package/bin/mesh validate /etc/mesh.d 2>&1) &&
     for folder in /usr/lib/systemd/system/mesh.service.d /usr/lib/systemd/system/mesh-workloads.service.d; do
         mkdir -p $folder && printf '[Service]\nWatchdogSec=0\n' >$folder/rejected-upgrade.conf
     done
+    # An agent before 0.8.0 does not wait for the rules by itself.
+    printf '[Unit]\nAfter=mesh-workloads.service\n' >>/usr/lib/systemd/system/mesh.service.d/rejected-upgrade.conf
     exit 1
 fi
 rm -f /usr/lib/systemd/system/mesh*.service.d/rejected-upgrade.conf

@@ -65,12 +65,33 @@ def test_a_command_imports_only_what_it_needs(tmp_path, monkeypatch, command, un
     assert report["is_gc_enabled"]
 
 
-def test_an_agent_is_imported_without_garbage_collections():
-    report, errors = run("agent", "agent")
+def test_an_agent_is_imported_without_garbage_collections(tmp_path):
+    (tmp_path / "file").touch()
+    report, errors = run("agent", "agent", "-bind=127.0.0.1", f"-data-dir={tmp_path}/file/data")
     assert "mesh agent: " in errors
     assert "agent.app" in report["modules"]
     assert report["collections"] < COLLECTIONS_MAX
     assert report["is_gc_enabled"]
+
+
+@pytest.mark.parametrize(
+    ("program", "unwanted"),
+    [
+        (
+            "agent.cli.setup.workloads, agent.integrations.workloads.program",
+            "cryptography agent.host mesh.effective mesh.filters mesh.proxy.sidecar_config mesh.state",
+        ),
+        (
+            "agent.app",
+            "agent.integrations agent.server.server click httpx mesh.envoy.render mesh.raft.peer tomllib yaml",
+        ),
+        ("agent.dataplane.worker", "agent.common agent.host click httpx mesh.effective mesh.gossip mesh.raft yaml"),
+    ],
+    ids=["root", "agent", "worker"],
+)
+def test_a_resident_process_does_not_import_what_it_may_never_use(program, unwanted):
+    command = [sys.executable, "-c", f"import sys, {program}; print(*sys.modules)"]
+    assert not set(unwanted.split()) & set(subprocess.check_output(command, text=True, cwd=ROOT).split())
 
 
 def test_a_worker_is_imported_without_garbage_collections(tmp_path):

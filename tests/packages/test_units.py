@@ -243,6 +243,19 @@ def test_units_return_after_a_reboot_of_both_hosts(front, back):
     assert "8001" not in remote + local
 
 
+def test_after_a_boot_no_sidecar_of_a_unit_listens_before_the_rules_exist(front, back):
+    listeners = "ss -Hltn 'sport >= 15100 and sport < 16000'"
+    assert back.require(listeners)
+    back.require("systemctl mask mesh-workloads")
+    try:
+        back.reboot()
+        back.eventually("journalctl -u mesh -p warning", "mesh-workloads has not loaded its rules")
+        assert not back.require(listeners)
+    finally:
+        back.require("systemctl unmask mesh-workloads && systemctl start mesh-workloads")
+    wait_for_calls(front)
+
+
 def test_without_the_agent_only_a_unit_that_was_enrolled_before_starts(front, back):
     back.require("systemctl stop mesh")
     try:

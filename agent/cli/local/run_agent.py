@@ -71,19 +71,34 @@ def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[s
     with gc_paused():
         import trio
 
-        from agent.app import run_agent
         from agent.system.garbage import THOROUGH_EVERY, Idle, shorten_gc_pauses
-        from agent.system.runtime import Runtime
         from mesh.errors import ConfigError
 
     try:
         read = partial(read_configuration, config_paths, config_format, hcl, flags)
         with shorten_gc_pauses(offset=secrets.randbelow(THOROUGH_EVERY)):
-            status = trio.run(partial(run_agent, read(), Runtime(), load_again=read), instruments=[Idle()])
+            status = trio.run(_load_and_run, read, instruments=[Idle()])
     except ConfigError as error:
         click.echo(f"mesh agent: {error}", err=True)
         status = 1
     sys.exit(status)
+
+
+async def _load_and_run(read: Callable[[], AgentConfig]) -> int:
+    """Import and run the agent. Its first workers load meanwhile on the other cores, and the rest while it joins."""
+    with gc_paused():
+        from agent.host.workers.process import stopped_groups, usable_cores
+
+        config, other_cores = read(), usable_cores() - 1
+        data_dir, has_broker = Path(config.data_dir), bool(config.netns_broker)
+        groups = [] if config.dev_mode else await stopped_groups(data_dir, has_broker=has_broker)
+        for group in groups[:other_cores]:
+            await group.preload_worker()
+        from agent.app import run_agent
+        from agent.system.runtime import Runtime
+    for group in groups[other_cores:]:
+        await group.preload_worker()
+    return await run_agent(config, Runtime(), load_again=read)
 
 
 FORMAT_OPTION = click.Option(

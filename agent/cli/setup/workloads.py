@@ -18,6 +18,7 @@ from agent.cli.setup.root_process import find_program, start_root_process
 from agent.common.http.api_client import TOKEN_HEADER, AgentClient
 from agent.integrations.workloads.docker_runtimes import STOCK
 from agent.integrations.workloads.systemd import run_program
+from agent.system.imports import gc_paused
 from mesh.errors import ConfigError, Refused
 from mesh.workloads.labels import RUNTIME
 
@@ -121,11 +122,12 @@ def _add_to_podman(changes: Changes) -> None:
 @click.option("-units-once", is_flag=True, help="Only load the rules of units, and exit.")
 def run(*, units_once: bool = False) -> None:
     """Run the root process, as mesh-workloads.service does."""
-    import trio
+    with gc_paused():
+        import trio
 
-    from agent.integrations.workloads import program
-    from agent.system.logs.lines import agent_log
-    from agent.system.process import stop_signals
+        from agent.integrations.workloads import program
+        from agent.system.logs.lines import agent_log
+        from agent.system.process import stop_signals
 
     local_agent.require_root()
 

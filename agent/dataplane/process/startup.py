@@ -6,6 +6,7 @@ import logging
 import os
 import resource
 import signal
+import socket
 from collections.abc import Sequence, Set
 from pathlib import Path
 
@@ -14,6 +15,8 @@ import trio
 _LOG = logging.getLogger("mesh.dataplane")
 
 DESCRIPTORS_AT_ONCE = 65536  # 512 KiB of kernel memory
+_ARGUMENTS_BYTES_MAX = 65536
+_LIFELINES_MAX = 253  # the kernel's limit for one message
 
 
 def raise_descriptor_limit() -> None:
@@ -27,6 +30,15 @@ def raise_descriptor_limit() -> None:
     any_descriptor = os.open(os.devnull, os.O_RDONLY)
     os.close(fcntl.fcntl(any_descriptor, fcntl.F_DUPFD_CLOEXEC, min(hard, DESCRIPTORS_AT_ONCE) - 1))
     os.close(any_descriptor)
+
+
+def wait_for_launch(descriptor: int) -> tuple[list[str], list[int]]:
+    """Return the arguments and lifelines that the agent sends to a preloaded process. Exit if it sends none."""
+    with socket.socket(fileno=descriptor) as channel:
+        arguments, lifelines, _, _ = socket.recv_fds(channel, _ARGUMENTS_BYTES_MAX, _LIFELINES_MAX)
+    if not arguments:
+        raise SystemExit(0)
+    return os.fsdecode(arguments).split("\0"), lifelines
 
 
 def fork_workers(controls: Sequence[Path], lifelines: Sequence[int]) -> tuple[Path, frozenset[int]]:

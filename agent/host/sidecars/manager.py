@@ -27,6 +27,7 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.intention_default import IntentionDefault
 from agent.cluster.state.stored_inputs import StoredInputs
 from agent.host.services.records import ServiceRecords
+from agent.host.sidecars.boot_gate import NO_RULES, BootGate
 from agent.host.sidecars.certificates import SidecarCertificates
 from agent.host.sidecars.chains import Outdated
 from agent.host.sidecars.data_plane import DataPlane
@@ -136,6 +137,7 @@ class SidecarManager:
         stored: StoredInputs | None = None,
         local: LocalInstances | None = None,
         records: ServiceRecords | None = None,
+        boot_gate: BootGate | None = None,
     ) -> None:
         """Create the manager.
 
@@ -162,6 +164,7 @@ class SidecarManager:
         self._usage = usage
         self.addresses = StoredAddresses(addresses_file)
         self._external = external
+        self._boot_gate = boot_gate or BootGate()
         self._isolation = isolation or Isolation(Tenants("", (), is_local), acls_enforced=bool)
         self._stored = stored or StoredInputs()
         self._records = records or ServiceRecords(self._stored, runtime.unix_time_s)
@@ -236,6 +239,7 @@ class SidecarManager:
                 nursery.start_soon(self._cluster.run)
                 nursery.start_soon(self._standby.run)
                 nursery.start_soon(self._announce_departures)
+                nursery.start_soon(self._boot_gate.run, lambda: self._mark_changed(self._sidecars))
                 task_status.started()
                 await self._push_forever()
         finally:
@@ -392,6 +396,8 @@ class SidecarManager:
         if rejection:
             former = "" if accepted is None else " and keeps the previous one"
             yield restate(f"a worker rejected the sidecar's configuration{former}: {rejection}", rejection)
+        elif self._boot_gate.holds(self._sidecars[proxy_id].proxy):
+            yield NO_RULES
         elif accepted is None:
             no_leaf = self._certificates.refusal(proxy_id)
             yield f"the sidecar has no certificate: {no_leaf}" if no_leaf else _STARTING
@@ -787,7 +793,7 @@ class SidecarManager:
             return
         leaf = self._certificates.leaf(proxy_id)
         config = accepted = self._served_config(proxy_id)
-        if leaf is not None and self._knows_default:
+        if leaf is not None and self._knows_default and not self._boot_gate.holds(sidecar.proxy):
             config = self._renderer.render(sidecar, leaf, self._leaves.roots, accepted) or accepted
         if config is not None and config.hold != (hold := self._holds.get(config.workload_slot)):
             config = replace(config, hold=hold)

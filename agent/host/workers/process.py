@@ -6,6 +6,7 @@ to the runtime directory that systemd provides.
 """
 
 import contextlib
+import glob
 import hashlib
 import logging
 import math
@@ -13,7 +14,6 @@ import os
 import shutil
 import signal
 import stat
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -22,11 +22,10 @@ from pathlib import Path
 import trio
 
 from agent.host.workers.control_client import ControlClient, connect
-from agent.system import program
+from agent.host.workers.preloading import launch, preload
 from agent.system.cgroups import GROUPS, OWN_GROUPS, own_groups, read_setting
 from agent.system.disk_space import DISK_FULL_ERRORS, is_disk_full
 from agent.system.sandbox.client import grants_socket
-from agent.system.variables import without_credentials
 from mesh.errors import ConfigError, Unreachable
 
 _LOG = logging.getLogger("mesh.supervisor")
@@ -38,6 +37,7 @@ LOG_BYTES_MAX = 10 * 1024 * 1024  # the log may include access logs; one rotated
 SOCKETS_MAX = 64
 WORKERS_MAX = 8  # cap on the default; each uses about 12 MiB of its own, and 8 handle 100,000 requests/s
 GROUPS_FOLDER = "gateway-workers"
+_LOG_FILE = "worker.log"
 _SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108
 _SOCKETS_BYTES = 64 * 1024  # disk space for the directories and inodes of new sockets
 _RUNTIME_FOLDER = "mesh-workers"  # of mesh.service; the agent may have inherited the variable from another unit
@@ -75,7 +75,7 @@ class WorkerDirectory:
                 raise ConfigError(f"data_dir: cannot create the directory for worker sockets: {error}") from error
         self.data_dir = data_dir
         is_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ  # there, only the container's output is collected
-        self.log_path = None if data_dir is None or is_in_pod else data_dir / "worker.log"
+        self.log_path = None if data_dir is None or is_in_pod else data_dir / _LOG_FILE
 
     def sockets(self) -> tuple[Path, ...]:
         """Return the control sockets, newest worker first. Sockets owned by other users are ignored."""
@@ -85,6 +85,20 @@ class WorkerDirectory:
                 if path.stem.isdigit() and path.lstat().st_uid == os.getuid():
                     numbered.append((int(path.stem), path))
         return tuple(path for _, path in sorted(numbered, reverse=True)[:SOCKETS_MAX])
+
+    async def has_worker(self) -> bool:
+        """Return whether a worker accepts connections. A power cut leaves only the sockets' files."""
+        for path in self.sockets():
+            with suppress(Unreachable):
+                (await connect(path)).close()
+                return True
+        return False
+
+    async def preload_worker(self) -> None:
+        """Start a process for the next launch of any group. That launch reports a failure."""
+        if (log := self.open_log()) is not None:
+            with suppress(OSError), open(log, "wb"):  # noqa: ASYNC230 - this only closes it
+                await preload(log)
 
     def next_socket(self) -> Path:
         """Return the path for a new worker's control socket, such as `7.sock`, numbered higher than all earlier ones.
@@ -147,6 +161,20 @@ def stored_groups(data_dir: Path | None) -> list[str]:
     """Return the groups of gateway workers that an earlier agent may have left running."""
     folders = filter(None, (data_dir and data_dir / GROUPS_FOLDER, _spare_directory(data_dir, "")))
     return sorted({path.name for folder in folders for path in folder.glob("*/")})
+
+
+async def stopped_groups(data_dir: Path, *, has_broker: bool) -> list[WorkerDirectory]:
+    """Return the groups that a starting agent will probably have to launch. A wrong guess costs only time."""
+    stopped = []
+    with suppress(OSError, ConfigError):  # the agent reports those
+        if (data_dir / _LOG_FILE).exists():  # otherwise this host has never had a worker
+            gateways = stored_groups(data_dir)
+            # Each gateway has a certificate, so any further one is probably a sidecar's.
+            has_sidecars = has_broker or len(glob.glob("leaves/*.leaf", root_dir=data_dir)) > len(gateways)
+            for group in [""] * has_sidecars + gateways:
+                if not await (directory := WorkerDirectory(data_dir, group)).has_worker():
+                    stopped.append(directory)
+    return stopped
 
 
 def _spare_directory(data_dir: Path | None, group: str) -> Path | None:
@@ -262,15 +290,9 @@ class WorkerStarter:
                 await trio.sleep(TOGETHER_S)
             finally:
                 self._requested = []
-            arguments = [
-                text for start in starts for text in ("--control", str(start.path), "--lifeline", str(start.given))
-            ]
+            arguments = [text for start in starts for text in ("--control", str(start.path))]
             log = self._directory.open_log()
-            process = await trio.lowlevel.open_process(
-                program.command("agent.dataplane.worker", *arguments, *self._flags),
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
-                pass_fds=[start.given for start in starts], env=without_credentials(os.environ),
-            )  # fmt: skip
+            process = await launch([*arguments, *self._flags], [start.given for start in starts], log)
             nursery.start_soon(_reap, process)
         except OSError as error:
             for start in starts:

@@ -51,7 +51,7 @@ async def run(client: AgentClient, agent_user: int) -> None:
         for source in sources:
             await nursery.start(source.run)
         nursery.start_soon(agent.run)
-        RequestSocket(CONTROL_SOCKET, "Mesh", START_S).listen(nursery, handle)
+        RequestSocket(CONTROL_SOCKET, "Mesh", START_S).listen(nursery, handle)  # this opens the agent's `BootGate`
         notify_systemd("READY=1")
         await _repair(sources, agent)
 

@@ -9,7 +9,7 @@ import trio
 from agent.system.netns.requests import RequestHandler
 
 RUN_DIR: Final = Path("/run/mesh-workloads")  # it outlives the process, but not the boot
-CONTROL_SOCKET: Final = RUN_DIR / "control.sock"  # also in runtime.c
+CONTROL_SOCKET: Final = RUN_DIR / "control.sock"  # also in runtime.c and boot_gate.py
 RANGE_FILE: Final = Path("/var/lib/mesh-workloads/virtual-network")  # for the rules at boot
 BROKER_SOCKET: Final = RUN_DIR / "netns.sock"
 

@@ -5,7 +5,6 @@ validate every response that they see against the document.
 """
 
 import http
-import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache, cached_property
 from importlib.resources import files
@@ -289,6 +288,8 @@ def _tables(file_name: str) -> dict[str, dict[str, str]]:
 
     A TOML table name can list several type names, separated by spaces. The table then applies to each of these types.
     """
+    import tomllib
+
     tables = tomllib.loads(files("agent.interfaces.api").joinpath(file_name).read_text("utf-8"))
     by_type: dict[str, dict[str, str]] = {}
     for names, table in tables.items():

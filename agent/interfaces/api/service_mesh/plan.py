@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Final, Literal, TypeAlias
 
 import msgspec
-import yaml
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
@@ -82,6 +81,8 @@ async def plan(
 
 def _lines(entry: ConfigEntry | None) -> list[str]:
     """Return a resource's manifest, or a config entry as YAML without the fields that the servers compute."""
+    import yaml
+
     if entry is None or entry.kind == RESOURCE:
         return str(entry.body.get("source", "")).splitlines() if entry else []
     shown = json.loads(json.dumps(config_entry_json(marked(entry, ""))))  # YAML rejects frozen mappings
