@@ -35,7 +35,7 @@ def raise_descriptor_limit() -> None:
 def wait_for_launch(descriptor: int) -> tuple[list[str], list[int]]:
     """Return the arguments and lifelines that the agent sends to a preloaded process. Exit if it sends none."""
     with socket.socket(fileno=descriptor) as channel:
-        arguments, lifelines, _, _ = socket.recv_fds(channel, _ARGUMENTS_BYTES_MAX, _LIFELINES_MAX)
+        arguments, lifelines, _flags, _sender = socket.recv_fds(channel, _ARGUMENTS_BYTES_MAX, _LIFELINES_MAX)
     if not arguments:
         raise SystemExit(0)
     return os.fsdecode(arguments).split("\0"), lifelines

@@ -14,9 +14,10 @@ from typing import Final
 import trio
 
 from agent.system import program
+from agent.system.progress import move_on_unless_starved
 from agent.system.variables import without_credentials
 
-UNUSED_S: Final = 30.0  # for the first configuration, also on a slow host without a server
+UNUSED_S: Final = 15.0  # for the first configuration, also without a server
 
 _waiting: list[tuple[trio.Process, socket.socket]] = []  # they precede the agent's components, oldest first
 
@@ -42,7 +43,8 @@ async def launch(arguments: Sequence[str], lifelines: Sequence[int], log: int | 
 async def dismiss_unused() -> None:
     """End the preloaded processes that no launch takes within `UNUSED_S`."""
     if _waiting:
-        await trio.sleep(UNUSED_S)
+        with move_on_unless_starved(UNUSED_S):
+            await trio.sleep_forever()
     while _waiting:
         process, channel = _waiting.pop()
         channel.close()
