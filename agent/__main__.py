@@ -17,6 +17,11 @@ def main() -> None:
                 from agent.system.unit_timeouts import extend_timeout
 
                 extend_timeout(timeout_s)
+        if sys.argv[1:] == ["check", "-notify"]:
+            from agent.cli.diagnosis.quick_run import try_quick_run
+
+            if try_quick_run():
+                return
         from agent.system.imports import gc_paused, hidden_modules
 
         with hidden_modules("httpx._main"):  # httpx's own command line, which imports rich and pygments

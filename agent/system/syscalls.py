@@ -10,6 +10,8 @@ import sys
 from functools import cache
 
 _MFD_CLOEXEC = 1
+_UNSYNCHRONISED = 5  # TIME_ERROR of adjtimex(2)
+_TIMEX_BYTES = 256  # larger than struct timex; a zeroed struct only reads the clock's state
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # on every architecture; glibc has functions for them only since 2.36
 
 
@@ -32,6 +34,14 @@ def pidfd_send_signal(descriptor: int, number: int) -> None:
         signal.pidfd_send_signal(descriptor, number)
     else:
         call_libc("syscall", _PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
+
+
+def is_clock_synchronized() -> bool:
+    """Return whether NTP or the like keeps the clock, or True if a sandbox forbids the call."""
+    try:
+        return call_libc("adjtimex", bytearray(_TIMEX_BYTES)) != _UNSYNCHRONISED
+    except OSError:
+        return True
 
 
 def call_libc(name: str, *arguments: int | bytes | bytearray) -> int:

@@ -67,6 +67,9 @@ if [ -z "$previous" ] && [ -d /run/systemd/system ]; then # a removal has disabl
     [ ! -e /etc/mesh.d/notifications/settings.json ] || systemctl --quiet enable --now mesh-check.timer || true
     [ ! -d /etc/mesh.d/removals ] || systemctl --quiet enable --now mesh-catch-up || true
 fi
+if [ -d /run/systemd/system ] && systemctl --quiet is-enabled mesh-check.timer; then
+    systemctl start mesh-check.timer || true # it has failed during a rollback to a release without it
+fi
 if is_running; then
     # The workers keep serving meanwhile. Debian's wrapper lets an administrator forbid restarts with policy-rc.d.
     if ! timeout 120 "$(command -v deb-systemd-invoke || echo systemctl)" try-restart mesh.service && ! starts_slowly; then

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
-from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
 import click
@@ -23,6 +22,7 @@ from agent.cli.common.flags import API_FLAGS, is_true
 from agent.cli.common.input_errors import input_errors
 from agent.cli.common.platform import IS_LINUX
 from agent.cli.common.signals import ended_by_reader
+from agent.common.http.api_basics import segment as segment
 from agent.common.http.api_client import TOKEN_HEADER, ApiError, Client, Params, is_filtered
 from agent.common.parsing.pem_files import (
     load_cas,
@@ -95,11 +95,6 @@ _CONTEXTS: WeakKeyDictionary[httpx.Client, ssl.SSLContext] = WeakKeyDictionary()
 Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
 
-def segment(text: str) -> str:
-    """Percent-encode a name for use as one URL path segment."""
-    return quote(text, safe="")
-
-
 class CallFailed(CodedError):
     """A failed API request. The message gives the cause and the next step."""
 
@@ -136,6 +131,10 @@ class Api:
     @property
     def has_token(self) -> bool:
         return TOKEN_HEADER in self._http.headers
+
+    def build_request(self, method: str, path: str) -> httpx.Request:
+        """Return a request with this client's address and token, without sending it."""
+        return self._http.build_request(method, path)
 
     def sends_token(self, secret: str) -> bool:
         return bool(self._http.headers.get(TOKEN_HEADER) == secret)

@@ -1,6 +1,7 @@
 """`mesh check`: diagnoses the host, its agent and the cluster, and suggests a fix for each problem."""
 
 import sys
+import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -143,8 +144,10 @@ def sort_findings(found: Iterable[Finding]) -> list[Finding]:
 def _notify() -> None:
     """Make one scheduled run. Advice about the setup is sent only with -strict, except that about a filling disk."""
     from agent.cli.diagnosis import notifications
+    from agent.cli.diagnosis.baseline import Baseline
 
-    receivers, api = notifications.stored_receivers(), connect()
+    baseline = Baseline(api := connect())
+    receivers = notifications.stored_receivers()
     examination = Examination(api, clients_check_cluster=False)
     found = sort_findings(examination.run())
     scope_of = {finding: scope for scope, findings in examination.scopes.items() for finding in findings}
@@ -157,7 +160,10 @@ def _notify() -> None:
             problems.append(
                 notifications.as_problem(finding, _title(finding), scope, has_leader=examination.has_leader)
             )
-    notifications.notify(api, receivers, problems, {*examination.scopes}, examination.node, examination.members)
+    node, fingerprint = examination.node, examination.fingerprint(time.time())
+    settled = notifications.notify(api, receivers, problems, {*examination.scopes}, node, examination.members)
+    if settled and node and examination.agent_responds:
+        baseline.store(fingerprint, settled)
 
 
 def _row(one: Finding, rank: int) -> Json:

@@ -1,61 +1,31 @@
 """One run of `mesh check`: the checks that it makes, from this host up to the services."""
 
-from collections.abc import Iterable, Iterator, Sequence
-from datetime import UTC, datetime
-from functools import cache, partial
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
-from agent.cli.common.client import LOCAL_ADDRESS, Api, CallFailed, segment
+from agent.cli.common.client import LOCAL_ADDRESS, Api, CallFailed
 from agent.cli.common.installation import has_systemd
 from agent.cli.diagnosis import host_findings
-from agent.cli.diagnosis.blocked_ports import check_server_ports, check_sidecar_ports
 from agent.cli.diagnosis.check_queries import Queries
-from agent.cli.diagnosis.isolation import check_isolation
-from agent.cli.diagnosis.pod_network import check_pod_network
-from agent.cli.setup.invitation import POLICY, POLICY_PATH
-from agent.cluster.gossip.security_tags import PRIMARY_TAG
 from agent.interfaces.analysis.checks import (
     cluster,
     connection,
-    kubernetes,
-    membership,
-    proxies,
-    remote_clusters,
-    replication,
-    servers,
-    settings,
-    traffic,
-    users,
-    workloads,
 )
-from agent.interfaces.analysis.checks.detection import Defaults, suggest_detection, suggest_ejection
-from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
-from agent.interfaces.analysis.checks.outdated import Outdated, check_outdated
-from agent.interfaces.analysis.checks.overload import check_overload
-from agent.interfaces.analysis.checks.telemetry import check_exports
-from agent.interfaces.analysis.traffic_metrics import EdgeRow, Traffic
-from mesh.kubernetes.outsiders.finding import FINDINGS_KEY
-from mesh.model.host_workloads import KIND_KEY, WorkloadList
-from mesh.model.remotes import SIDECAR_SUFFIX
-from mesh.model.summary import EXTERNAL_SOURCE
-from mesh.model.users import is_user_name
-from mesh.names import fold, is_service_label
+from agent.interfaces.analysis.examination.run import AgentExamination
 
 _FIRST_RESPONSE_S: Final = 20.0  # the agent may first wait 7 s for a server that knows the token
-_SERVER_PORT_SYMPTOMS: Final = ("leader", "servers", "subscriptions", "members")
 
 
-class Examination:
-    """The findings by scope, which is `host`, `agent` or `cluster`. A scope that could not be examined is missing."""
+class Examination(AgentExamination):
+    """An examination by the command, which also checks its own host."""
+
+    _queries: Queries
 
     def __init__(self, api: Api, *, clients_check_cluster: bool = True) -> None:
-        self.scopes: dict[str, list[Finding]] = {"host": []}
-        self.agent_responds, self.has_leader = True, False
-        self.node = ""
-        self.members: tuple[cluster.Member, ...] = ()
-        self._api, self._queries = api, Queries(api)
-        self._clients_check_cluster = clients_check_cluster
+        super().__init__(Queries(api), clients_check_cluster=clients_check_cluster)
+        self.agent_responds = True
+        self._api = api
 
     def run(self) -> list[Finding]:
         """Make the checks, and return all findings."""
@@ -66,7 +36,7 @@ class Examination:
             if obstacle:
                 host.append(obstacle)
             else:
-                self._check_with_agent()
+                self.check_with_agent()
         except CallFailed as error:
             text, _newline, fix = str(error).partition("\n")
             host.append(Finding("agent", "api", "failure", text, fix))
@@ -86,314 +56,3 @@ class Examination:
 
                 yield from check_installation(agent_responds=self.agent_responds or "agent" in self.scopes)
             yield from check_notifications()
-
-    def _check_with_agent(self) -> None:
-        queries = self._queries
-        found = self.scopes["agent"] = list(_check_agent(queries))
-        own = queries.cached("/v1/agent/self", cluster.AgentSelf)
-        self.node = own.debug_config.get("NodeName", "") if own else ""
-        of_members = list(
-            queries.evaluate("cluster", "/v1/agent/members", tuple[cluster.Member, ...], cluster.check_members)
-        )
-        members = self.members = queries.cached("/v1/agent/members", tuple) or ()
-        leader = queries.leader()
-        self.has_leader = bool(leader)
-        found += connection.check_connection(own, members, leader)
-        if own and queries.is_here:
-            found += check_pod_network(members, self.node)
-        if own and leader and connection.has_subscriptions(own, members):
-            found += _check_subscriptions(queries)
-        if self._clients_check_cluster or (leader and own and own.debug_config.get("ServerMode")):
-            self.scopes["cluster"] = of_members
-            of_members += self._check_cluster(own)
-        if own:
-            found += check_expiry(own, datetime.now(UTC), has_leader=self.has_leader)
-        problems = {finding.name for finding in (*found, *of_members) if finding.level in ("warning", "failure")}
-        if queries.is_here and problems.intersection(_SERVER_PORT_SYMPTOMS):
-            found[:0] = check_server_ports([member for member in members if member.name != self.node])
-
-    def _check_cluster(self, own: cluster.AgentSelf | None) -> Iterator[Finding]:
-        queries, members = self._queries, self.members
-        wan_members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...], wan="1")
-        yield from connection.check_datacenter_name(members, wan_members or ())
-        for finding in _check_with_leader(queries, own, members) if self.has_leader else ():
-            yield finding
-            if queries.has_missed_leader and not (leader := queries.leader()):
-                self.has_leader = False
-                members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...]) or members
-                yield from (lost for lost in connection.check_connection(own, members, leader) if lost.name == "leader")
-                break
-        if not self.has_leader:  # every further query would block until one is elected
-            text = "access control, the CA and services cannot be checked without a leader"
-            yield Finding("cluster", "state", "unknown", text)
-
-
-def _check_with_leader(
-    queries: Queries, own: cluster.AgentSelf | None, members: tuple[cluster.Member, ...]
-) -> Iterator[Finding]:
-    yield from _check_servers(queries)
-    yield from _check_remote_clusters(queries)
-    yield from _check_replication(queries, members)
-    yield from _check_access(queries, own)
-    yield from _check_updates(queries, own)  # after the servers' health, which may be the cause
-    yield from queries.evaluate(
-        "access", "/v1/resources/analysis", tuple[cluster.Analyzed, ...], cluster.check_policies, "POST"
-    )
-    look = partial(cluster.check_roots, now=datetime.now(UTC))
-    yield from queries.evaluate("certificates", "/v1/connect/ca/roots", cluster.Roots, look)
-    yield from _check_services(queries, own)
-    if found := (yield from queries.read_if_supported("services", "/v1/connect/outdated", Outdated)):
-        yield from check_outdated(found)
-    yield from _check_users(queries)
-    yield from check_isolation(queries, own, members)
-    yield from _check_kubernetes(queries)
-    if own:
-        yield from _check_catalog(queries, own)
-    yield from queries.coverage()
-
-
-def _check_users(queries: Queries) -> Iterator[Finding]:
-    rules = queries.optional("/v1/connect/intentions", tuple[users.Intention, ...]) or ()
-    services = {one.destination_name for one in rules if is_user_name(one.source_name) and one.action != "deny"}
-    if "*" in services:
-        listed = queries.optional("/v1/catalog/services", dict[str, Any]) or {}
-        services = {name for name in listed if not name.endswith(SIDECAR_SUFFIX)}
-    for name in sorted(services):
-        rows = queries.optional(f"/v1/health/connect/{segment(name)}", tuple[users.Instance, ...])
-        yield from users.check_addresses(name, rows or ())
-    if services:
-        yield from users.check_logins(queries.optional("/v1/acl/tokens", tuple[users.Login, ...]) or ())
-
-
-def _check_subscriptions(queries: Queries) -> Iterator[Finding]:
-    response_type, look = connection.Metrics, connection.check_subscriptions
-    return queries.evaluate("agent", "/v1/agent/metrics", response_type, look)
-
-
-def _check_agent(queries: Queries) -> Iterator[Finding]:
-    yield from queries.evaluate("agent", "/v1/agent/self", cluster.AgentSelf, cluster.check_agent)
-    yield from queries.evaluate("agent", "/v1/agent/host", cluster.HostResponse, cluster.check_host)
-    look = partial(_check_redirections, queries) if queries.is_here else lambda _: ()
-    yield from queries.evaluate("agent", "/v1/agent/services", dict[str, Any], look)
-    services = queries.cached("/v1/agent/services", dict) or {}
-    if queries.is_partial("/v1/agent/services") or any(service.get("Kind") for service in services.values()):
-        yield from queries.evaluate("services", "/v1/agent/proxy/config", cluster.Proxies, cluster.check_proxies)
-    if enrolled := queries.optional("/v1/agent/workloads", WorkloadList):
-        local = queries.cached("/v1/agent/proxy/config", cluster.Proxies)
-        yield from workloads.check_workloads(enrolled, {one.reason for one in local.problems} if local else ())
-    own, now = queries.cached("/v1/agent/self", cluster.AgentSelf), datetime.now(UTC)
-    if own:
-        yield from cluster.check_own_certificate(own, now)
-        if queries.is_here:
-            yield from _check_https(own, now)
-
-
-def _check_servers(queries: Queries) -> Iterator[Finding]:
-    look = partial(servers.check_backups, now=datetime.now(UTC))
-    yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[servers.ServerBackups, ...], look)
-    backups = queries.cached("/v1/operator/backups", tuple) or ()
-    yield from servers.check_recovery_key(backups)
-    yield from servers.check_backup_copies(backups, datetime.now(UTC))
-    response_type = tuple[servers.AgentOverload, ...]
-    yield from queries.evaluate("cluster", "/v1/operator/overload", response_type, servers.check_overload)
-
-
-def _check_updates(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[Finding]:
-    tls = queries.cached("/v1/operator/tls", cluster.AgentsTls)
-    node = own.debug_config.get("NodeName", "") if own else ""
-    look = partial(proxies.check_updates, own_node=node, revoked=tls.revoked if tls else ())
-    return queries.evaluate("cluster", "/v1/mesh/proxies", proxies.ProxyList, look, params={"unsynced": "true"})
-
-
-def _check_remote_clusters(queries: Queries) -> Iterator[Finding]:
-    """Check other datacenters and peers."""
-    read = queries.read_if_supported
-    clusters = yield from read("cluster", "/v1/mesh/remote-clusters", tuple[remote_clusters.RemoteCluster, ...])
-    peerings = yield from read("cluster", "/v1/peerings", tuple[remote_clusters.Peering, ...])
-    yield from remote_clusters.check_remote_clusters(clusters or (), peerings or ())
-
-
-def _check_replication(queries: Queries, members: Sequence[cluster.Member]) -> Iterator[Finding]:
-    """Check replication. Only a known secondary reports a failed query, because older servers reject it."""
-    response_type, look = replication.EntryReplication, replication.check_entry_replication
-    is_secondary = any(PRIMARY_TAG in one.tags for one in members)
-    found = queries.evaluate("cluster", "/v1/operator/replication", response_type, look)
-    yield from (finding for finding in found if is_secondary or finding.level != "unknown")
-    path, statuses = "/v1/operator/replication/secondaries", tuple[replication.EntryReplication, ...]
-    found = queries.evaluate("cluster", path, statuses, replication.check_secondaries)
-    yield from (finding for finding in found if finding.level != "unknown")
-
-
-def _check_access(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[Finding]:
-    """Yield findings about server health, agent certificates, ACLs and the default intention policy.
-
-    `own` is the response of /v1/agent/self, if available. For an agent in -dev mode, only server health is checked.
-    """
-    config = own.debug_config if own else {}
-    look = partial(cluster.check_servers, is_for_trying=bool(config.get("DevMode")))
-    yield from queries.evaluate("cluster", "/v1/operator/autopilot/health", cluster.Health, look)
-    members = queries.cached("/v1/agent/members", tuple) or ()
-    if health := queries.cached("/v1/operator/autopilot/health", cluster.Health):
-        yield from servers.check_raft_membership(health, members)
-    if config.get("DevMode"):
-        yield Finding("access", "everybody", "well", "access is unrestricted, as expected with -dev")
-        return
-    yield from queries.evaluate("access", "/v1/operator/tls", cluster.AgentsTls, cluster.check_agents_tls)
-    if tls := queries.cached("/v1/operator/tls", cluster.AgentsTls):
-        yield from cluster.check_revoked(tls)
-        yield from membership.check_compromised(tls)
-        yield from membership.check_revocation_gaps(tls.revocation_gaps)
-        yield from membership.check_revoked_in_use(tls.revoked_in_use)
-        tokens = queries.optional("/v1/operator/join-tokens", tuple[membership.JoinToken, ...])
-        yield from membership.check_join_tokens(tokens or (), datetime.now(UTC))
-    yield from queries.evaluate("access", "/v1/acl/mode", cluster.Mode, cluster.check_acl_mode)
-    if config.get("ACLsEnabled"):
-        yield from queries.evaluate("access", "/v1/acl/replication", cluster.Replication, cluster.check_replication)
-        if not queries.is_host_token:  # the check on a server covers them
-            yield from _check_auth_methods(queries)
-        yield from _check_credential(queries)
-        yield from _check_gateway_owners(queries, config.get("NodeName", ""), members)
-    yield from settings.check_server_settings(members)
-    if own:
-        yield cluster.check_calls(own)
-        yield from settings.check_intention_policies(own, members)
-
-
-def _check_credential(queries: Queries) -> Iterator[Finding]:
-    """Look for the policy of the shared credential. The credential itself may read only its own link to it."""
-    own = queries.optional("/v1/acl/token/self", membership.OwnToken)
-    is_own = own is not None and membership.Named(name=POLICY) in (own.policies or ())
-    policy = queries.optional(POLICY_PATH, membership.Named)
-    if is_own or policy is not None:
-        yield membership.shared_credential(POLICY)
-
-
-def _check_gateway_owners(queries: Queries, node: str, members: Sequence[cluster.Member]) -> Iterator[Finding]:
-    services = (queries.cached("/v1/agent/services", dict) or {}).values()
-    if gateways := {one["Service"].lower() for one in services if one.get("Kind") == "api-gateway"}:
-        names = queries.optional("/v1/acl/owners", tuple[membership.OwnedName, ...]) or ()
-        trusted = {one.name.lower() for one in members if one.tags.get("role") == "consul"}
-        yield from membership.check_gateway_owners(gateways, names, node.lower(), trusted)
-
-
-def _check_auth_methods(queries: Queries) -> Iterator[Finding]:
-    response_type = settings.AuthMethod
-
-    def look(methods: tuple[settings.AuthMethod, ...]) -> Iterator[Finding]:
-        for method in methods:
-            yield from queries.evaluate(
-                "access", f"/v1/acl/auth-method/{method.name}", response_type, settings.check_auth_method
-            )
-
-    return queries.evaluate("access", "/v1/acl/auth-methods", tuple[settings.AuthMethod, ...], look)
-
-
-def _check_services(queries: Queries, own: cluster.AgentSelf | None) -> Iterator[Finding]:
-    local = queries.cached("/v1/agent/proxy/config", cluster.Proxies)
-    node = own.debug_config.get("NodeName", "") if own else ""
-    of_health = partial(cluster.check_services, local=local.problems if local else (), node=node)
-    yield from queries.evaluate("services", "/v1/mesh/overview", cluster.Overview, of_health)
-    overview = queries.cached("/v1/mesh/overview", cluster.Overview)
-    if overview is None:
-        return
-    analysis = queries.cached("/v1/resources/analysis", tuple) or ()
-    egress = yield from queries.read_if_supported("services", "/v1/mesh/egress", traffic.ObservedEgress)
-    denied = workloads.denied_pairs(egress, datetime.now(UTC)) if egress else set()
-
-    @cache
-    def rules_of(caller: str) -> list[workloads.Rule]:
-        shape = dict[str, list[workloads.Rule]]
-        return (queries.optional("/v1/connect/intentions/match", shape, by="source", name=caller) or {}).get(caller, [])
-
-    history = queries.optional("/v1/mesh/traffic", Traffic, window=str(traffic.BLOCKED_AGE_MAX.seconds))
-    recent = history.edges if history else ()
-    for caller, callee in _denied_by_workloads(queries, recent):
-        if workloads.create_flag(rules_of(caller), callee) is not None:
-            denied.add((caller, callee))
-
-    def look(metrics: Traffic) -> Iterator[Finding]:
-        if queries.is_here:
-            yield from check_sidecar_ports(queries, metrics.failing_instances)
-        yield from cluster.check_not_listening(metrics, overview)
-        yield from check_exports(metrics.export_failures, node)
-        of_traffic = traffic.check_traffic(
-            metrics,
-            overview,
-            analysis,
-            queries.sample,
-            queries.failing_hop,
-            queries.terminating_gateways,
-            queries.instances,
-            queries.routes,
-            denied,
-        )
-        known = {fold(service.name) for service in overview.services}
-        for finding in of_traffic:
-            known.add(fold(finding.name))
-            yield finding
-        yield from check_overload(metrics)
-        # The longer window keeps the finding open between the calls of a quiet site.
-        yield from workloads.check_missing_instances((*metrics.edges, *recent), known, queries.terminating_gateways)
-        defaults = [
-            queries.optional(f"/v1/config/{kind}-defaults", tuple[Defaults, ...]) for kind in ("proxy", "service")
-        ]
-        if None not in defaults:
-            defaults.append(queries.optional("/v1/config/cluster-defaults", tuple[Defaults, ...]))  # since 0.5.0
-            for suggest in (suggest_detection, suggest_ejection):
-                yield from suggest(metrics, [one for found in defaults for one in found or ()])
-
-    yield from workloads.check_missing_intentions(denied, rules_of)
-    yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
-    if egress:
-        yield from traffic.check_egress(egress, datetime.now(UTC))
-
-
-def _denied_by_workloads(queries: Queries, edges: Iterable[EdgeRow]) -> Iterator[tuple[str, str]]:
-    """Yield the pairs whose calls to or from this host's workloads were denied, and still would be."""
-    enrolled = queries.optional("/v1/agent/workloads", WorkloadList)
-    local = {one.service for one in enrolled.workloads} if enrolled else set()
-    for edge in edges:
-        if edge.denied and local & (ends := {edge.source, edge.destination}) and all(map(is_service_label, ends)):
-            pair = {"source": edge.source, "destination": edge.destination}
-            if queries.optional("/v1/connect/intentions/check", dict, **pair) == {"Allowed": False}:
-                yield edge.source, edge.destination
-
-
-def _check_kubernetes(queries: Queries) -> Iterator[Finding]:
-    only_findings = {"node-meta": f"{FINDINGS_KEY}:true"}
-    stored = queries.optional("/v1/health/state/warning", tuple[kubernetes.StoredFinding, ...], **only_findings)
-    return kubernetes.check_kubernetes(stored or ())
-
-
-def _check_catalog(queries: Queries, own: cluster.AgentSelf) -> Iterator[Finding]:
-    if local := queries.cached("/v1/agent/services", dict):
-        path = f"/v1/catalog/node/{segment(own.debug_config.get('NodeName', ''))}"
-        response_type: Any = cluster.CatalogNode | None
-        yield from queries.evaluate("services", path, response_type, partial(cluster.check_catalog, local=local))
-
-
-def _check_https(own: cluster.AgentSelf, now: datetime) -> Iterator[Finding]:
-    """Check the expiry of the certificate that the HTTPS listener serves, which may differ from the file on disk."""
-    for address in (own.debug_config.get("HTTPSAddrs") or [])[:1]:
-        try:
-            yield cluster.check_https(host_findings.certificate_end(address.removeprefix("tcp://")), now)
-        except (OSError, ValueError) as error:
-            yield Finding("certificates", "https", "unknown", f"not checked: {error}")
-
-
-def _check_redirections(queries: Queries, services: dict[str, Any]) -> Iterable[Finding]:
-    """Check that the host's nftables redirection rules match the transparent proxies registered with the agent.
-
-    `services` maps the ID of each of the agent's services to its definition. Pods have other rules, which node mode or
-    the injected init container sets. So do containers and units.
-    """
-    transparent = (
-        name
-        for name, service in services.items()
-        if (service.get("Proxy") or {}).get("Mode") == "transparent"
-        and (service.get("Meta") or {}).get(EXTERNAL_SOURCE) != "kubernetes"
-        and KIND_KEY not in (service.get("Meta") or {})
-    )
-    own, members = queries.cached("/v1/agent/self", cluster.AgentSelf), queries.optional("/v1/agent/members", list)
-    gossip_port = own.debug_config.get("SerfPortLAN", 0) if own else 0
-    return host_findings.check_redirections(frozenset(transparent), gossip_port, members, services)

@@ -4,51 +4,33 @@ import os
 import pwd
 import resource
 import socket
-import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
 import click
-from cryptography.x509 import load_der_x509_certificate
 
+from agent.cli.diagnosis.quick_run import Input
 from agent.cli.local import nftables
 from agent.common.config.values import Ports
 from agent.interfaces.analysis.checks.cluster import Usage, check_disk, files_finding
 from agent.interfaces.analysis.checks.finding import Finding
-from agent.system.net.addresses import split_address
-from agent.system.syscalls import call_libc
-from mesh.redirection import AGENT_PORTS, Redirection
+from agent.system.net.nft import nft_program
+from agent.system.syscalls import is_clock_synchronized
+from mesh.errors import ConfigError
+from mesh.redirection import AGENT_PORTS, Redirection, table_name
 
-_UNSYNCHRONISED: Final = 5  # TIME_ERROR of adjtimex(2)
-_TIMEX_BYTES: Final = 256  # larger than struct timex; a zeroed struct only reads the clock's state
-_RESPONSE_S: Final = 5.0
 _TCP: Final = (socket.SOCK_STREAM,)
 _UDP: Final = (socket.SOCK_DGRAM,)
 
 
 def check_clock() -> Finding:
     """Check that the system clock is synchronized, for example by NTP."""
-    state = None
-    with suppress(OSError):  # a sandbox may forbid the call
-        state = call_libc("adjtimex", bytearray(_TIMEX_BYTES))
-    if state != _UNSYNCHRONISED:
+    if is_clock_synchronized():
         return Finding("host", "clock", "well", "synchronized")
     text = "not synchronized: a large clock offset makes valid certificates fail verification"
     return Finding("host", "clock", "warning", text, "timedatectl set-ntp true")
-
-
-def certificate_end(address: str) -> datetime:
-    """Return the expiry time of the TLS certificate served at `host:port`. Raise OSError on failure."""
-    host, port = split_address(address, default_port=0) or ("", 0)
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # only the expiry date is read
-    wanted = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    with socket.create_connection((wanted, port), timeout=_RESPONSE_S) as plain, context.wrap_socket(plain) as shown:
-        certificate = shown.getpeercert(binary_form=True)
-    return load_der_x509_certificate(certificate or b"").not_valid_after_utc
 
 
 def before_an_agent(data_dir: str) -> Iterator[Finding]:
@@ -118,6 +100,15 @@ def _guard_problem(rules: Redirection, listening: dict[int, int], sidecar: dict[
         return "guard other upstream ports than it has now"
     sidecar_user = listening.get(rules.inbound_port or rules.outbound_port)
     return "" if sidecar_user in (None, *rules.local_users) else "block its sidecar, which now runs as another user"
+
+
+def redirection_inputs() -> Iterator[Input]:
+    """Yield what `check_redirections` reads from this host."""
+    with suppress(ConfigError, click.ClickException):
+        yield "command", nft_program(), "list", "tables"
+        for proxy_id in nftables.installed_redirections():
+            yield "command", nft_program(), "--stateless", "list", "table", "inet", table_name(proxy_id)
+            yield from (("listeners", table, "") for table in ("tcp", "tcp6"))
 
 
 def check_redirections(

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -10,12 +10,14 @@ from typing import Final
 
 import msgspec
 
-from agent.cli.common.installation import CONFIG_DIR, DATA_DIR
+from agent.cli.common.installation import CONFIG_DIR, DATA_DIR, UNIT
 from agent.cli.diagnosis.host_findings import check_disk_of
+from agent.cli.diagnosis.quick_run import Input
 from agent.cli.setup import docker_engine
 from agent.cli.setup.own_units import AGENT_UNIT, RESPONSE_S, ROOT_UNIT, root_process_responds, unit_state
-from agent.cli.setup.removals import pending_removals
-from agent.integrations.workloads.projects import added_projects
+from agent.cli.setup.removals import REMOVALS, pending_removals
+from agent.integrations.workloads.projects import PROJECTS, added_projects
+from agent.integrations.workloads.source import CONTROL_SOCKET
 from agent.integrations.workloads.systemd import UnitState, read_definitions, run_program
 from agent.interfaces.analysis.checks.cluster import AgentSelf, list_names
 from agent.interfaces.analysis.checks.connection import check_own_host
@@ -27,6 +29,9 @@ from mesh.errors import ConfigError, MeshError
 _AGENT_EFFECT: Final = "this host gets no new rules, and its containers cannot start"
 _ROOT_EFFECT: Final = "new calls to this host's containers fail, and its containers and units cannot start"
 _EXPIRY_BYTES_MAX: Final = 4096
+_CONTAINERS: Final = Path("/var/lib/docker/containers")
+# Older versions of systemd ignore --output-fields with --output=cat.
+_RECENT_RESULTS: Final = "journalctl", "--quiet", "--since=-1h", "--output=export", "--output-fields=UNIT_RESULT"
 
 
 def check_installation(*, agent_responds: bool) -> Iterator[Finding]:
@@ -48,6 +53,19 @@ def check_installation(*, agent_responds: bool) -> Iterator[Finding]:
     if is_root and (names := [removal.name for removal in pending_removals()]):
         text = f"the servers have not stored the removal of {list_names(names)} yet"
         yield Finding("cluster", "removals", "warning", text, "once a server is back: mesh workloads catch-up")
+
+
+def installation_inputs(problems: Collection[str]) -> Iterator[Input]:
+    """Yield what `check_installation` reads while the agent responds. `problems` has the names of the open ones."""
+    units = AGENT_UNIT, ROOT_UNIT
+    yield "command", "systemctl", "show", "--property=LoadState,SubState,UnitFileState,NRestarts,InvocationID", *units
+    yield from (("command", *_RECENT_RESULTS, f"UNIT={unit}") for unit in units if unit in problems)
+    yield "packets", str(CONTROL_SOCKET), "ping"
+    yield from (("path", str(folder)) for folder in (CONFIG_DIR, REMOVALS, PROJECTS, UNIT.parent))
+    if not added_projects():
+        yield "path", str(_CONTAINERS)
+    if _uses_docker():
+        yield from docker_engine.state_inputs(is_faulty="Docker" in problems)
 
 
 def _check_without_agent(agent: UnitState) -> Iterator[Finding]:
@@ -104,9 +122,7 @@ def _check_unit(unit: UnitState, effect: str, *, responds: bool) -> Iterator[Fin
 def _recent_failure(unit: str) -> str:
     """Return the result of a unit's last failure within an hour, such as `watchdog` or `oom-kill`."""
     with suppress(MeshError, OSError):
-        # Older versions of systemd ignore --output-fields with --output=cat.
-        query = "--since=-1h", "--output=export", "--output-fields=UNIT_RESULT", f"UNIT={unit}"
-        lines = run_program("journalctl", "--quiet", *query).splitlines()
+        lines = run_program(*_RECENT_RESULTS, f"UNIT={unit}").splitlines()
         return dict(line.partition("=")[::2] for line in lines).get("UNIT_RESULT", "")
     return ""
 
@@ -114,7 +130,7 @@ def _recent_failure(unit: str) -> str:
 def _uses_docker() -> bool:
     """Return whether a project is added, or Docker has a container with the runtime, even a stopped one."""
     with suppress(OSError):  # one is being removed
-        configs = Path("/var/lib/docker/containers").glob("*/hostconfig.json")
+        configs = _CONTAINERS.glob("*/hostconfig.json")
         return bool(added_projects()) or any(b'"Runtime":"mesh"' in path.read_bytes() for path in configs)
     return False
 

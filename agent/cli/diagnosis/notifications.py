@@ -10,24 +10,24 @@ from typing import Final
 
 import click
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from agent.cli.common.client import Api, CallFailed
 from agent.cli.common.installation import CONFIG_DIR
+from agent.cli.diagnosis.quick_run import HISTORY_FILE, NOW, Request
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, ping
-from agent.cluster.gossip.servers import NOTIFY_TAG
 from agent.common.config.documents import NOTIFICATIONS_FILE
 from agent.interfaces.analysis.checks.cluster import Member
 from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.examination.run import STALE_S, current_claims, revision_of
 from agent.system.files import replace_file
 from mesh.errors import Refused, Unreachable
 from mesh.notifications import Claim, History, Problem, after_run
 
 SETTINGS_FILE: Final = CONFIG_DIR / NOTIFICATIONS_FILE
 # The first can be written while the disk is full, and the second outlasts a reboot.
-HISTORY_FILES: Final = Path("/run/mesh-check/history.json"), Path("/var/lib/mesh-check/history.json")
-STALE_S: Final = 300  # after which the claims of a host whose timer has stopped are ignored
-_ALIVE: Final = 1
+HISTORY_FILES: Final = Path(HISTORY_FILE), Path("/var/lib/mesh-check/history.json")
+CLAIMS_PATH: Final = "/v1/agent/notifications"
 _SERVERS_TOPIC, _CLUSTER_TOPIC = "s", "c"  # each topic is one letter of the gossip tag
 # Findings about one agent whose cause usually affects all of them.
 _TOPICS: Final = {
@@ -43,6 +43,13 @@ _TOPICS: Final = {
 }
 
 
+class Settled(msgspec.Struct, frozen=True, kw_only=True):
+    """The remaining work of each run while the findings stay the same."""
+
+    claims: str
+    ping: Request | dict[str, object] | None  # with a proxy, the fields of `Receivers`
+
+
 def as_problem(finding: Finding, title: str, scope: str, *, has_leader: bool) -> Problem:
     """Return a finding with its topic, and with the parts whose change is worth another message."""
     key = finding.group, finding.name
@@ -56,7 +63,7 @@ def as_problem(finding: Finding, title: str, scope: str, *, has_leader: bool) ->
         level=finding.level,
         text=finding.text,
         fix=finding.advice,
-        revision=finding.text if key == ("cluster", "members") else finding.level,
+        revision=revision_of(finding),
         topic=_SERVERS_TOPIC if may_be_effect and not has_leader else topic,
     )
 
@@ -70,9 +77,12 @@ def stored_receivers() -> Receivers:
 
 def notify(
     api: Api, receivers: Receivers, found: Sequence[Problem], scopes: set[str], node: str, members: Sequence[Member]
-) -> None:
-    """Send what has changed, and then the ping. Raises Unreachable; the next run tries again."""
-    former, now_s = _load_history(), time.time()
+) -> Settled | None:
+    """Send what has changed, and then the ping. Raises Unreachable; the next run tries again.
+
+    Return None if the same findings would change the history again.
+    """
+    former, now_s = load_history(), time.time()
     # So few digits reveal nothing about a secret URL.
     digest = hashlib.sha256((receivers.url or receivers.command or receivers.ping_url).encode()).hexdigest()[:4]
     claims = [claim for member in members if member.name != node for claim in claims_of(member, digest, now_s)]
@@ -88,25 +98,23 @@ def notify(
     except Unreachable as error:
         history = replace(history, error=str(error))
     _store_history(history, HISTORY_FILES[: 1 if history == former else 2])
+    tag = f"{digest}:{NOW}:{bool(history.error):d}:{''.join(sorted(history.topics))}" if history.topics else ""
     if node and (history.topics or former.topics):
-        tag = f"{digest}:{now_s:.0f}:{bool(history.error):d}:{''.join(sorted(history.topics))}"
         with suppress(CallFailed):  # other hosts then send the same message
-            api.attempt("PUT", "/v1/agent/notifications", {"claims": tag if history.topics else ""})
+            api.attempt("PUT", CLAIMS_PATH, {"claims": tag.replace(NOW, f"{now_s:.0f}")})
     if history.error:
         raise Unreachable(history.error)
-    if history.is_good:
-        ping(receivers)
+    pinged = (ping(receivers) or asdict(receivers)) if history.is_good and receivers.ping_url else None
+    is_settled = not history.raised and after_run(history, found, scopes, node, claims) == history
+    return Settled(claims=tag, ping=pinged) if is_settled else None
 
 
 def claims_of(member: Member, digest: str, now_s: float) -> Iterator[Claim]:
     """Yield a member's current claims for the receiver with this digest."""
-    with suppress(ValueError):
-        receiver, claimed_at_s, is_failing, topics = member.tags.get(NOTIFY_TAG, "").split(":")
-        if member.status == _ALIVE and receiver == digest and abs(now_s - float(claimed_at_s)) < STALE_S:
-            yield from (Claim(node=member.name, topic=topic, is_failing=is_failing == "1") for topic in topics)
+    yield from current_claims(member, now_s).get(digest, ())
 
 
-def _load_history() -> History:
+def load_history() -> History:
     for path in HISTORY_FILES:
         with suppress(OSError, msgspec.MsgspecError):
             return msgspec.json.decode(path.read_bytes(), type=History)
@@ -135,7 +143,7 @@ def check_notifications() -> Iterator[Finding]:
     if idle_s > STALE_S:
         text = f"no scheduled check has finished for {idle_s / 60:.0f} minutes"
         yield Finding("host", "notifications", "warning", text, "mesh check -schedule")
-    elif error := _load_history().error:
+    elif error := load_history().error:
         fix = "repair the receiver, or set another with `mesh check -schedule`"
         yield Finding("host", "notifications", "warning", f"a message is waiting: {error}", fix)
     else:

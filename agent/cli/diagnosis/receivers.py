@@ -2,17 +2,20 @@
 
 import os
 import re
+import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 from urllib.parse import unquote
+from urllib.request import getproxies
 
 import httpx
 import msgspec
 from msgspec.structs import replace
 
 from agent.cli.common.output import printable
+from agent.cli.diagnosis.quick_run import Request
 from agent.system.net.external_tls import external_context
 from mesh.errors import Unreachable, format_list, shortened
 from mesh.notifications import Problem
@@ -119,14 +122,31 @@ def deliver(receivers: Receivers, message: Message, *, is_all_clear: bool = Fals
         _run(receivers, message)
 
 
-def ping(receivers: Receivers) -> None:
-    """Request the ping URL, if there is one. Raises Unreachable."""
-    if receivers.ping_url:
-        _request(receivers, "-ping-url", "GET", receivers.ping_url)
+def ping(receivers: Receivers) -> Request | None:
+    """Request the ping URL, if there is one, and return the request unless a proxy is set. Raises Unreachable."""
+    return _request(receivers, "-ping-url", "GET", receivers.ping_url) if receivers.ping_url else None
 
 
-def _request(receivers: Receivers, flag: str, method: str, url: str, bodies: Sequence[bytes] = (b"",)) -> None:
-    """Send the first body, and the next one if the receiver may have rejected its size."""
+def stored_request(request: httpx.Request, ca: bytes = b"") -> Request:
+    """Return a request without a body in the form in which `quick_run` repeats it."""
+    url, headers = request.url, request.headers.copy()
+    headers["Connection"] = "close"
+    lines = b"%s %s HTTP/1.1" % (request.method.encode(), url.raw_path), *map(b": ".join, headers.raw), b"", b""
+    return (url.raw_host, url.port or (443 if ca else 80)), ca, b"\r\n".join(lines)
+
+
+def _trust_anchor(response: httpx.Response) -> bytes:
+    """Return the CA that has verified the server, in DER, or b"" without TLS."""
+    if response.url.scheme != "https":
+        return b""
+    anchor = response.extensions["network_stream"].get_extra_info("ssl_object").get_verified_chain()[-1]
+    return anchor if isinstance(anchor, bytes) else ssl.PEM_cert_to_DER_cert(anchor.public_bytes())
+
+
+def _request(
+    receivers: Receivers, flag: str, method: str, url: str, bodies: Sequence[bytes] = (b"",)
+) -> Request | None:
+    """Send the first body, and the next one if the receiver may have rejected its size. Return a direct GET."""
     os.environ.update(receivers.proxies)
     headers = {"Content-Type": "application/json"} if bodies[0] else {}
     try:
@@ -134,14 +154,15 @@ def _request(receivers: Receivers, flag: str, method: str, url: str, bodies: Seq
             method, url, content=bodies[0], headers=headers, timeout=DELIVERY_S, verify=external_context()
         ) as response:
             if response.is_success:
-                return
+                is_repeatable = method == "GET" and not getproxies().keys() - {"no"}
+                return stored_request(response.request, _trust_anchor(response)) if is_repeatable else None
             reason = _redacted(next(response.iter_text(), ""), url)
     except (httpx.HTTPError, ImportError, ValueError) as error:  # the last two are for a proxy's address
         raise Unreachable(f"cannot reach {flag}: {str(error) or type(error).__name__}") from None
     if len(bodies) == 1 or response.status_code not in _TOO_LARGE:
         detail = "; use the address to which it redirects" if response.is_redirect else reason and f": {reason}"
         raise Unreachable(f"{flag} responded with status {response.status_code}{detail}")
-    _request(receivers, flag, method, url, bodies[1:])
+    return _request(receivers, flag, method, url, bodies[1:])
 
 
 def _send_with_apprise(receivers: Receivers, message: Message, level: str) -> None:

@@ -8,7 +8,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import filterfalse
@@ -200,6 +200,15 @@ def loaded_state() -> State | None:
 def stored_state() -> State:
     """Return the state that the runtime will have after Docker's restart."""
     return _state(_read_settings(_settings_file())[1])
+
+
+def state_inputs(*, is_faulty: bool) -> Iterator[tuple[str, ...]]:
+    """Yield the inputs of both states for a scheduled check. Docker loses a runtime only after its file has."""
+    yield from (("path", str(path)) for path in (_PID_FILE, _settings_file()))  # first: a request may start Docker
+    if _PID_FILE.exists():
+        yield "stream", _SOCKET, "GET /_ping HTTP/1.0\r\n\r\n"
+        if is_faulty:
+            yield "command", *_DOCKER, "info", "--format={{json .Runtimes}}"
 
 
 def runs_with_alias(project: str, is_in_mesh: Callable[[str], object]) -> bool:

@@ -19,7 +19,7 @@ from agent.cli.setup.local_agent import systemctl
 from agent.cli.setup.own_units import has_unit
 from mesh.errors import OUTAGES
 
-_FOLDER: Final = CONFIG_DIR / "removals"  # also in the unit
+REMOVALS: Final = CONFIG_DIR / "removals"  # also in the unit
 _UNIT: Final = "mesh-catch-up.service"
 
 
@@ -36,7 +36,7 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def path(self) -> Path:
-        return _FOLDER / f"{self.kind}-{min(self.instances, default=self.name)}"
+        return REMOVALS / f"{self.kind}-{min(self.instances, default=self.name)}"
 
 
 def is_outage(error: CallFailed) -> bool:
@@ -45,7 +45,7 @@ def is_outage(error: CallFailed) -> bool:
 
 
 def pending_removals() -> Iterator[Removal]:
-    for path in sorted(_FOLDER.glob("*")):
+    for path in sorted(REMOVALS.glob("*")):
         with suppress(OSError, msgspec.MsgspecError):  # it is being written or deleted
             if (removal := msgspec.json.decode(path.read_bytes(), type=Removal)).path == path:
                 yield removal
@@ -54,7 +54,7 @@ def pending_removals() -> Iterator[Removal]:
 def postpone(changes: Changes, removal: Removal) -> None:
     """Store a removal, and have systemd repeat its remaining steps."""
     click.get_current_context().params["wait_s"] = 0  # `wait_for_proxies` needs a server too
-    changes.make_folder(_FOLDER, 0o700)
+    changes.make_folder(REMOVALS, 0o700)
     changes.write(removal.path, msgspec.json.encode(removal).decode() + "\n", 0o600, secret=removal.token)
     later = "run `mesh workloads catch-up` once one is"
     if has_unit(_UNIT):

@@ -5,6 +5,7 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import click
@@ -13,6 +14,7 @@ import msgspec
 
 from agent.cli.common.flags import API_FLAGS
 from agent.cli.diagnosis.notifications import HISTORY_FILES, SETTINGS_FILE, stored_receivers
+from agent.cli.diagnosis.quick_run import BASELINE_FILE
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, format_advice, is_plain, ping
 from agent.cli.setup.changes import transaction
 from agent.cli.setup.local_agent import require_root, systemctl
@@ -83,7 +85,7 @@ def unschedule() -> None:
         if has_unit(_TIMER):
             changes.make(f"Stop {_TIMER}", partial(systemctl, "disable", "--now", _TIMER))
             systemctl("stop", "mesh-check.service")
-        for path in (SETTINGS_FILE, *HISTORY_FILES):
+        for path in (SETTINGS_FILE, Path(BASELINE_FILE), *HISTORY_FILES):
             if path.exists():
                 changes.remove(path)
     click.echo("This host sends no notifications.")

@@ -11,10 +11,11 @@ from typing import Final, Generic, TypeVar
 import httpx
 import msgspec
 
-from agent.common.parsing.error_texts import code_of_response, code_of_text, position_of_response
+from agent.common.http.api_basics import ApiError as ApiError
+from agent.common.parsing.error_texts import code_of_response, position_of_response
 from agent.system.net.reasons import short_reason
 from agent.system.progress import move_on_unless_starved
-from mesh.errors import MeshError, Position, Unreachable
+from mesh.errors import Unreachable
 
 T = TypeVar("T")
 _Http = TypeVar("_Http", httpx.Client, httpx.AsyncClient)
@@ -24,15 +25,6 @@ REQUEST_TIMEOUT_S: Final = 30.0  # a write may wait for an election
 BLOCKING_WAIT_S: Final = 60
 ERROR_CHARS_MAX: Final = 1000
 TOKEN_HEADER: Final = "X-Consul-Token"
-
-
-class ApiError(MeshError):
-    """An error response. `body` is its text."""
-
-    def __init__(self, message: str, status: int, body: str, code: str = "", position: Position | None = None) -> None:
-        super().__init__(message, code=code or code_of_text(body), position=position)
-        self.status = status
-        self.body = body
 
 
 class AgentError(ApiError):

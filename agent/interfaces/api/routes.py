@@ -223,16 +223,16 @@ class Api:
             *AgentWorkloadsApi(backend, host.workloads, name_owners.ensure_owned, name_owners.ensure_project).routes(),
             *LabelCallersApi(backend.on_behalf, config.node_name, runtime.unix_time_s).routes(),
             *AgentWorkersApi(host.workers).routes(),
-            *NotificationsApi(cluster.publish_tag).routes(),
+            *NotificationsApi(cluster.publish_tag, lambda: guarded).routes(),
             *AgentTokensApi(cluster.tokens, lambda: cluster.acl.mode).routes(),
             *EventsApi(events, backend, datacenter).routes(),
             *Datacenters(datacenter, self._limited_routes).routes(),
             *DisabledApi().routes(),
             *KeyringApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
         )
-        routes = tuple(self._with_acls((*routes, *OpenApi(routes).routes())))
+        guarded: tuple[Route, ...] = tuple(self._with_acls((*routes, *OpenApi(routes).routes())))
         return self._with_advice(
-            with_revocation(routes, cluster.open_requests, node=config.node_name, datacenter=datacenter)
+            with_revocation(guarded, cluster.open_requests, node=config.node_name, datacenter=datacenter)
         )
 
     def _with_acls(self, routes: Sequence[Route]) -> Iterator[Route]:

@@ -33,7 +33,7 @@ class _NotPermitted(ConfigError):
 def run_nft(*arguments: str, script: str = "") -> str:
     """Run `nft` with `script` as its input, and return its output. Raises ConfigError if it fails."""
     try:
-        result = run_process([_program(), *arguments], _NFT_TIMEOUT_S, script)
+        result = run_process([nft_program(), *arguments], _NFT_TIMEOUT_S, script)
     except subprocess.TimeoutExpired as error:
         raise ConfigError(f"the `nft` command timed out after {_NFT_TIMEOUT_S:.0f} s; nothing was changed") from error
     if result.returncode == 0:
@@ -104,7 +104,7 @@ def _can_rewrite_in_user_namespace() -> bool:
 
 def list_table(name: str) -> str:
     """Return a table's rules, or "" if it is missing or too large. A container with NET_ADMIN can fill its tables."""
-    command = _program(), "list", "table", "inet", name
+    command = nft_program(), "list", "table", "inet", name
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         assert process.stdout is not None
         done = threading.Event()
@@ -123,7 +123,7 @@ def list_table(name: str) -> str:
     return listing.decode(errors="replace") if is_complete else ""
 
 
-def _program() -> str:
+def nft_program() -> str:
     program = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:{_SYSTEM_FOLDERS}")
     if program is None:
         raise ConfigError("`nft` was not found: install the package nftables")

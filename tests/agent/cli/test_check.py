@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from agent.cli.diagnosis import host_findings
 from agent.cli.diagnosis.check import check
 from agent.cli.main import cli
 from agent.host.sidecars.external_proxies import NOT_CONNECTED
@@ -33,6 +32,7 @@ from agent.interfaces.analysis.checks.cluster import (
     Service,
     Usage,
 )
+from agent.interfaces.analysis.examination.run import certificate_end
 from agent.interfaces.analysis.traffic_metrics import ServiceRow, Silent, Traffic
 from tests.support.host.loopback import free_ports
 
@@ -168,7 +168,7 @@ def test_the_api_certificates_expiry_is_that_of_the_served_certificate(
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = threading.Thread(target=serve)
         server.start()
-        end = host_findings.certificate_end(f"0.0.0.0:{listener.getsockname()[1]}")
+        end = certificate_end(f"0.0.0.0:{listener.getsockname()[1]}")
         server.join()
     assert 38 < (end - datetime.now(UTC)).total_seconds() / 86400 < 41
 

@@ -4,10 +4,10 @@ import socket
 
 import pytest
 
-from agent.cli.diagnosis.blocked_ports import check_server_ports
 from agent.cli.diagnosis.notifications import claims_of
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver
 from agent.interfaces.analysis.checks.cluster import Member
+from agent.interfaces.analysis.examination.blocked_ports import check_server_ports
 from mesh.errors import Unreachable
 from mesh.notifications import Problem
 

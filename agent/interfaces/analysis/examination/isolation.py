@@ -1,26 +1,23 @@
 """The queries and lookups for `agent.interfaces.analysis.checks.isolation`."""
 
 import json
-import os
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
-from agent.cli.diagnosis.check_queries import Queries
 from agent.cluster.gossip.servers import is_below
 from agent.interfaces.analysis.checks import isolation
 from agent.interfaces.analysis.checks.cluster import AgentSelf, AgentsTls, Member
 from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.examination.queries import AgentQueries
 from mesh.agent_levels import LEVEL_0_6
-from mesh.errors import MeshError
-from mesh.model.host_workloads import WorkloadList
 
 _ALIVE: Final = 1
 _LOOKUPS_S: Final = 3.0  # for all host names together
 
 
-def check_isolation(queries: Queries, own: AgentSelf | None, members: Sequence[Member]) -> Iterator[Finding]:
+def check_isolation(queries: AgentQueries, own: AgentSelf | None, members: Sequence[Member]) -> Iterator[Finding]:
     """Yield the legitimate uses that the isolation between tenants has ended, or will end with the upgrade."""
     nodes = cache(lambda: queries.optional("/v1/internal/ui/nodes", tuple[isolation.Node, ...]) or ())
     resources = queries.optional("/v1/resources", tuple[isolation.Resource, ...]) or ()
@@ -42,10 +39,9 @@ def check_isolation(queries: Queries, own: AgentSelf | None, members: Sequence[M
     older = {one.name for one in alive if is_below(LEVEL_0_6, one.tags)}
     if own and (node := own.debug_config.get("NodeName", "")) in older:
         yield from isolation.check_ingresses(resources, queries.cached("/v1/resources/analysis", tuple) or ())
-        is_root = queries.is_here and os.geteuid() == 0
-        if is_root and (enrolled := queries.optional("/v1/agent/workloads", WorkloadList)):
+        if (previewed := queries.preview_workloads()) is not None:
             older.remove(node)
-            yield from _preview_workloads(enrolled)
+            yield from previewed
     if older:
         yield from isolation.check_older_hosts(older, nodes())
 
@@ -68,13 +64,3 @@ def _resolve(hosts: Collection[str]) -> dict[str, set[str]]:
 
     trio.run(look_up_all)
     return found
-
-
-def _preview_workloads(enrolled: WorkloadList) -> Iterator[Finding]:
-    from agent.integrations.workloads.upgrade_preview import preview  # late: it needs Linux
-
-    try:
-        for subject, text in preview(enrolled):
-            yield Finding("services", subject, "warning", f"after the upgrade: {text}", "correct that first")
-    except (MeshError, OSError) as error:
-        yield Finding("services", "upgrade", "unknown", f"not all containers and units were checked: {error}")

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from agent.cli.common.client import segment
-from agent.cli.diagnosis.check_queries import Queries
 from agent.cluster.gossip.servers import SERVER_ROLE
+from agent.common.http.api_basics import segment
 from agent.interfaces.analysis.checks.cluster import Member, list_names
 from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.examination.queries import AgentQueries
 from agent.interfaces.analysis.traffic_metrics import InstanceRow
 from agent.system.net.addresses import join_address
 from mesh.traffic_metrics.instances import UNREACHABLE
@@ -63,7 +63,7 @@ def check_server_ports(members: Sequence[Member]) -> Iterator[Finding]:
     return _check("cluster", probes)
 
 
-def check_sidecar_ports(queries: Queries, failing: Sequence[InstanceRow]) -> Iterator[Finding]:
+def check_sidecar_ports(queries: AgentQueries, failing: Sequence[InstanceRow]) -> Iterator[Finding]:
     """Test the sidecars that callers cannot reach, although their own hosts report that they listen."""
     members = {member.name: member for member in queries.cached("/v1/agent/members", tuple) or ()}
     probes = []

@@ -1,0 +1,143 @@
+"""A scheduled check that finds nothing new, without the imports that take most of a full run's CPU time.
+
+Only a full run (`notifications`) decides what to send. If repeating it would change nothing, it stores a *baseline*
+of its inputs. Later runs only compare those, renew the host's claims, and send the ping:
+
+- Root reads its own inputs again, such as the state of the units, and whether `mesh-workloads` responds.
+- The API's responses always differ, so the agent runs the same checks on them, and returns a fingerprint of the
+  problems. It must equal the one that root has computed itself. Root uses nothing else of the response.
+
+After any difference, error or timeout, the same process makes a full run, so no problem is found a run later.
+There is also one every hour, which limits the effect of an input that the baseline lacks.
+
+A resident process would need memory, and something that notices its death. Keep this module's imports minimal.
+"""
+
+import marshal
+import os
+import socket
+import sys
+import time
+from itertools import islice, takewhile
+
+BASELINE_FILE = "/run/mesh-check/baseline"  # only for root, since it has the ACL token and the ping URL
+HISTORY_FILE = "/run/mesh-check/history.json"
+BASELINE_S = 3600
+NOW = "NOW"  # in the stored claims: the Unix time
+_RESPONSE_S = 15.0
+_PROBE_S = 2.0
+_RESPONSE_BYTES_MAX = 2**20
+_SUCCESS = b"HTTP/1.1 2", b"HTTP/1.0 2"
+
+Input = tuple[str, ...]  # the arguments of `read_input`
+Request = tuple[str | tuple[bytes, int], bytes, bytes]  # a path or an address, the CA for TLS, and the bytes to send
+
+
+def try_quick_run() -> bool:
+    """Make a scheduled run if nothing has changed. Return False if a full run is needed."""
+    try:
+        with open(BASELINE_FILE, "rb") as file:
+            baseline = marshal.loads(file.read())
+        readings, fingerprint = baseline["readings"], baseline["fingerprint"]
+
+        def is_same(source: Input) -> bool:
+            return bool(read_input(*source) == readings[source])
+
+        if not (0 <= time.monotonic() - baseline["stored_s"] < BASELINE_S and all(map(is_same, readings))):
+            return False
+        if fingerprint not in _send(baseline["examine"], fingerprint):
+            return False
+        if baseline["claim"] and all(is_same(source) for source in readings if source[0] == "listeners"):
+            address, ca, data = baseline["claim"]
+            _send((address, ca, data.replace(NOW.encode(), b"%d" % time.time(), 1)), b"\n")
+        os.utime(HISTORY_FILE)
+        if isinstance(baseline["ping"], dict):  # a proxy needs httpx
+            from agent.cli.diagnosis.receivers import Receivers, ping
+
+            ping(Receivers(**baseline["ping"]))
+            return True
+        return not baseline["ping"] or _send(baseline["ping"], b"\n").startswith(_SUCCESS)
+    except Exception:  # the full run reports the cause
+        return False
+
+
+def read_input(kind: str, *arguments: str) -> object:
+    """Return the current value of one of root's inputs, or the number of its error. Raises TimeoutError."""
+    try:
+        match kind, *arguments:
+            case "path", path if os.path.isdir(path):
+                return sorted(os.listdir(path))
+            case "path", path:
+                with open(path, "rb") as file:
+                    return file.read()
+            case "command", *command:
+                return _output(command)
+            case "packets" | "stream", path, request:
+                socket_type = socket.SOCK_STREAM if kind == "stream" else socket.SOCK_SEQPACKET
+                with _connect(path, _PROBE_S, socket_type) as sock:
+                    sock.sendall(request.encode())
+                    return sock.recv(len(_SUCCESS[0]))
+            case "listeners", table, suffix:
+                with open(f"/proc/net/{table}") as lines:  # the listening sockets come first
+                    rows = takewhile(lambda row: row[3] == "0A", map(str.split, islice(lines, 1, None)))
+                    return {(row[1], row[7]) for row in rows if row[1].endswith(suffix)}
+            case ("clock",):
+                from agent.system.syscalls import is_clock_synchronized
+
+                return is_clock_synchronized()
+    except TimeoutError:
+        raise
+    except OSError as error:
+        return error.errno
+    assert kind == "program"
+    variables = {item for item in os.environ.items() if item[0].startswith(("MESH_", "CONSUL_"))}
+    return __file__, os.stat(__file__).st_mtime_ns, sys.argv[1:], variables
+
+
+def _output(command: list[str]) -> bytes:
+    """Run a program. Importing `subprocess` would take longer than the program does."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        outputs = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), descriptor) for descriptor in (1, 2)]
+        pid = os.posix_spawnp(command[0], command, os.environ, file_actions=outputs)
+        theirs.close()
+        try:
+            return _receive(ours)
+        finally:
+            os.kill(pid, 9)  # SIGKILL
+            os.waitpid(pid, 0)
+
+
+def _connect(path: str, timeout_s: float, socket_type: int = socket.SOCK_STREAM) -> socket.socket:
+    with socket.socket(socket.AF_UNIX, socket_type) as sock:
+        sock.settimeout(timeout_s)
+        sock.connect(path)
+        return sock.dup()
+
+
+def _send(request: Request, until: bytes) -> bytes:
+    address, ca, data = request
+    if isinstance(address, str):
+        sock = _connect(address, _RESPONSE_S)
+    else:
+        sock = socket.create_connection(address, _RESPONSE_S)  # type: ignore[arg-type]  # a str would load IDNA
+        if ca:
+            from agent.system.net.external_tls import external_context
+
+            context = external_context(system_cas=False)  # loading them all would take as long as the whole run
+            context.load_verify_locations(cadata=ca)
+            sock = context.wrap_socket(sock, server_hostname=address[0])
+    with sock:
+        sock.sendall(data)
+        return _receive(sock, until)
+
+
+def _receive(sock: socket.socket, until: bytes = b"") -> bytes:
+    """Read until the end, or until these bytes have arrived."""
+    received, deadline = b"", time.monotonic() + _RESPONSE_S
+    while (left_s := deadline - time.monotonic()) > 0 and len(received) < _RESPONSE_BYTES_MAX:
+        sock.settimeout(left_s)
+        received += (part := sock.recv(65536))
+        if not part or (until and until in received):
+            return received
+    raise TimeoutError

@@ -1,0 +1,20 @@
+"""The parts of the API's client that do not need httpx."""
+
+from urllib.parse import quote
+
+from agent.common.parsing.error_texts import code_of_text
+from mesh.errors import MeshError, Position
+
+
+class ApiError(MeshError):
+    """An error response. `body` is its text."""
+
+    def __init__(self, message: str, status: int, body: str, code: str = "", position: Position | None = None) -> None:
+        super().__init__(message, code=code or code_of_text(body), position=position)
+        self.status = status
+        self.body = body
+
+
+def segment(text: str) -> str:
+    """Percent-encode a name for use as one URL path segment."""
+    return quote(text, safe="")
