@@ -86,9 +86,10 @@ def _build_from_sources(folder: Path) -> None:
     subprocess.run(build, env=environment, check=True)
 
 
-def _install_release(machine: Machine, commit: str) -> None:
+def install_release(machine: Machine, commit: str) -> None:
     """Install the deb that a release's own `_build_from_sources` builds."""
     folder = Path(f"/proc/{machine.init_pid}/root/opt/released")
+    shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(checkout(commit), folder, symlinks=True)
     with tempfile.TemporaryDirectory() as built:
         script = "from tests.packages import workload_hosts as it; it.SOURCES[it.ROOT] = '/opt/released'"
@@ -108,7 +109,7 @@ def installed_hosts(
             _build_from_sources(Path(folder))
         with machines((*names, *without_mesh), Path(dist or folder), root) as started:
             for machine in (started[name] for name in names):
-                _install_release(machine, release) if release else machine.require(INSTALL)
+                install_release(machine, release) if release else machine.require(INSTALL)
             yield tuple(started.values())
 
 

@@ -41,7 +41,7 @@ class Baseline:
                     "claim": settled.claims and self._to_agent("PUT", f"{CLAIMS_PATH}?claims={settled.claims}"),
                     "ping": settled.ping,
                 }
-                replace_file(self._path, marshal.dumps(baseline), durable=False)  # type: ignore[arg-type]
+                replace_file(self._path, marshal.dumps(baseline), durable=False)
 
     def _read(self) -> dict[Input, object]:
         return {source: read_input(*source) for source in self._inputs()}

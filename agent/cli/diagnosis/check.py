@@ -1,5 +1,6 @@
 """`mesh check`: diagnoses the host, its agent and the cluster, and suggests a fix for each problem."""
 
+import logging
 import sys
 import time
 from collections import Counter
@@ -17,6 +18,8 @@ from agent.cli.diagnosis.examination import Examination
 from agent.cli.observability.traffic_view import styled
 from agent.interfaces.analysis.checks.finding import SUSPECT, Finding, Level
 from agent.interfaces.analysis.traffic_metrics import Level as Style
+from agent.system.logs.journal import is_journal, with_priority
+from mesh.errors import MeshError
 
 _GROUPS: Final = ("host", "agent", "cluster", "access", "certificates", "gateways", "services", "configuration")
 _MARKS: Final[dict[Level, str]] = {"well": "✔", "warning": "‼", "failure": "✘", "unknown": "?"}
@@ -161,7 +164,12 @@ def _notify() -> None:
                 notifications.as_problem(finding, _title(finding), scope, has_leader=examination.has_leader)
             )
     node, fingerprint = examination.node, examination.fingerprint(time.time())
-    settled = notifications.notify(api, receivers, problems, {*examination.scopes}, node, examination.members)
+    try:
+        settled = notifications.notify(api, receivers, problems, {*examination.scopes}, node, examination.members)
+    except MeshError as error:
+        if is_journal(2):
+            sys.exit(with_priority(f"Error: {error}", logging.WARNING))
+        raise
     if settled and node and examination.agent_responds:
         baseline.store(fingerprint, settled)
 

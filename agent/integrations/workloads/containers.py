@@ -109,7 +109,10 @@ class Containers:
         RECORDS.mkdir(0o700, exist_ok=True)
         for path in RECORDS.glob("*.json"):  # without a checkpoint, so the broker's first client finds them all
             try:
-                container = Container(decode(path.read_bytes(), Record))
+                record = decode(path.read_bytes(), Record)
+                service, looks_earlier = record.labels.service, record.is_earlier_service
+                record.is_earlier_service = self._earlier.classify(service, looks_earlier=looks_earlier)
+                container = Container(record)
                 self._broker.add(container.namespace, container.network.descriptor)
                 if not container.unstopped_file.exists():  # 0.7.0 wrote none
                     container.note_signal("")

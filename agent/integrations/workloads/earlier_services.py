@@ -3,6 +3,7 @@
 Their callers may also dial a port that the image exposes but does not use, so that still leads to the only port.
 
 A deployment replaces containers, so the mark belongs to the service. Each mark is an empty file, as a full disk allows.
+The other services have a mark of their own, because after a rollback their containers look like earlier ones.
 """
 
 import logging
@@ -15,6 +16,7 @@ _LOG = logging.getLogger("mesh.workloads")
 
 FOLDER: Final = Path("/var/lib/mesh-workloads/earlier-services")
 _FIRST_START: Final = ".first-start"
+_LATER: Final = ".later-"
 
 
 class EarlierServices:
@@ -29,12 +31,18 @@ class EarlierServices:
         for name in (*running, *(() if _FIRST_START in self._marked else of_projects), _FIRST_START):
             self._mark(name)
 
+    def classify(self, service: str, *, looks_earlier: bool) -> bool:
+        """Return whether a container is earlier, and mark its service if it is not."""
+        if not looks_earlier:
+            self._mark(_LATER + service)
+        return looks_earlier and (service in self._marked or _LATER + service not in self._marked)
+
     def includes(self, service: str, own_file: Path) -> bool:
         """Return whether a starting container's service is earlier. Mesh wrote `own_file` when it first saw it."""
         with suppress(OSError):
             if own_file.stat().st_mtime_ns < (self._folder / _FIRST_START).stat().st_mtime_ns:
                 self._mark(service)  # it was stopped during the upgrade
-        return service in self._marked
+        return self.classify(service, looks_earlier=service in self._marked)
 
     def _mark(self, name: str) -> None:
         if name not in self._marked:

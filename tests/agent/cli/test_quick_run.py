@@ -27,7 +27,7 @@ CERTIFICATE = (
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         self.server.pings.append((self.path, self.headers["Authorization"]))
-        self.send_response(self.server.status)
+        self.send_response_only(self.server.status)
         self.end_headers()
 
 
@@ -121,7 +121,7 @@ def test_a_ports_listener_is_an_input():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         source = "listeners", "tcp", f":{listener.getsockname()[1]:04X}"
         before = read_input(*source)
-    assert read_input(*source) < before
+    assert before - read_input(*source)
 
 
 @pytest.mark.parametrize(

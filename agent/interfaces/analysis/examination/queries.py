@@ -167,7 +167,7 @@ class AgentQueries(ABC):
             fix = TOKEN_FIX if self._is_denied else "look for the cause in the agent's log: mesh monitor"
             yield Finding("agent", "coverage", "failure", text, fix)
 
-    # Only the command implements the rest. It needs root, or changes only the texts of a scheduled run.
+    # Only the command implements the rest. It needs root, or only refines a problem that was found without it.
 
     @property
     def is_host_token(self) -> bool:
