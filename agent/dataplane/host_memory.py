@@ -111,14 +111,21 @@ class HostMemory:
         counts = self.counts
         if counts is None:
             return
-        counts.others = tuple(
-            [column for column in range(WORKERS_MAX) if column != counts.column and not self._is_free(counts, column)]
-        )
+        if counts.others or not self._is_alone():
+            columns = [column for column in range(WORKERS_MAX) if column != counts.column]
+            counts.others = tuple([column for column in columns if not self._is_free(counts, column)])
         collects = counts.held_rows > self._rows_min + _COLLECTED_ROWS
         if collects:
             gc.collect()
         counts.release_unused()
         self._rows_min = counts.held_rows if collects else min(self._rows_min, counts.held_rows)
+
+    def _is_alone(self) -> bool:
+        try:
+            os.lockf(self._descriptor, os.F_TEST, WORKERS_MAX)  # from the descriptor's offset, which stays 0
+        except OSError:
+            return False
+        return True
 
     def _is_free(self, counts: HostCounts, column: int) -> bool:
         if not _lock(self._descriptor, column):

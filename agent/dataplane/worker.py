@@ -43,7 +43,7 @@ from agent.dataplane.control import (
 )
 from agent.dataplane.descriptors import DescriptorStream
 from agent.dataplane.host_memory import HostMemory
-from agent.dataplane.io.reactor import Reactor, system_clock
+from agent.dataplane.io.reactor import Reactor, Timer, system_clock
 from agent.dataplane.io.trio_watch import watch_trio
 from agent.dataplane.load import LoadMeter, request_reconnects
 from agent.dataplane.memory import FreedMemory
@@ -105,7 +105,7 @@ class Worker:
         self._current: trio.CancelScope | None = None  # the connection of the current agent
         self._metrics_export = MetricsExport(socket.gethostname(), interval_from_environment())
         self._export_due = trio.Event()
-        self._agent_lost_at = float("inf")
+        self._grace = trio.CancelScope()  # its deadline is set while no agent is connected
         self._sending = trio.Lock()  # replies and `Demand` share the control connection
         self._subscriber: DescriptorStream | None = None  # the control connection that asked for `Usage` last
         self._demanded = trio.Event()
@@ -154,25 +154,41 @@ class Worker:
                     self._current.cancel()  # so that the agent starts another worker immediately
 
     async def _keep_up(self, path: str, made: os.stat_result) -> None:
-        """Do all the work that recurs every second. One task costs an idle worker less than several."""
-        while True:
-            await trio.sleep_until(tick_after(UPKEEP_INTERVAL_S))
-            self._host_memory.look()
-            counts = self._host_memory.counts
-            self._reactor.share_memory(1 if counts is None else 1 + len(counts.others))
-            if self._load_subscriber is not None:
-                self._meter.keep_used_memory()
-                self._meter.measure(self._tables.open_connections)
-                if self._meter.load.strain()[0] >= QUIET_STRAIN:
-                    self._load_due.set()
-            self._tables.share()
-            self._tables.close_expired()
-            self._tables.collect_pairs()
-            self._tables.flush_logs()
-            self._tables.taps.expire()
-            self._check_socket(path, made)
-            if self._metrics_export.is_due(self._tables.otlp_endpoint, trio.current_time()):
-                self._export_due.set()
+        """Run `_upkeep` every second on the reactor's timer, which costs far less than waking Trio."""
+        timer: Timer
+        send_failure, failures = trio.open_memory_channel[Exception](1)
+
+        def tick() -> None:
+            nonlocal timer
+            try:
+                self._upkeep(path, made)
+                timer = self._reactor.call_at(tick_after(UPKEEP_INTERVAL_S), tick)
+            except Exception as error:  # the reactor would only log it, and nothing would expire any more
+                send_failure.send_nowait(error)
+
+        timer = self._reactor.call_at(tick_after(UPKEEP_INTERVAL_S), tick)
+        try:
+            raise await failures.receive()
+        finally:
+            timer.cancel()
+
+    def _upkeep(self, path: str, made: os.stat_result) -> None:
+        self._host_memory.look()
+        counts = self._host_memory.counts
+        self._reactor.share_memory(1 if counts is None else 1 + len(counts.others))
+        if self._load_subscriber is not None:
+            self._meter.keep_used_memory()
+            self._meter.measure(self._tables.open_connections)
+            if self._meter.load.strain()[0] >= QUIET_STRAIN:
+                self._load_due.set()
+        self._tables.share()
+        self._tables.close_expired()
+        self._tables.collect_pairs()
+        self._tables.flush_logs()
+        self._tables.taps.expire()
+        self._check_socket(path, made)
+        if self._metrics_export.is_due(self._tables.otlp_endpoint, trio.current_time()):
+            self._export_due.set()
 
     async def _export_metrics(self) -> None:
         while True:
@@ -225,11 +241,9 @@ class Worker:
             freed.give_back()
 
     async def _watch_agent(self) -> None:
-        self._agent_lost_at = trio.current_time()
-        while True:
-            await trio.sleep(AGENT_GRACE_S / 10)
-            if trio.current_time() - self._agent_lost_at > AGENT_GRACE_S:
-                break
+        with self._grace:
+            self._grace.deadline = trio.current_time() + AGENT_GRACE_S
+            await trio.sleep_forever()
         _LOG.info("the agent has disconnected; this proxy worker is draining its connections and will exit")
         self._shutdown.request()
 
@@ -265,7 +279,7 @@ class Worker:
         if self._current is scope:
             self._current = None
             self._requests.disconnect()
-            self._agent_lost_at = trio.current_time()
+            self._grace.deadline = trio.current_time() + AGENT_GRACE_S
 
     def _take_over(self, scope: trio.CancelScope) -> None:
         """Make this the current agent's connection. It takes a valid request, so that a mere probe replaces nobody."""
@@ -273,7 +287,7 @@ class Worker:
             if self._current is not None:
                 self._current.cancel()
             self._current = scope
-            self._agent_lost_at = float("inf")
+            self._grace.deadline = float("inf")
 
     async def _serve_requests(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:
         frames = DescriptorStream(stream)

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from agent.dataplane.io.reactor import READABLE, Reactor
+from agent.dataplane.io.reactor import READABLE, Reactor, Timer
 from agent.system.netns import protocol
 from agent.system.netns.protocol import SOCKETS_MAX, Added, Dial, Removed, Sockets, close_all
 from mesh.errors import ProtocolError
@@ -77,7 +77,7 @@ class Namespaces:
         self._queued: deque[_Stock] = deque()
         self._in_flight: deque[_Stock] = deque()  # the broker replies in order
         self._trimmed_at = 0.0
-        self._is_ticking = False
+        self._timer: Timer | None = None
 
     def configure(self, path: str, used: frozenset[str]) -> None:
         """Set the broker's socket, and the namespaces whose stocks are filled in advance."""
@@ -89,8 +89,6 @@ class Namespaces:
             self._connect()
         for name in added:
             self._order(self._stock(name, IPV4))
-        if path and not self._is_ticking:
-            self._tick()
 
     def close(self) -> None:
         """Disconnect, and close all stocks."""
@@ -124,6 +122,7 @@ class Namespaces:
         if stock.has_waiters() and len(stock.waiting) >= WAITING_MAX:
             return False
         stock.waiting.append(waiter)
+        self._tick_within(RETRY_S)
         self._order(stock)
         return True
 
@@ -245,14 +244,22 @@ class Namespaces:
         self._in_flight.clear()
         for stock in self._stocks.values():
             stock.is_ordered = False
+        self._tick_within(RETRY_S)
+
+    def _tick_within(self, delay_s: float) -> None:
+        timer, deadline = self._timer, self._reactor.now + delay_s
+        if self._path and (timer is None or timer.deadline > deadline):
+            if timer is not None:
+                timer.cancel()
+            self._timer = self._reactor.call_at(deadline, self._tick)
 
     def _tick(self) -> None:
         """Reconnect, repeat the requests that failed, and shrink the stocks that are no longer busy."""
-        self._is_ticking = bool(self._path)
+        self._timer = None
         if not self._path:
             return
         now = self._reactor.now
-        self._reactor.call_at(now + RETRY_S, self._tick)
+        self._tick_within(RETRY_S if self._sock is None else TRIM_INTERVAL_S)
         if self._sock is None:
             self._connect()
         trims = now - self._trimmed_at >= TRIM_INTERVAL_S
@@ -260,6 +267,7 @@ class Namespaces:
             self._trimmed_at = now
         for key, stock in list(self._stocks.items()):
             if stock.has_waiters():
+                self._tick_within(RETRY_S)
                 self._order(stock)
             elif trims and not stock.is_ordered and now - stock.ordered_at >= TRIM_INTERVAL_S:
                 stock.size = STOCK_MIN

@@ -38,7 +38,7 @@ _LOG = logging.getLogger("mesh.dataplane")
 
 TURNS_S: Final = 0.005  # for consecutive batches and their waits, before other Trio tasks run
 REST_S: Final = 0.0005  # a poll that takes longer has waited for its events
-STAY_S: Final = 1.0  # at most without Trio, which bounds the delay of a deadline that a callback gives a task
+STAY_S: Final = 1.0  # between looks at Trio's deadlines, because a callback can give a task a new one
 # a lane's turn in ordinary events, or a quarter of the last turn if longer, so that a busy worker still serves its
 # lanes
 LANE_TURN_EVENTS: Final = 2
@@ -328,6 +328,7 @@ class Reactor(Clock):
         self.last_turn_s = 0.0  # 0 for a short one
         self.rested_at: float = self.now  # the last time that the reactor was idle
         self._measure = usual_event_s
+        self._trio_poller = -1  # its events need no calibration
         self._measured_at: float = self.now
         self.usual_s = usual_event_s()
         self._long_s = LONG_EVENTS * self.usual_s  # for the current turn
@@ -616,7 +617,7 @@ class Reactor(Clock):
             self.rested_at = self.now
             self._long_s *= COLD_FACTOR
         self._in_turn = True
-        if ready and self.now - self._measured_at > CALIBRATION_INTERVAL_S:
+        if ready and self.now - self._measured_at > CALIBRATION_INTERVAL_S and ready[0][0] != self._trio_poller:
             self._measured_at = self.now
             self.usual_s = (self.usual_s + self._measure()) / 2
         self._serve(ready)
@@ -668,6 +669,7 @@ class Reactor(Clock):
         the system's clock. Without one, it waits in Trio, which adds a third to the cost of an occasional request.
         """
         if watch is not None:
+            self._trio_poller = watch.descriptor
             self.register(watch.descriptor, watch, READABLE)
         more = False
         while True:
@@ -698,8 +700,13 @@ class Reactor(Clock):
         while True:
             if not self.turn(until):
                 self.rested_at = self.now
-            if self.now >= until or watch.has_work():
+            if watch.has_work():
                 return
+            if self.now >= until:
+                left_s = watch.next_deadline_s()
+                if left_s <= 0:
+                    return
+                until = self.time() + min(STAY_S, left_s)
 
     def dispose(self) -> None:
         """Close the pollers. The owner must have closed the connections."""
