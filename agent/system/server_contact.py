@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from agent.system.subscribers import Subscribers
-from agent.system.ticks import tick_after
+from agent.system.ticks import poll_on_ticks, tick_after
 
 _LOG = logging.getLogger("mesh.agent")
 
@@ -68,7 +68,10 @@ class ServerContact:
             absent_s = 0.0 if has_leader else absent_s + _DOUBTFUL_CHECK_S
             patience_s = WITHOUT_LEADER_S if self._has_servers() else WITHOUT_SERVERS_S
             self._update(is_cut_off=self.is_cut_off or absent_s > patience_s)
-            await trio.sleep_until(tick_after(_CHECK_S if has_leader or self._is_cut_off else _DOUBTFUL_CHECK_S))
+            if has_leader and not self.is_catalog_stale:
+                await poll_on_ticks(lambda: not self.has_leader() or self._is_rejected() != self.is_rejected, _CHECK_S)
+            else:
+                await trio.sleep_until(tick_after(_CHECK_S if has_leader or self._is_cut_off else _DOUBTFUL_CHECK_S))
 
     def _update(self, *, is_cut_off: bool) -> None:
         former, now = (self._is_cut_off, self.is_rejected, self.is_catalog_stale), trio.current_time()

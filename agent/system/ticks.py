@@ -4,8 +4,13 @@ After a sleep the CPU's caches are cold, so waking up costs several times as muc
 """
 
 import math
+from collections.abc import Callable
 
 import trio
+
+_Polls = dict[trio.CancelScope, Callable[[], object]]
+
+_POLLS = trio.lowlevel.RunVar[dict[float, _Polls]]("polls")  # by interval
 
 
 def tick_after(interval_s: float) -> float:
@@ -15,3 +20,41 @@ def tick_after(interval_s: float) -> float:
     """
     deadline = trio.current_time() + interval_s
     return math.floor(deadline) if interval_s % 1 == 0 else deadline
+
+
+async def poll_on_ticks(is_due: Callable[[], object], interval_s: float, event: trio.Event | None = None) -> None:
+    """Wait until `is_due` returns a true value at a multiple of the interval, or until the event is set.
+
+    One task calls the functions of all waiting tasks, which costs far less than waking each of those.
+    """
+    _POLLS.set(by_interval := _POLLS.get({}))
+    if interval_s not in by_interval:
+        by_interval[interval_s] = {}
+        trio.lowlevel.spawn_system_task(_poll, by_interval, interval_s)
+    polls, errors = by_interval[interval_s], list[Exception]()
+
+    def check() -> object:
+        try:
+            return is_due()
+        except Exception as error:
+            errors.append(error)
+            return True
+
+    with trio.CancelScope() as scope:
+        polls[scope] = check
+        try:
+            await (trio.Event() if event is None else event).wait()
+        finally:
+            del polls[scope]
+    if errors:
+        raise errors.pop()
+
+
+async def _poll(by_interval: dict[float, _Polls], interval_s: float) -> None:
+    while polls := by_interval[interval_s]:
+        ticks = math.floor(trio.current_time() / interval_s + 1e-6)  # a rounding error must not repeat a tick
+        await trio.sleep_until((ticks + 1) * interval_s)
+        for scope, is_due in polls.items():
+            if is_due():
+                scope.cancel()
+    del by_interval[interval_s]

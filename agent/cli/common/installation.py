@@ -69,6 +69,13 @@ def offline_advice() -> str:
 def listening_users(port: int) -> set[int]:
     """Return the IDs of the users whose sockets could accept a connection to this port of 127.0.0.1."""
     addresses = ("127.0.0.1", "0.0.0.0", "::ffff:127.0.0.1", "::ffff:0.0.0.0", "::")
+    if sys.platform == "linux":
+        from agent.system.net.listening import listeners  # late: only root's commands get here
+
+        with suppress(OSError):  # not every kernel has this query, but /proc walks the table of all connections
+            found = (own for family in (socket.AF_INET, socket.AF_INET6) for own in listeners(family, only_port=port))
+            if users := {own.user_id for own in found if own.port == port and own.address in addresses}:
+                return users
     wanted = {f"{_as_in_proc(one)}:{port:04X}" for one in addresses}
     return {int(row[7]) for table in ("tcp", "tcp6") for row in _listeners(table) if row[1] in wanted}
 

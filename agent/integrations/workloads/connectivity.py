@@ -10,6 +10,8 @@ import trio
 from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.container import Container
 from agent.integrations.workloads.guests import Guests
+from agent.integrations.workloads.source import TICK_S
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import MeshError
 from mesh.model.neighbours import shared_addresses
 from mesh.workloads.container_rules import Reachability
@@ -17,7 +19,7 @@ from mesh.workloads.container_rules import Reachability
 _LOG = logging.getLogger("mesh.workloads")
 
 # The kernel announces no new listener. Most appear soon after the start, so the interval grows with a container's age.
-SCAN_INTERVAL_S: Final = 0.05, 0.9
+SCAN_INTERVAL_S: Final = 0.05, TICK_S
 _SCAN_SHARE: Final = 0.05
 _SCANS_PER_S: Final = 100  # of all young containers
 JOIN_S: Final = 20.0  # for the neighbours' sidecars and rules; the start then continues
@@ -89,12 +91,13 @@ class Connectivity:
         addresses = shared_addresses(caller.record.interfaces, callee.record.interfaces)
         return status is not None and all(status.neighbours.get(one) == callee.workload_id for one in addresses)
 
-    async def follow_listeners(self, container: Container) -> NoReturn:
-        """Notice when a container opens or closes a port."""
+    async def follow_listeners(self, container: Container) -> None:
+        """Notice when a container opens or closes a port, until cancelled."""
         started_at = trio.current_time()
-        while True:
+        while scan_interval_s(started_at) < TICK_S:
             await trio.sleep(scan_interval_s(started_at, len(self._running)))
             self._scan(container)
+        await poll_on_ticks(lambda: self._scan(container), TICK_S)
 
     def _scan(self, container: Container) -> None:
         with suppress(OSError):  # it has exited

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+import trio
 
 from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.source import RUN_DIR
@@ -42,6 +43,7 @@ class ContainerLives:
         self._agent, self._folder = agent, folder
         self._lives: dict[str, ContainerLife] = {}
         self._subjects: dict[str, Subject] = {}
+        self.next_failure = trio.Event()
 
     def load(self) -> None:
         """Take over the rejections and crashes of the previous process."""
@@ -72,6 +74,8 @@ class ContainerLives:
             del self._lives[container_id]
         if life.failure and subject:
             self._subjects[container_id] = subject
+            self.next_failure.set()
+            self.next_failure = trio.Event()
             name, service, reason = (
                 text[:TEXT_CHARACTERS_MAX] for text in (subject.name, subject.service, life.failure)
             )

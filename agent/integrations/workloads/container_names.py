@@ -3,6 +3,7 @@
 import math
 import os
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -27,6 +28,16 @@ class ContainerNames:
         self._due_at = -math.inf
         self._thread = trio.CapacityLimiter(1)  # so that a blocked write takes no thread from other containers
 
+    def is_intact(self) -> bool:
+        """Return whether the latest write has succeeded, and the file has not changed since."""
+        with suppress(OSError):
+            return self._names is not None and self._file_version() == self._version
+        return False
+
+    def _file_version(self) -> object:
+        status = os.stat(self._path)  # it takes no lock
+        return status.st_mtime_ns, status.st_size
+
     async def write(
         self,
         names: Mapping[str, str],
@@ -38,8 +49,7 @@ class ContainerNames:
         is_new = self._names is not None and names != self._names
         if not is_new and trio.current_time() < self._due_at:
             return
-        status = os.stat(self._path)  # it takes no lock
-        version = status.st_mtime_ns, status.st_size
+        version = self._file_version()
         if (names, version) == (self._names, self._version):
             return
         if is_new:

@@ -86,6 +86,8 @@ class Containers:
         self._earlier = EarlierServices()
         self._lives = ContainerLives(agent)
         docker, projects = self._engines["Docker"], ProjectStore(agent)
+        self._store = projects
+        self._repaired: object = None  # the inputs at the latest repair
         self._guests = Guests(projects, agent, docker, self._running)
         self._connectivity = Connectivity(agent, self._running, self._guests)
         self._monitor = ContainerMonitor(agent, self._lives, self._connectivity)
@@ -138,7 +140,27 @@ class Containers:
                     EngineWatcher(engine, self._agent, self._lives, self._running, self._guests.wake).run
                 )
 
+    def needs_repair(self) -> bool:
+        return (
+            self._inputs() != self._repaired
+            or any(deferred_starts())
+            or any(map(self._lives.failed, self._engines))
+            # Egress rules also follow the host's resolvers.
+            or not all(own.egress.is_direct and own.names.is_intact() for own in self._running.values())
+        )
+
+    def _inputs(self) -> object:
+        """Return a value that changes with each input of the containers' rules and names."""
+        return (
+            (self._agent.is_connected, self._agent.changed, *self._agent.statuses.values()),
+            self._agent.unused_names.version(),
+            [engine.changes for engine in self._engines.values()],
+            [*self._store.records.values()],
+            [(own.stored, own.assigned, own.listening, own.reach) for own in self._running.values()],
+        )
+
     async def repair(self) -> None:
+        self._repaired = self._inputs()
         self._connectivity.wake()
         self._names.wake()
         for start in deferred_starts():

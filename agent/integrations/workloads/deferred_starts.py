@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from agent.integrations.workloads.engine import RuntimeState, decode
-from agent.integrations.workloads.source import RUN_DIR
+from agent.integrations.workloads.source import RUN_DIR, file_names
 from agent.integrations.workloads.systemd import run_in_own_unit
 from mesh.errors import ProtocolError
 
@@ -50,7 +50,7 @@ def deferred_start(container_id: str) -> DeferredStart | None:
 
 
 def deferred_starts() -> Iterator[DeferredStart]:
-    return filter(None, (deferred_start(path.name) for path in _FOLDER.glob("*")))
+    return filter(None, map(deferred_start, file_names(_FOLDER)))
 
 
 def is_alive(pid: int) -> bool:

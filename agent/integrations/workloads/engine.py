@@ -422,7 +422,7 @@ class Engine:
 
     def __init__(self, name: str, socket: str, proof: str) -> None:
         self.name = name
-        self._proof = Path(proof)
+        self._proof = proof
         transport = httpx.AsyncHTTPTransport(uds=socket, verify=False)
         self._http = httpx.AsyncClient(base_url="http://localhost", transport=transport, timeout=None, trust_env=False)
         self._http.event_hooks["response"].append(_limit_response)
@@ -430,7 +430,7 @@ class Engine:
         self._listed: list[Summary] | None = None
         self._images: dict[str, dict[str, str]] = {}  # their labels for Mesh, by ID
         self._neighbours = Neighbours({})
-        self._changes = 0  # counts starts and lists, which outdate the neighbours
+        self.changes = 0  # counts starts and lists, which outdate the neighbours
         self._loaded_at = -1
         self._loading = trio.Lock()
         self._root = ""
@@ -438,9 +438,9 @@ class Engine:
 
     async def containers(self) -> list[Summary]:
         """Return all containers, running or not."""
-        self._changes += 1  # Docker's files are readable even if the list fails
+        self.changes += 1  # Docker's files are readable even if the list fails
         listed = self._listed = decode(await self._call("GET", "/containers/json", {"all": 1}), list[Summary])
-        self._changes += 1
+        self.changes += 1
         self._retry_images_at = -math.inf
         self._images = {one.image: self._images[one.image] for one in listed if one.image in self._images}
         return listed
@@ -467,7 +467,7 @@ class Engine:
         `enrolled` returns the labels with which a container runs in the mesh, by its ID.
         """
         async with self._loading:
-            if (changes := self._changes) != self._loaded_at:
+            if (changes := self.changes) != self._loaded_at:
                 members, now = {}, trio.current_time()
                 deadline = now + _NEIGHBOURS_WAIT_S if now >= self._retry_images_at else now
                 for container_id, details, folder in self._all_details(hosts_file):
@@ -629,13 +629,16 @@ class Engine:
 
     async def describe(self, state: RuntimeState, hosts_file: Path) -> Details:
         """Return the name and the settings of a container whose start is held. Raises MeshError or OSError."""
-        self._changes += 1
+        self.changes += 1
         folder = hosts_file.parents[1] / state.id
         host_config = _read(folder / _DOCKER_HOST_FILE, _HostConfig)
         return msgspec.structs.replace(_read(folder / _DOCKER_FILE, Details), host_config=host_config)
 
+    def is_running(self) -> bool:
+        return os.access(self._proof, os.F_OK)
+
     def _require_running(self) -> None:
-        if not self._proof.exists():
+        if not self.is_running():
             raise Unreachable(f"{self.name} has no {self._proof}; run `mesh workloads enable`")
 
     async def _call(self, method: str, path: str, params: Params | None = None, *, body: object = None) -> bytes:
@@ -714,7 +717,7 @@ class Podman(Engine):
         """Return the ID of a container's image, or "" for `--rootfs`. An event has only its name, which can move."""
         paths = Path(state.bundle).parents[1].glob(_PODMAN_FILES)
         self._stored = [one for path in paths for one in _read(path, list[_StoredContainer])]
-        self._changes += 1
+        self.changes += 1
         for one in self._stored:
             if one.id == state.id:
                 return one.image

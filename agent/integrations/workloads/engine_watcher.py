@@ -16,6 +16,8 @@ from agent.integrations.workloads.deferred_starts import (
 )
 from agent.integrations.workloads.engine import DOWN_STATES, Engine, Summary, replica_of
 from agent.integrations.workloads.projects import added_projects
+from agent.integrations.workloads.source import TICK_S
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import MeshError, Unreachable
 from mesh.workloads.compose_dependents import has_ready_dependencies, is_left_behind, met_conditions
 from mesh.workloads.container_life import Phase, Seen
@@ -33,7 +35,6 @@ _LOG = logging.getLogger("mesh.workloads")
 
 SWEEP_INTERVAL_S: Final = 1.0, 10.0  # the shortest and the longest time between two lists of an engine's containers
 _REPEAT_POLL_S: Final = 0.5
-_RECONNECT_S: Final = 1.0
 _NO_RUNTIME: Final = (
     "it has labels for Mesh, but runs outside the mesh; add `runtime: mesh` (or --runtime mesh), and create it again"
 )
@@ -55,6 +56,7 @@ class EngineWatcher:
         self._engine, self._agent, self._lives, self._running = engine, agent, lives, running
         self._changed = trio.Event()
         self._repeating: set[str] = set()
+        self._listed: dict[str, Summary] = {}
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -67,6 +69,8 @@ class EngineWatcher:
                     ):
                         self._repeating.add(container_id)
                         nursery.start_soon(self._repeat, container_id)
+                if not self._lives.failed(self._engine.name):
+                    await self._lives.next_failure.wait()
                 await trio.sleep(_REPEAT_POLL_S)
 
     async def _repeat(self, container_id: str) -> None:
@@ -100,7 +104,7 @@ class EngineWatcher:
         while True:
             with suppress(MeshError):  # the engine is stopped or not installed
                 await self._engine.follow(changed)
-            await trio.sleep(_RECONNECT_S)
+            await poll_on_ticks(self._engine.is_running, TICK_S)
 
     async def _sweep_often(self) -> NoReturn:
         shortest_s, longest_s = SWEEP_INTERVAL_S
@@ -118,14 +122,17 @@ class EngineWatcher:
                         "cannot list the containers of %s, so names may be outdated: %s", self._engine.name, error
                     )
                 logged = str(error)
-            await trio.sleep(shortest_s)
-            with trio.move_on_after(longest_s):
-                await self._changed.wait()
+            rested_at = trio.current_time() + shortest_s
+            await poll_on_ticks(self._engine.is_running, longest_s, self._changed)
+            await trio.sleep_until(rested_at)
 
     async def _sweep(self) -> None:
         """Look for failures among the listed containers, and forget those of removed ones."""
         failed = self._lives.failed(self._engine.name)  # the list may lack a container that fails after this
         listed = {summary.id: summary for summary in await self._engine.containers()}
+        if listed != self._listed:  # not every change has an event
+            self._listed = listed
+            self._on_event()
         projects = added_projects().values()
         for container_id in failed:
             with self._lives.changing(container_id) as life:

@@ -17,13 +17,14 @@ from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.container import Container, instance_meta
 from agent.integrations.workloads.engine import Details, Engine, Summary
 from agent.integrations.workloads.project_store import ProjectStore
+from agent.integrations.workloads.source import TICK_S
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import ConfigError, MeshError, NotFound
 from mesh.model.host_workloads import GuestAccess, WorkloadSpec
 from mesh.model.neighbours import shared_addresses
 from mesh.workloads.labels import COMPOSE_HOOK, COMPOSE_PROJECT, COMPOSE_SERVICE, RUNTIME, Labels
 
-_LIST_INTERVAL_S: Final = 0.2, 10.0  # the shortest and the longest
-_RULES_INTERVAL_S: Final = 1.0
+_LIST_INTERVAL_S: Final = 0.2, 10.0  # the shortest, and the longest while there are guests
 _CALL_S: Final = 5.0
 
 
@@ -83,9 +84,15 @@ class Guests:
     async def run(self, changed: Callable[[], None]) -> NoReturn:
         """Call `changed` whenever the rules of the enrolled containers may have to change."""
         (shortest_s, longest_s), list_at = _LIST_INTERVAL_S, -math.inf
+        inputs = self._inputs()
+
+        def is_due() -> object:
+            has_failed = self._store.records and list_at == -math.inf
+            return self._guests or self._reports or has_failed or inputs != self._inputs()
+
         while True:
-            if self._event.is_set():
-                self._event, list_at = trio.Event(), -math.inf
+            if self._event.is_set() or inputs != self._inputs():
+                self._event, list_at, inputs = trio.Event(), -math.inf, self._inputs()
             if not self._store.records:
                 self._guests, list_at = {}, -math.inf
             elif trio.current_time() >= list_at:
@@ -99,8 +106,10 @@ class Guests:
             for name in self._store.records:
                 self._store.report(name, "guests", (text for of, text in self._reports.values() if of == name))
             await trio.sleep(shortest_s)
-            with trio.move_on_after(_RULES_INTERVAL_S - shortest_s):
-                await self._event.wait()
+            await poll_on_ticks(is_due, TICK_S, self._event)
+
+    def _inputs(self) -> object:
+        return *self._store.records.values(), *self._running
 
     async def _list(self) -> None:
         listed = {summary.id: summary for summary in await self._docker.containers()}

@@ -15,7 +15,9 @@ from agent.integrations.workloads.engine import Engine
 from agent.integrations.workloads.label_effects import LabelEffects, has_new_callers
 from agent.integrations.workloads.project_store import ProjectStore
 from agent.integrations.workloads.projects import REMOVED_PROJECTS, added_projects
+from agent.integrations.workloads.source import TICK_S, file_names
 from agent.system.backoff import Backoff
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import MeshError, Refused
 from mesh.workloads.labels import (
     ALLOW,
@@ -26,7 +28,7 @@ from mesh.workloads.labels import (
 _LOG = logging.getLogger("mesh.workloads")
 
 _EFFECTS_WAIT_S: Final = 2.0  # a start does not depend on the servers
-_UNDO_INTERVAL_S: Final = 5.0
+_UNDO_INTERVAL_S: Final = 5 * TICK_S
 _EFFECTS_RETRY_S: Final = 2.0, 60.0
 
 
@@ -80,7 +82,7 @@ class LabelKeeper:
         """Finish each `mesh compose remove`. Its record stays while an old container could start in the mesh."""
         logged: dict[Path, str] = {}
         while True:
-            await trio.sleep(_UNDO_INTERVAL_S)
+            await poll_on_ticks(lambda: file_names(REMOVED_PROJECTS), _UNDO_INTERVAL_S)
             for path, project in added_projects(REMOVED_PROJECTS).items():
                 try:
                     listed = await self._docker.containers()

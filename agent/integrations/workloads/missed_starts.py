@@ -9,14 +9,14 @@ from typing import Final, NoReturn
 
 import trio
 
-from agent.integrations.workloads.source import RUN_DIR
+from agent.integrations.workloads.source import RUN_DIR, TICK_S, file_names
 from agent.integrations.workloads.systemd import run_program, show_units
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import MeshError
 
 _LOG = logging.getLogger("mesh.workloads")
 
 _FOLDER: Final = RUN_DIR / "missed-starts"  # also in runtime.c
-_INTERVAL_S: Final = 1.0
 
 
 async def repeat_missed_starts(is_in_mesh: Callable[[str], object]) -> NoReturn:
@@ -30,7 +30,7 @@ async def repeat_missed_starts(is_in_mesh: Callable[[str], object]) -> NoReturn:
             if str(error) != logged:
                 _LOG.error("cannot repeat the start of a unit: %s", error)
             logged = str(error)
-        await trio.sleep(_INTERVAL_S)
+        await poll_on_ticks(lambda: file_names(_FOLDER), TICK_S)
 
 
 def _repeat(names: list[str], in_mesh: set[str]) -> None:

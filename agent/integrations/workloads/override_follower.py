@@ -49,7 +49,8 @@ class OverrideFollower:
         deployed_at = 0.0
         while record := self._store.records.get(name):
             newest = max((created for own in record.definitions.values() for created in own.seen), default=0.0)
-            if record.own_runtime and record.subfolder and newest > max(deployed_at, record.commanded_at):
+            is_deployed = record.own_runtime and record.subfolder and newest > max(deployed_at, record.commanded_at)
+            if is_deployed:
                 with suppress(MeshError, OSError, RuntimeError):  # Docker is stopped, or links form a loop
                     if await self._follow_deployment(record, newest) or due_at < math.inf:
                         due_at = -math.inf
@@ -73,7 +74,18 @@ class OverrideFollower:
                 else:
                     due_at = trio.current_time() + (backoff.fail() if update.problems else 0)
                 self._take_over(record, update)
+            elif due_at == math.inf and not is_deployed:
+                await trio.to_thread.run_sync(self._await_edit, record, current, limiter=thread, abandon_on_cancel=True)
+                continue
             await trio.sleep(POLL_S)
+
+    def _await_edit(self, record: AddedProject, versions: Versions) -> None:
+        """Block until a record or its files change. A thread that polls by itself does not wake the event loop."""
+        while True:
+            time.sleep(POLL_S)
+            trio.from_thread.check_cancelled()
+            if self._store.records.get(record.name) != record or file_versions(versions) != versions:
+                return
 
     async def _run(self, name: str) -> Update:
         arguments = command(override_update.__name__, f"{self._store.folder}/{name}.json", str(self._store.lock_file))

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Sequence
-from typing import Final, NoReturn
+from typing import NoReturn
 
 import trio
 
@@ -12,18 +12,17 @@ from agent.integrations.workloads.containers import START_S, Containers
 from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.label_effects import LabelEffects
 from agent.integrations.workloads.self_test import check_containers, check_units
-from agent.integrations.workloads.source import BROKER_SOCKET, CONTROL_SOCKET, Source
+from agent.integrations.workloads.source import BROKER_SOCKET, CONTROL_SOCKET, TICK_S, Source
 from agent.integrations.workloads.units import Units
 from agent.system.netns.broker import Broker
 from agent.system.netns.requests import REQUEST_S, Request, RequestSocket
 from agent.system.process import notify_systemd
 from agent.system.progress import move_on_unless_starved
+from agent.system.ticks import poll_on_ticks
 from agent.system.watchdog import run_watchdog
 from mesh.errors import MeshError, ProtocolError, Unreachable
 
 _LOG = logging.getLogger("mesh.workloads")
-
-REPAIR_INTERVAL_S: Final = 1.0
 
 
 async def run(client: AgentClient, agent_user: int) -> None:
@@ -72,15 +71,19 @@ async def _ping(_request: Request) -> None:
 
 async def _repair(sources: Sequence[Source], agent: AgentLink) -> NoReturn:
     logged: set[str] = set()
+
+    def is_due() -> bool:
+        return bool(logged) or any(source.needs_repair() for source in sources)
+
     while True:
         changed, problems = agent.changed, set()
         for source in sources:
             try:
-                await source.repair()
+                if logged or source.needs_repair():
+                    await source.repair()
             except (MeshError, OSError) as error:
                 problems.add(str(error))
         for problem in problems - logged:
             _LOG.error("cannot restore the rules or names of workloads: %s", problem)
         logged = problems
-        with trio.move_on_after(REPAIR_INTERVAL_S):
-            await changed.wait()
+        await poll_on_ticks(is_due, TICK_S, changed)

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -15,14 +16,15 @@ from agent.integrations.workloads.label_effects import LabelEffects
 from agent.integrations.workloads.name_keeper import NameKeeper
 from agent.integrations.workloads.override_follower import OverrideFollower
 from agent.integrations.workloads.project_store import ProjectStore, report_id
+from agent.integrations.workloads.source import TICK_S
 from agent.system.netns.requests import Request
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import MeshError
 from mesh.model.host_workloads import PROJECT_KEY
 from mesh.workloads.labels import ALLOW
 from mesh.workloads.leftover_rules import ENTRY_KINDS, leftover_problem
 from mesh.workloads.project_record import AddedProject
 
-_POLL_S: Final = 1.0
 _RETRY_S: Final = 15.0  # also between two looks at the rules of former services
 _DOCKER_S: Final = 5.0
 _SERVERS_S: Final = 10.0
@@ -51,12 +53,17 @@ class ProjectKeeper:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             while True:
-                has_observed = await self._observe()
+                changes, has_observed = self._docker.changes, await self._observe()
                 for name, record in self._store.records.items():
                     if name not in self._followed and (has_observed or record.folder):
                         self._followed.add(name)
                         nursery.start_soon(self._follow, name)
-                await trio.sleep(_POLL_S)
+                await poll_on_ticks(partial(self._is_outdated, changes if has_observed else None), TICK_S)
+
+    def _is_outdated(self, observed_changes: int | None) -> bool:
+        self._store.sync()
+        is_observed = self._store.is_observed and self._docker.changes == observed_changes
+        return not all(is_observed and name in self._followed for name in self._store.records)
 
     async def apply_command(self, request: Request) -> None:
         """Return when the record from `mesh compose add` is in effect, and the agent has the project's problems."""
@@ -85,14 +92,20 @@ class ProjectKeeper:
         self._followed.remove(name)
 
     async def _follow_rules(self, name: str) -> None:
-        applied, due_at = None, -math.inf
+        applied: AddedProject | None = None
+        due_at = -math.inf
+
+        def is_due() -> bool:
+            return self._store.records.get(name) != applied or trio.current_time() >= due_at
+
         while True:
             if not self._agent.is_connected:
                 applied = None
-            elif (record := self._store.records.get(name)) != applied or trio.current_time() >= due_at:
+            elif is_due():
+                record = self._store.records.get(name)
                 await self._apply_rules(name)
                 applied, due_at = record, trio.current_time() + _RETRY_S
-            await trio.sleep(_POLL_S)
+            await poll_on_ticks(lambda: not self._agent.is_connected or is_due(), TICK_S)
 
     async def _apply_rules(self, name: str) -> None:
         async with self._locks.setdefault(name, trio.Lock()):

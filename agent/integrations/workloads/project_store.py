@@ -96,6 +96,11 @@ class ProjectStore:
                 applied={other: effects for other, effects in record.applied.items() if other != service},
             )
 
+    @property
+    def is_observed(self) -> bool:
+        """False if the records have changed since `observe`."""
+        return self._observed is not None
+
     def observe(self, near: Neighbours) -> None:
         """Update the records from Docker's containers."""
         self.sync()

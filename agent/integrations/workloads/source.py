@@ -1,5 +1,6 @@
 """The interface of a kind of workload, such as containers."""
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Protocol
@@ -12,6 +13,7 @@ RUN_DIR: Final = Path("/run/mesh-workloads")  # it outlives the process, but not
 CONTROL_SOCKET: Final = RUN_DIR / "control.sock"  # also in runtime.c and boot_gate.py
 RANGE_FILE: Final = Path("/var/lib/mesh-workloads/virtual-network")  # for the rules at boot
 BROKER_SOCKET: Final = RUN_DIR / "netns.sock"
+TICK_S: Final = 0.9  # of all polls, so that they share one wake-up
 
 
 class Source(Protocol):
@@ -24,5 +26,16 @@ class Source(Protocol):
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Pass the existing workloads to `AgentLink.keep`, report the start, and then follow them."""
 
+    def needs_repair(self) -> bool:
+        """Return False if `repair` would change nothing. This is called at each tick, so it must be cheap."""
+
     async def repair(self) -> None:
-        """Restore rules and hosts files. This is called every second, and after each change of the agent's list."""
+        """Restore rules and hosts files. This follows a tick or a new list of the agent, if `needs_repair`."""
+
+
+def file_names(folder: Path) -> list[str]:
+    """List a folder, which may be missing. For a poll, `Path.glob` is too slow."""
+    try:
+        return os.listdir(folder)
+    except OSError:
+        return []

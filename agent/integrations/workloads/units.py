@@ -23,6 +23,7 @@ from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.hosts_file import write_hosts
 from agent.integrations.workloads.missed_starts import repeat_missed_starts
 from agent.integrations.workloads.resolvers import host_resolvers
+from agent.integrations.workloads.source import TICK_S
 from agent.integrations.workloads.systemd import (
     UnitState,
     has_start_job,
@@ -38,6 +39,7 @@ from agent.system.net.listening import Listener
 from agent.system.net.owned_table import OwnedTable
 from agent.system.netns.network import Network
 from agent.system.netns.requests import Request, RequestHandler
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import ConfigError, MeshError, NotFound, ProtocolError, Refused
 from mesh.model.discovered import address_digest
 from mesh.workloads.bypasses import bypass_problem
@@ -106,8 +108,12 @@ class Units:
     async def _follow_listeners(self) -> NoReturn:
         changed_at = trio.current_time()
         while True:
-            with trio.move_on_after(scan_interval_s(changed_at)):
-                await self._changed.wait()
+            if (interval_s := scan_interval_s(changed_at)) < TICK_S:
+                with trio.move_on_after(interval_s):
+                    await self._changed.wait()
+            else:
+                await poll_on_ticks(lambda: self._units, TICK_S, self._changed)
+            if self._changed.is_set():
                 self._changed, changed_at = trio.Event(), trio.current_time()
             servers = [unit for unit in self._units.values() if unit.definition.has_port]
             tcp = self._listeners() if servers else None
@@ -126,6 +132,9 @@ class Units:
         with suppress(OSError):
             return self._network.listeners(limit=math.inf)
         return None
+
+    def needs_repair(self) -> bool:
+        return bool(self._units) or self._has_rules
 
     async def repair(self) -> None:
         await self._apply()

@@ -86,6 +86,11 @@ class UnusedNames:
             del self._by_settings[next(iter(self._by_settings))]
         return cache
 
+    def version(self) -> object:
+        """Return a value that changes when a look-up ends or becomes due."""
+        now, caches = trio.current_time(), (self, *self._by_settings.values())
+        return {due_at for cache in caches for due_at in cache._due_at.values() if due_at > now}
+
     def among(self, names: Mapping[str, str]) -> dict[str, str]:
         """Return the entries whose names are known to be unused, and start the look-ups that are due."""
         now = trio.current_time()

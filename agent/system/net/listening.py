@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
-from agent.system.net.netlink import attributes, query
+from agent.system.net.netlink import Channel, attributes, query
 from mesh.model.tuples import unpacks_as
 
 _SOCK_DIAG: Final = 4  # this and the following constants and structs are from sock_diag(7)
@@ -61,12 +61,17 @@ def _parse_unmapped(address: str) -> IPv4Address | IPv6Address:
 
 
 def listeners(
-    family: socket.AddressFamily, *, is_udp: bool = False, limit: float = math.inf, only_port: int = 0
+    family: socket.AddressFamily,
+    *,
+    is_udp: bool = False,
+    limit: float = math.inf,
+    only_port: int = 0,
+    channel: Channel | None = None,
 ) -> Iterator[Listener]:
     """Yield the TCP or UDP listeners of an address family. Raises OSError if the kernel does not support the query."""
     protocol, state = (socket.IPPROTO_UDP, _UNCONNECTED) if is_udp else (socket.IPPROTO_TCP, _LISTEN)
     request = _REQUEST.pack(family, protocol, 0, 1 << state, socket.htons(only_port), 0)
-    for message in query(_SOCK_DIAG, _BY_FAMILY, request, limit=limit):
+    for message in (channel.query if channel else query)(_SOCK_DIAG, _BY_FAMILY, request, limit=limit):
         port, address = _SOCKET.unpack_from(message)
         (user_id,) = _USER.unpack_from(message, _SOCKET.size)
         bound = socket.inet_ntop(family, address[: _ADDRESS_BYTES[family]])

@@ -4,7 +4,8 @@ import math
 import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from typing import Final
 
 _REQUEST, _ACK, _DUMP = 0x1, 0x4, 0x300  # NLM_F_REQUEST, NLM_F_ACK, NLM_F_DUMP
@@ -20,6 +21,32 @@ def query(protocol: int, kind: int, request: bytes, *, is_dump: bool = True, lim
     """Send a request, and return the payloads of the response's messages, up to about `limit`. Raises OSError."""
     with open_socket(protocol) as kernel:
         return _exchange(kernel, kind, request, _DUMP if is_dump else 0, limit)
+
+
+class Channel:
+    """Sockets for repeated queries from one thread. Each is opened inside `entering`, and stays in that namespace."""
+
+    def __init__(self, entering: Callable[[], AbstractContextManager[None]]) -> None:
+        self._entering = entering
+        self._sockets: dict[int, socket.socket] = {}
+
+    def query(
+        self, protocol: int, kind: int, request: bytes, *, is_dump: bool = True, limit: float = math.inf
+    ) -> list[bytes]:
+        """Do as the function `query`."""
+        if protocol not in self._sockets:
+            with self._entering():
+                self._sockets[protocol] = open_socket(protocol)
+        messages = None
+        try:
+            return (messages := _exchange(self._sockets[protocol], kind, request, _DUMP if is_dump else 0, limit))
+        finally:
+            if messages is None or len(messages) >= limit:  # the rest would pass for the next response
+                self._sockets.pop(protocol).close()
+
+    def close(self) -> None:
+        while self._sockets:
+            self._sockets.popitem()[1].close()
 
 
 def command(protocol: int, kind: int, request: bytes, flags: int = 0) -> None:

@@ -44,7 +44,6 @@ LISTENERS_MAX = 32_768
 WORKERS_MAX = 256
 CONNECTIONS_MAX = 512  # the agent, its workers, and the workers that still drain
 HANDOVER_TIMEOUT_S = 5.0
-EXPIRY_INTERVAL_S = 1.0
 ACCEPT_PAUSE_S = 0.1
 
 T = TypeVar("T")
@@ -113,9 +112,7 @@ class Broker:
                         await self._join(other, nursery)
                 nursery.start_soon(self._accept, bound[self._path], self._serve_client, nursery)
                 task_status.started()
-                while True:
-                    await trio.sleep(EXPIRY_INTERVAL_S)
-                    self._listeners.expire(trio.current_time())
+                await self._listeners.run()
         finally:
             for path, sock in bound.items():
                 path.unlink(missing_ok=True)

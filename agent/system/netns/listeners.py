@@ -1,9 +1,12 @@
 """The broker's copies of listening sockets, and the claims that keep each of them open."""
 
+import math
 import os
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
+from typing import NoReturn
 
+import trio
 from msgspec.structs import replace
 
 from agent.system.netns.protocol import Slot
@@ -28,6 +31,7 @@ class ListenerStore:
     def __init__(self) -> None:
         self._stored: dict[Slot, Stored] = {}
         self._workers_max = 0
+        self._abandoned = trio.Event()
 
     def __len__(self) -> int:
         return len(self._stored)
@@ -73,6 +77,15 @@ class ListenerStore:
         stored = self._stored[slot]
         stored.holders.pop(holder, None)
         stored.kept_until = now + ABANDONED_S
+        self._abandoned.set()
+
+    async def run(self) -> NoReturn:
+        """Close each abandoned socket when its time is up."""
+        while True:
+            self._abandoned = trio.Event()
+            self.expire(trio.current_time())
+            with trio.move_on_at(min((kept.kept_until for _, kept in self if not kept.holders), default=math.inf)):
+                await self._abandoned.wait()
 
     def expire(self, now: float) -> None:
         """Close the unclaimed sockets whose time is up."""

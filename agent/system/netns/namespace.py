@@ -20,7 +20,10 @@ _SIOCGSKNS = 0x894C  # linux/sockios.h: open the namespace of a socket
 
 
 def _enter(descriptor: int) -> None:
-    call_libc("setns", descriptor, _CLONE_NEWNET)  # `os.setns` needs Python 3.12
+    if hasattr(os, "setns"):  # since Python 3.12
+        os.setns(descriptor, _CLONE_NEWNET)
+    else:
+        call_libc("setns", descriptor, _CLONE_NEWNET)
 
 
 @contextlib.contextmanager

@@ -13,7 +13,7 @@ import trio
 
 from agent.system.net.connections import reset_connections
 from agent.system.net.listening import Listener, listeners
-from agent.system.net.netlink import NETFILTER, attribute, attribute_list, attributes, query
+from agent.system.net.netlink import NETFILTER, Channel, attribute, attribute_list, attributes, query
 from agent.system.net.nft import can_rewrite, for_kernel, list_table, run_nft
 from agent.system.net.routes import (
     add_fallback_route,
@@ -51,9 +51,11 @@ class Network:
         self._listing = ""
         self._generation = 0
         self._routed = VIRTUAL_NETWORK  # possibly by an earlier process
+        self._channel = Channel(lambda: enter_namespace(self.descriptor))  # only for the event loop
 
     def close(self) -> None:
         """Close the descriptor."""
+        self._channel.close()
         os.close(self.descriptor)
         self.descriptor = -1
 
@@ -85,8 +87,9 @@ class Network:
     def listeners(self, *, is_udp: bool = False, limit: float = _ROWS_MAX) -> list[Listener]:
         """Return the listening TCP sockets, or the unconnected UDP sockets."""
         families = socket.AF_INET, socket.AF_INET6
-        with enter_namespace(self.descriptor):
-            return [one for family in families for one in listeners(family, is_udp=is_udp, limit=limit)]
+        return [
+            one for family in families for one in listeners(family, is_udp=is_udp, limit=limit, channel=self._channel)
+        ]
 
     def udp_listeners(self) -> list[Listener]:
         """Return the unconnected UDP sockets, or none if the kernel cannot list them."""
@@ -127,6 +130,8 @@ class Network:
 
     async def set_rules(self, script: str) -> bool:
         """Make the table match a script. Return True if it had this script before, and was changed by someone else."""
+        if script == self._script and _generation(self._channel.query) == self._generation:
+            return False
         return await self._call(lambda: self._set_rules(script))
 
     async def update_rules(self, script: str) -> None:
@@ -168,6 +173,6 @@ class Network:
         return await call_inside(self.descriptor, function, _LIMITER)
 
 
-def _generation() -> int:
-    (message,) = query(NETFILTER, _GET_GENERATION, bytes(4), is_dump=False)
+def _generation(send: Callable[..., list[bytes]] = query) -> int:
+    (message,) = send(NETFILTER, _GET_GENERATION, bytes(4), is_dump=False)
     return int.from_bytes(attributes(message[4:])[_GENERATION])
