@@ -27,6 +27,7 @@ from agent.system.files import replace_file
 from agent.system.logs.repeats import OnceLog
 from agent.system.net.addresses import Address, join_address, split_address
 from agent.system.runtime import Runtime
+from agent.system.ticks import tick_after
 from mesh.ca import agents
 from mesh.errors import ConfigError, MeshError, Refused
 from mesh.names import fold
@@ -133,7 +134,7 @@ class RevokedServers:
             async with trio.open_nursery() as nursery:
                 for address in addresses - {one.address for one in current}:
                     nursery.start_soon(self._notify, address, tuple(sorted(one.name for one in current)))
-                with trio.move_on_after(ROUND_S):
+                with trio.move_on_at(tick_after(ROUND_S)):
                     await self._servers.changed()
 
     def _prune(self, suffix: str, names: Sequence[str]) -> None:

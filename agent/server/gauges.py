@@ -4,11 +4,10 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-import trio
-
 from agent.common.telemetry import Metrics
 from agent.common.telemetry.metrics import Reading
 from agent.server.raft.driver import RaftDriver
+from agent.system.ticks import poll_on_ticks
 from mesh.gateways.acme.history import is_history
 from mesh.gateways.acme.orders import ORDER, order_in
 from mesh.gateways.acme.records import is_record
@@ -72,11 +71,13 @@ def add_rpc_gauges(metrics: Metrics, *, server: Mapping[str, int], raft: Mapping
 
 async def sample_contact(metrics: Metrics, raft: RaftDriver) -> None:
     """Sample the leader's time since last contact with each follower, in milliseconds, until cancelled."""
-    while True:
-        await trio.sleep(CONTACT_INTERVAL_S)
+
+    def sample() -> None:
         for peer in raft.status.peers.values():
             if math.isfinite(peer.last_contact_s):
                 metrics.sample("consul.raft.leader.lastContact", 1000.0 * peer.last_contact_s)
+
+    await poll_on_ticks(sample, CONTACT_INTERVAL_S)
 
 
 def _total(counters: Mapping[str, int], name: str) -> float:

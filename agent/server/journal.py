@@ -11,6 +11,7 @@ from agent.common.rpc.calls import JournalCall
 from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Leadership
 from agent.server.state.reads import LocalReads
+from agent.system.ticks import tick_after
 from agent.system.turn import Turn
 from mesh.errors import MeshError
 from mesh.model.change import Change, Journal
@@ -74,7 +75,7 @@ class JournalKeeper:
             for _ in self._store.summaries.renew(self._store.catalog):
                 await turn.share()
             self._record_changes()
-            await trio.sleep(LOOK_S)
+            await trio.sleep_until(tick_after(LOOK_S))
 
     def _record_changes(self) -> None:
         self._observer.look(self._store, self._unix_time_s())

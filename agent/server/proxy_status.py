@@ -21,6 +21,7 @@ from agent.common.telemetry import Metrics
 from agent.common.telemetry.metrics import Reading
 from agent.server.ca.node_names import is_revoked
 from agent.server.state.backend import ServerBackend
+from agent.system.ticks import tick_after
 from agent.system.turn import Turn
 from mesh.agent_levels import LEVEL_0_3
 from mesh.errors import MeshError
@@ -67,7 +68,7 @@ class ProxyStatuses:
     async def run(self) -> None:
         """Keep the record of contacts up to date until cancelled."""
         while True:
-            await trio.sleep(REFRESH_S)
+            await trio.sleep_until(tick_after(REFRESH_S))
             try:
                 await self._refresh()
             except MeshError as error:

@@ -15,6 +15,7 @@ from agent.common.rpc.port_tls import PortTls
 from agent.server.ca.agent_authority import AgentAuthority, trust_of
 from agent.server.state.watches import Watches
 from agent.system.gate import WAKE_UPS, GatedEvent
+from agent.system.ticks import tick_after
 from mesh.errors import MeshError, ProtocolError
 from mesh.model.agent_tls import AgentRoot, AgentTrust, OtherDatacenter
 from mesh.model.command import COMMAND_CODEC, AgentTlsSet
@@ -182,7 +183,7 @@ class Introductions:
             for datacenter in dict.fromkeys(server.datacenter for server in found):
                 servers = [one for one in found if one.datacenter == datacenter and one.alive and one.tls]
                 await self._exchange_roots(datacenter, servers)
-            await trio.sleep(INTRODUCTION_INTERVAL_S)
+            await trio.sleep_until(tick_after(INTRODUCTION_INTERVAL_S))
 
     async def _exchange_roots(self, datacenter: str, servers: Sequence[ServerMember]) -> None:
         call = self._authority.introduction(datacenter)

@@ -17,6 +17,7 @@ from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Leadership
 from agent.system.cluster_time import APART_S_MIN, ClusterTime, describe_offset
 from agent.system.net.addresses import Address
+from agent.system.ticks import tick_after
 from mesh.errors import MeshError
 
 _LOG = logging.getLogger("mesh.clock")
@@ -106,7 +107,7 @@ class VoterClocks:
             if wrong_s > HANDOVER_AFTER_S:
                 wrong_s = 0.0
                 await self._hand_over_leadership()
-            await trio.sleep(COMPARE_INTERVAL_S)
+            await trio.sleep_until(tick_after(COMPARE_INTERVAL_S))
 
     def _other_voters(self) -> Iterator[str]:
         return (voter for voter in self._raft.status.voters if voter != self._node_id)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from agent.cluster.credentials.resolver import Resolver, ResolverContext, Use
 from agent.cluster.state.stored_inputs import StoredInputs
 from agent.system.subscribers import Subscribers
+from agent.system.ticks import tick_after
 from mesh.ca.key_pairs import chain_warning, revocation_warning, validity_problem, validity_warning
 from mesh.gateways.key_access import FileKeyRule
 from mesh.traffic.credentials import Credential, CredentialRef
@@ -142,7 +143,7 @@ class Credentials:
                     running[resolver] = trio.CancelScope()
                     nursery.start_soon(_run_in, running[resolver], resolver)
                 while not self._uses_changed.is_set():
-                    with trio.move_on_after(EXPIRY_CHECK_S) as waiting:
+                    with trio.move_on_at(tick_after(EXPIRY_CHECK_S)) as waiting:
                         await self._uses_changed.wait()
                     if waiting.cancelled_caught:
                         self._notify_all()

@@ -12,6 +12,7 @@ from itertools import islice
 import trio
 
 from agent.cluster.state.backend import Backend
+from agent.system.ticks import tick_after
 from mesh.coordinate import Coordinate
 from mesh.errors import MeshError
 from mesh.model.command import CoordinatesUpdate
@@ -46,7 +47,7 @@ class CoordinateBatch:
         """Write the buffered network coordinates to the Raft log every 5 s until cancelled. Runs only on the leader."""
         self._waiting.clear()
         while True:
-            await trio.sleep(WRITE_INTERVAL_S)
+            await trio.sleep_until(tick_after(WRITE_INTERVAL_S))
             rows = tuple(islice(self._waiting.values(), WRITTEN_MAX))
             for row in rows:
                 del self._waiting[row.node]

@@ -8,7 +8,7 @@ from typing import NoReturn, Protocol
 import trio
 
 from agent.common.rpc.calls import Call, UsageGatherCall, UsageReportCall
-from agent.system.ticks import tick_after
+from agent.system.ticks import poll_on_ticks
 from mesh.acl.usage import Usage, UsageRecord, merge_records
 from mesh.errors import MeshError
 from mesh.model.query import QueryResultT
@@ -50,11 +50,13 @@ async def report(servers: Servers, usage: Usage, node: str) -> None:
 async def keep_reporting(servers: Servers, usage: Usage, node: str) -> NoReturn:
     """Report the ACL permissions that this agent's callers have used to the leader periodically, until cancelled."""
     reported, reported_at = 0, 0.0
+
+    def is_due() -> bool:
+        return usage.changes != reported or trio.current_time() >= reported_at + REPEAT_S
+
     while True:
-        await trio.sleep_until(tick_after(REPORT_S))
+        await poll_on_ticks(is_due, REPORT_S)
         changes, now = usage.changes, trio.current_time()
-        if changes == reported and now < reported_at + REPEAT_S:
-            continue
         try:
             await report(servers, usage, node)
         except MeshError:

@@ -2,7 +2,6 @@
 
 import hashlib
 import logging
-import math
 from collections.abc import Collection, Iterable
 
 import trio
@@ -23,7 +22,7 @@ from agent.host.sidecars.rule_index import RuleIndex
 from agent.host.sidecars.stored_results import StoredResults
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.polling import poll_until
-from agent.system.ticks import tick_after
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import ConfigError
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.gateways.sites import REDIRECT_PREFIX, SITE_PREFIX
@@ -193,9 +192,17 @@ class GatewayManager:
                 nursery.start_soon(self._drain_removed, group)
             stored.clear()
             self._is_reconciling = False
-            # Nothing reports a change of the ACL mode.
-            with trio.move_on_at(tick_after(MODE_CHECK_S if wanted else math.inf)):
-                await self._stale.wait()
+            await poll_on_ticks(self._has_unreported_change, MODE_CHECK_S, self._stale)
+
+    def _has_unreported_change(self) -> bool:
+        """Return whether the ACL mode has changed, or a gateway has failed to start or has lost its check."""
+        self._follow_tokens()
+        is_incomplete = bool(self._unstarted) or not all(gateway.check.exists for gateway in self._instances.values())
+        return is_incomplete or self._host.acls_enforced() != self._are_acls_enforced
+
+    def _follow_tokens(self) -> None:
+        if self._host.tokens:
+            self._host.tokens.follow(gateway.service.service_id for gateway in self._registered.values())
 
     def _wanted_gateways(self, stored: Collection[str]) -> dict[str, Registration]:
         """Return the gateways that this agent configures, for its workers or for Envoy."""
@@ -222,8 +229,7 @@ class GatewayManager:
             if service is not None and service.kind in GATEWAY_KINDS:
                 declaration = self._registrations.declarations.get(service.service_id)
                 self._registered[group_of(service)] = Registration(service, declaration)
-        if self._host.tokens:
-            self._host.tokens.follow(one.service.service_id for one in self._registered.values())
+        self._follow_tokens()
         are_enforced = self._host.acls_enforced()
         if changed or are_enforced != self._are_acls_enforced:
             self._are_acls_enforced = are_enforced

@@ -36,7 +36,7 @@ from agent.host.sidecars.departures import Departures
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.sidecars.inputs import ClusterInputs
-from agent.host.sidecars.isolation import Isolation
+from agent.host.sidecars.isolation import MODE_CHECK_S, Isolation
 from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.local_sources import with_changed_sources
 from agent.host.sidecars.progress import Progress
@@ -53,6 +53,7 @@ from agent.system.net.addresses import join_address
 from agent.system.net.listening import is_local, without_listener
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
+from agent.system.ticks import poll_on_ticks
 from agent.system.turn import Turn
 from mesh.acl.tenants import Tenants
 from mesh.agent_levels import LEVEL_0_5
@@ -533,9 +534,8 @@ class SidecarManager:
 
     async def _follow_services(self) -> None:
         while True:
-            now = trio.current_time()
-            with trio.move_on_at(min(self._departures.next_end(now), self._isolation.next_look(now))):
-                await self._stale.wait()
+            with trio.move_on_at(self._departures.next_end(trio.current_time())):
+                await poll_on_ticks(self._isolation.is_outdated, MODE_CHECK_S, self._stale)
             self._stale, self._is_reconciling = trio.Event(), True
             await self._reconcile()
             self.addresses.save()

@@ -13,6 +13,7 @@ from agent.host.services.local_state import LocalState
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.system.net.listening import is_dropped, listeners
 from agent.system.subscribers import Subscribers
+from agent.system.ticks import tick_after
 from mesh.authz.bypasses import open_ports_meta
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.owners import AUDITED, ENVOY_RULES_KEY, socket_namespace
@@ -46,7 +47,7 @@ class ObservedMeta:
         """Follow the host's listeners."""
         while True:
             self.scan()
-            await trio.sleep(SCAN_INTERVAL_S)
+            await trio.sleep_until(tick_after(SCAN_INTERVAL_S))
 
     def scan(self) -> None:
         """Find the plain processes that listen on the network, without the guard of `mesh redirect-traffic`."""

@@ -39,6 +39,7 @@ from agent.system.net.listening import has_listener
 from agent.system.polling import poll_until
 from agent.system.progress import move_on_unless_starved
 from agent.system.server_contact import ServerContact
+from agent.system.ticks import tick_after
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import TRANSPARENT_PORT, declared_ports
 from mesh.acl.tenants import AGENT
@@ -199,10 +200,11 @@ class Workloads:
         self._changed.set()
         self._changed = trio.Event()
 
-    async def wait_for_change(self) -> None:
-        """Wait until the result of `statuses` may have changed."""
-        with trio.move_on_after(LOOK_S):
+    async def wait_for_change(self) -> bool:
+        """Wait until the result of `statuses` may have changed. Return False if no change was announced."""
+        with trio.move_on_at(tick_after(LOOK_S)) as waiting:
             await self._changed.wait()
+        return not waiting.cancelled_caught
 
     async def settle(self) -> None:
         """Wait briefly until root's process has applied the sidecars' egress modes and captured addresses."""

@@ -16,6 +16,7 @@ from agent.cluster.gossip.keyring_file import KeyringFile
 from agent.integrations.kubernetes.client import KubeClient
 from agent.integrations.kubernetes.installation.stored import Secret
 from agent.system.logs.repeats import RepeatedLog
+from agent.system.ticks import tick_after
 from mesh.errors import MeshError, NotFound
 from mesh.kubernetes.kinds import SECRET, Key
 
@@ -41,7 +42,7 @@ async def store_gossip_key(kube: KubeClient, secret: Key, data_dir: Path) -> NoR
                 checked, audit_at = primary, trio.current_time() + AUDIT_S
         except MeshError as error:
             repeats.warning("failed", "cannot keep the gossip key in the Secret %s: %s", secret, error)
-        await trio.sleep(POLL_S)
+        await trio.sleep_until(tick_after(POLL_S))
 
 
 async def _reconcile(kube: KubeClient, secret: Key, keys: list[bytes], used: set[bytes]) -> None:

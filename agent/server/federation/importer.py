@@ -7,6 +7,7 @@ import trio
 
 from agent.common.rpc.calls import WantImportsCall
 from agent.server.federation.link import Federation, Link
+from agent.system.ticks import tick_after
 from mesh.errors import MeshError, NoLeader
 from mesh.federation import IMPORTS_FORMAT
 from mesh.model.command import RemoteClusterDelete
@@ -73,7 +74,7 @@ class Importer:
                     if knows(self._federation.store.formats, IMPORTS_FORMAT):
                         self._is_running = True
                         await self._reconcile(nursery)
-                    with trio.move_on_after(LOOK_S):
+                    with trio.move_on_at(tick_after(LOOK_S)):
                         await self._changed.wait()
         finally:
             self._is_running = False

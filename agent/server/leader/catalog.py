@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from agent.cluster.gossip.servers import PIN_TAG, parse_server
 from agent.server.ca.node_names import is_revoked
 from agent.system.gate import Gate
+from agent.system.ticks import poll_on_ticks, tick_after
 from agent.system.turn import Turn
 from mesh.acl.gateway_tokens import gateway_tokens, tokens_of_node
 from mesh.acl.host_addresses import contests_address, has_discovered_port
@@ -170,14 +171,17 @@ class CatalogReconciler:
                     await self._reconcile_pending()
                 if trio.current_time() >= proof_at:
                     await self.prove_addresses()
-                    proof_at = trio.current_time() + PROOF_INTERVAL_S if self._responding else math.inf
+                    proof_at = tick_after(PROOF_INTERVAL_S) if self._responding else math.inf
             except MeshError as error:
                 level = logging.DEBUG if isinstance(error, NotLeader | OutcomeUnknown) else logging.ERROR
                 _LOG.log(level, "reconciling the catalog failed, trying again: %s", error)
                 await trio.sleep(RETRY_INTERVAL_S)
                 continue
-            with trio.move_on_at(min(full_pass_at, proof_at)):
-                await self._event_arrived.wait()
+            with trio.move_on_at(min(full_pass_at, proof_at) if self._has_unscanned_services() else full_pass_at):
+                await poll_on_ticks(self._has_unscanned_services, PROOF_INTERVAL_S, self._event_arrived)
+
+    def _has_unscanned_services(self) -> bool:
+        return self._responding is not None and self._scanned_index != self._store.catalog.indexes.services
 
     async def prove_addresses(self) -> None:
         """Note which hosts with discovered addresses respond at their address. See `mesh.model.discovered`."""

@@ -9,6 +9,7 @@ from agent.cluster.gossip.servers import ServerList, ServerMember
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, ServerSettings, ServerSettingsCall, decode_result
 from agent.system.logs.repeats import OnceLog
+from agent.system.ticks import tick_after
 from mesh.authz.default_policy import cluster_default
 from mesh.errors import MeshError, TooNew
 from mesh.model.command import Command, IntentionDefaultSet
@@ -66,7 +67,7 @@ class IntentionDefaultKeeper:
         """Update the stored default intention policy whenever the servers' settings change, until cancelled."""
         while True:
             await self.settle()
-            with trio.move_on_after(POLL_S):
+            with trio.move_on_at(tick_after(POLL_S)):
                 await self._servers.changed()
 
     async def _wanted_default(self) -> IntentionAction:

@@ -6,11 +6,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-import trio
 from msgspec.structs import replace
 
 from agent.common.http.messages import require_applied
 from agent.common.rpc.calls import LearnCall
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import InvalidRequest, LimitExceeded, MeshError
 from mesh.model.command import Command, CommandResult, ConfigEntrySet
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
@@ -56,7 +56,7 @@ class LearningKeeper:
 
     async def run(self) -> None:
         while True:
-            await trio.sleep(CHECK_S)
+            await poll_on_ticks(lambda: periods_of(self._entry()), CHECK_S)
             entry, now_s = self._entry(), self._unix_time_s()
             if not entry.is_replicated:
                 with suppress(MeshError):  # the next round repeats it

@@ -21,6 +21,7 @@ from agent.server.state.formats import ClusterFormats
 from agent.system.logs.repeats import OnceLog
 from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
+from agent.system.ticks import tick_after
 from mesh.autopilot import Autopilot, Health, ServerInputs, failure_tolerance, may_demote, may_lose_one, may_vote
 from mesh.errors import Code, MeshError, NotLeader, OutcomeUnknown, Refused, Unreachable
 from mesh.model.autopilot import AutopilotConfig
@@ -98,7 +99,7 @@ class VoterReconciler:
                 pause_s = RETRY_INTERVAL_S
             except MeshError as error:
                 _LOG.error("autopilot could not update the Raft servers; retrying: %s", error)
-            with trio.move_on_after(pause_s):
+            with trio.move_on_at(tick_after(pause_s)):
                 await self._servers_changed.wait()
 
     async def reconcile(self) -> bool:

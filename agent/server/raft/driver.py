@@ -8,6 +8,7 @@ next one, so many proposals share one fsync and one message per follower.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from random import Random
 from typing import Final, Protocol, TypeVar
@@ -218,7 +219,11 @@ class RaftDriver:
                 # More entries are ready than one iteration applies. Yield so that heartbeats and reads can run.
                 await trio.lowlevel.checkpoint()
                 continue
-            with trio.move_on_at(peer.next_deadline(now)):
+            # The only server sends no heartbeats, so it needs its timer only for waiters and for a later snapshot.
+            is_resting = peer.is_leader and self._waiters.is_empty and len(peer.log.servers_in_force) == 1
+            with trio.move_on_at(
+                math.inf if is_resting and not peer.snapshot_due(math.inf) else peer.next_deadline(now)
+            ):
                 await self._woken.wait()
 
     def _execute_ready(self, peer: Peer, ready: Ready, nursery: trio.Nursery) -> None:

@@ -14,6 +14,7 @@ from agent.common.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, has_sa
 from agent.system.backoff import Backoff
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import Address
+from agent.system.ticks import tick_after
 from mesh.errors import Unreachable
 
 _LOG = logging.getLogger("mesh.raft")
@@ -86,7 +87,7 @@ class RaftTransport:
         servers are busy with the calls that the dead leader left unanswered.
         """
         while True:
-            await trio.sleep(STANDBY_INTERVAL_S)
+            await trio.sleep_until(tick_after(STANDBY_INTERVAL_S))
             current = voters()
             if self._nursery is not None and self._node_id in current:
                 for peer_id in current:

@@ -62,6 +62,10 @@ class RaftWaiters:
         self._reads: dict[int, _Waiter] = {}  # unconfirmed reads by ID
         self._confirmed: list[tuple[int, _Waiter]] = []  # confirmed reads, each with the index it waits for
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self.writes or self._reads or self._confirmed)
+
     # -- waiting
 
     async def write(self, index: int, term: int) -> object:

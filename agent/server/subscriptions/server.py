@@ -15,6 +15,7 @@ from agent.common.telemetry import Metrics
 from agent.server.subscriptions.freshness import Freshness
 from agent.server.subscriptions.outbox import Outbox, QueuedBytes
 from agent.system.logs.repeats import RepeatedLog
+from agent.system.ticks import tick_after
 from agent.system.turn import Turn
 from mesh.errors import LimitExceeded, ProtocolError, Refused
 from mesh.subscriptions.messages import BATCHES, HEARTBEAT_S, REQUESTS, Batch, Request
@@ -179,7 +180,7 @@ class SubscriptionServer:
         while True:
             if not self._unconfirmed:
                 self._has_requests = trio.Event()
-                with trio.move_on_after(CONFIRM_S if self._connections else math.inf):
+                with trio.move_on_at(tick_after(CONFIRM_S if self._connections else math.inf)):
                     await self._has_requests.wait()
             arrived = tuple(self._unconfirmed)
             if await self._freshness.confirm():
@@ -209,7 +210,7 @@ class SubscriptionServer:
         """Tell all subscribers every few seconds whether this server is current, and immediately when that changes."""
         was_current, sent_at = False, trio.current_time()
         while True:
-            await trio.sleep(CONFIRM_S)
+            await trio.sleep_until(tick_after(CONFIRM_S))
             if self._publisher.topic_count:
                 self._publisher.reauthorize()
             is_due = trio.current_time() >= sent_at + HEARTBEAT_S - CONFIRM_S / 2

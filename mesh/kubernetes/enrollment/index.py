@@ -140,6 +140,10 @@ class WorkloadIndex:
         staying = {service.key for service in selecting}
         return {key: departure for key, departure in found.items() if key in self._services and key not in staying}
 
+    @property
+    def has_departures(self) -> bool:
+        return any(self._departures.values())
+
     def handle_timer(self, now: float) -> list[Change]:
         """Advance the time, and end the departures that are due. Before the first call, pods leave immediately."""
         self._now = now

@@ -35,6 +35,11 @@ class Installer:
         """True from the first installation on this node until `uninstall`."""
         return (self._conf_dir / _MARKER).exists()
 
+    def version(self) -> object:
+        """Return a value that changes with any file that `install` or `list_pods` reads."""
+        paths = self._target, self._target.with_suffix(".pods"), *self._conf_dir.iterdir()
+        return [(path.name, _version(path)) for path in paths]
+
     def install(self) -> str:
         """Install or repair the plugin. Return a warning for the operator, or ""."""
         self._copy_program()

@@ -73,6 +73,7 @@ class CniProcess:
             settings.plugin, settings.bin_dir, settings.conf_dir, entry, has_own_file=settings.own_config
         )
         self._status = self._kernel_problem = ""
+        self._installed: object = None  # the inputs of the latest successful installation
         self._set_status("starting")
 
     async def run(self) -> None:
@@ -129,11 +130,15 @@ class CniProcess:
                 if self._installer.was_installed:
                     await trio.to_thread.run_sync(self._installer.uninstall)
                 return ""
+            inputs = self._installer.version(), None if agent.workloads is None else set(agent.workloads)
+            if inputs == self._installed:
+                return ""
             if not self._settings.guard or agent.workloads is not None:
                 listed = agent.workloads if self._settings.guard else None
                 await trio.to_thread.run_sync(self._installer.list_pods, listed)
             if warning := await trio.to_thread.run_sync(self._installer.install):
                 agent.report(Problem("CniConflict", warning))
+            self._installed = inputs
         except (ConfigError, OSError) as error:
             problem = f"cannot install the CNI plugin: {error}"
             if problem != self._status:

@@ -46,6 +46,7 @@ class Workloads:
         self._context = context
         self._events: WeakValueDictionary[Key | str, trio.Event] = WeakValueDictionary()
         self._is_reporting = False
+        self._departed: trio.Event | None = None  # while the timer rests
         self._canaries = CustomResources(context.kube, (CANARY,), self._canaries_changed)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -61,12 +62,23 @@ class Workloads:
             while True:
                 for change in self.index.handle_timer(trio.current_time()):
                     self._receive(change)
+                if not self.index.has_departures:
+                    self._departed = trio.Event()
+                    await self._departed.wait()
                 await trio.sleep(TIMER_S)
+
+    def _apply(self, update: Callable[[], Iterable[Change]]) -> None:
+        if self._departed is not None:
+            self.index.handle_timer(trio.current_time())  # this only sets the time at which a departure would begin
+        for change in update():
+            self._receive(change)
+        if self._departed is not None and self.index.has_departures:
+            self._departed.set()
+            self._departed = None
 
     def _canaries_changed(self) -> None:
         if (canaries := self._canaries.known().get(CANARY.name)) is not None:
-            for change in self.index.set_canaries(canaries.values()):
-                self._receive(change)
+            self._apply(lambda: self.index.set_canaries(canaries.values()))
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -126,8 +138,7 @@ class Workloads:
 
     def _registration_changed(self, before: Registration | None, after: Registration | None) -> None:
         if [*targets_of(before or Registration())] != [*targets_of(after or Registration())]:
-            for change in self.index.set_api_calls(self._context.api_calls()):
-                self._receive(change)
+            self._apply(lambda: self.index.set_api_calls(self._context.api_calls()))
 
     def _listener(
         self, store: Callable[[Key, ObjectT | None], Iterable[Change]]
@@ -135,8 +146,7 @@ class Workloads:
         def listener(before: ObjectT | None, after: ObjectT | None) -> None:
             named = after or before
             assert named is not None
-            for change in store(named.key, after):
-                self._receive(change)
+            self._apply(lambda: store(named.key, after))
 
         return listener
 

@@ -35,6 +35,7 @@ from agent.system.logs.lines import agent_log
 from agent.system.process import stop_signals
 from agent.system.runtime import Runtime
 from agent.system.syscalls import pidfd_open
+from agent.system.ticks import tick_after
 from mesh.errors import MeshError
 from mesh.kubernetes.injection.sidecar import STATUS_PORT
 from mesh.kubernetes.roster import Roster
@@ -149,7 +150,7 @@ class _Program:
     async def _keep_beating(self) -> None:
         while True:
             self._settings.beat()
-            await trio.sleep(BEAT_S)
+            await trio.sleep_until(tick_after(BEAT_S))
 
     async def _register(self) -> None:
         with self._registering:

@@ -13,6 +13,7 @@ import trio
 
 from agent.common.http.api_client import AgentClient, AgentError
 from agent.system.backoff import Backoff
+from agent.system.ticks import tick_after
 from mesh.errors import MeshError
 from mesh.kubernetes.cni.messages import Admitted
 from mesh.kubernetes.registration import Instance, readiness_check_id
@@ -127,7 +128,7 @@ class Registrar:
                     continue
             since_s = trio.current_time() - self._changed_at if self.has_agent.is_set() else AGENT_START_S
             rest_s = (trio.current_time() - began_at) * REST_FACTOR
-            with trio.move_on_after(min(POLL_S_MAX, max(POLL_S_MIN, since_s * POLL_SHARE, rest_s))):
+            with trio.move_on_at(tick_after(min(POLL_S_MAX, max(POLL_S_MIN, since_s * POLL_SHARE, rest_s)))):
                 await self._changed.wait()
 
     async def _reconcile(self, status: dict[str, _Status]) -> bool:

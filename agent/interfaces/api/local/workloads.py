@@ -89,8 +89,8 @@ class AgentWorkloadsApi(Endpoints):
         found = self._current()
         with trio.move_on_after(request.read_options().wait_s):
             while found.hash == request.params.get("hash"):
-                await self._workloads.wait_for_change()
-                await trio.sleep(_BURST_S)
+                if await self._workloads.wait_for_change():
+                    await trio.sleep(_BURST_S)
                 found = self._current()
         return json_response(found, headers=(("X-Consul-ContentHash", found.hash),))
 
