@@ -55,7 +55,8 @@ _CERTIFICATE = (
     "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -keyout shop.key -out shop.crt"
     " -subj /CN=shop.example -addext subjectAltName=DNS:shop.example"
 )
-_VISIT = "curl -fsS --cacert shop.crt --connect-to ::127.0.0.1: https://shop.example"
+IN_UNIT = "systemd-run --quiet --wait --pipe --collect --same-dir"  # so that a limit of the host applies
+VISIT = "curl -fsS --cacert shop.crt --connect-to ::127.0.0.1: https://shop.example"
 
 Costs = dict[str, tuple[float, float]]  # the percentage of a core and the MiB, for each of UNITS
 
@@ -63,7 +64,7 @@ Costs = dict[str, tuple[float, float]]  # the percentage of a core and the MiB, 
 def install(server: Machine, web: Machine) -> None:
     """Follow the README until the site has served a few requests, and both hosts have scheduled their checks."""
     for host in (server, web):
-        host.require(f"systemctl stop '*.timer' && echo nameserver 127.0.0.1 >/etc/resolv.conf && {INSTALL}")
+        host.require(f"systemctl stop '*.timer' && echo nameserver 127.0.0.1 >/etc/resolv.conf && {IN_UNIT} {INSTALL}")
         host.require(f"set -e; systemctl enable --now docker; {RECEIVER}; {_IMAGE}")
     web.require(re.findall(r"mesh join mesh1\.client\S+", server.require("mesh init"))[0])
     server.require(f"mesh service grant shop-web={web.name} && mesh snapshot key && mesh snapshot key -confirm")
@@ -74,7 +75,7 @@ def install(server: Machine, web: Machine) -> None:
     invitation = server.require(f"mesh user add ann -calls shop-db -via {web.name}")
     web.require(re.findall(r"mesh gateway -users .*", invitation)[0])
     for _ in range(10):
-        web.eventually(_VISIT)
+        web.eventually(VISIT)
     for host in (server, web):
         receiver = f"http://{host.address}:7000"
         host.require(f"mesh check -schedule -notify-url {receiver}/notify -ping-url {receiver}/ping")
@@ -126,7 +127,7 @@ def measure(folders: Sequence[Path], minutes: int) -> list[list[Costs]]:
         running = [[threads.submit(idle, host, minutes) for host in hosts] for hosts in clusters]
         costs = [[future.result() for future in futures] for futures in running]
         for _, web in clusters:
-            web.require(_VISIT)
+            web.require(VISIT)
         return costs
 
 

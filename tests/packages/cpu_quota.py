@@ -27,28 +27,33 @@ def _move(pids: set[str], group: Path) -> None:
 
 
 @contextmanager
-def cpu_quota(host: Machine, cores: float) -> Iterator[None]:
-    """Limit everything that the host's systemd starts. A command of `Machine.run` needs `systemd-run` for that."""
+def host_group(host: Machine, controller: str) -> Iterator[Path]:
+    """Yield a cgroup with all that the host's systemd starts. A command of `Machine.run` needs `systemd-run`."""
     path = Path(Path(f"/proc/{host.init_pid}/cgroup").read_text().rpartition("0::/")[2].strip())
     top = next(folder for folder in path.parents if folder.name.startswith("mesh-host-"))
-    quota_us = round(cores * _PERIOD_US)
-    if (limit := GROUPS / top / "cpu.max").exists():
-        limit.write_text(f"{quota_us} {_PERIOD_US}")
-        try:
-            yield
-        finally:
-            limit.write_text("max")
+    if (GROUPS / top / f"{controller}.max").exists():
+        yield GROUPS / top
         return
-    parent = next(own_groups("cpu", GROUPS, OWN_GROUPS))
-    if not (parent / "cpu.cfs_quota_us").exists():
-        pytest.skip("needs the cgroup controller `cpu` for the children of this cgroup")
+    parent = next(own_groups(controller, GROUPS, OWN_GROUPS))
+    if not (parent / "tasks").exists():  # only in version 1
+        pytest.skip(f"needs the cgroup controller `{controller}` for the children of this cgroup")
     (group := parent / top.name).mkdir()
     try:
         while outside := _pids(GROUPS / "unified" / top) - _pids(group):
             _move(outside, group)
-        (group / "cpu.cfs_quota_us").write_text(str(quota_us))
-        yield
+        yield group
     finally:
         while inside := _pids(group):
             _move(inside, parent)
         group.rmdir()
+
+
+@contextmanager
+def cpu_quota(host: Machine, cores: float) -> Iterator[None]:
+    with host_group(host, "cpu") as group:
+        name, unlimited = ("cpu.max", "max") if (group / "cpu.max").exists() else ("cpu.cfs_quota_us", "-1")
+        (group / name).write_text(str(round(cores * _PERIOD_US)))
+        try:
+            yield
+        finally:
+            (group / name).write_text(unlimited)
