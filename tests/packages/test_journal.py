@@ -40,6 +40,7 @@ def test_routine_work_causes_no_warning(hosts):
             f"while [ ! -e done ]; do {VISIT}; sleep 0.1; done & docker restart web; touch done; wait"
         ),
         "remote deployment": lambda: server.require(f"docker stop db && docker rm db && {DB}"),
+        "reload": lambda: client.require("systemctl reload mesh"),
         "restart": lambda: client.require("systemctl restart mesh mesh-workloads"),
         "upgrade": lambda: [host.require(INSTALL) for host in hosts],
         "client's reboot": client.reboot,

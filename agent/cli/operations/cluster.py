@@ -1,5 +1,6 @@
 """`mesh members`, `leave`, `force-leave`, `reload` and `info`."""
 
+import logging
 import re
 
 import click
@@ -9,6 +10,7 @@ from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.security.agent_tls import warn_if_unprotected
+from agent.system.logs.journal import for_output
 from mesh.errors import MeshError
 from mesh.names import bracketed
 
@@ -107,10 +109,10 @@ def reload(pid: int | None = None, **_: object) -> None:
 
         try:
             if notice := request_reload(pid):
-                click.echo(f"Note: {notice}", err=True)
+                click.echo(for_output(f"Note: {notice}", logging.WARNING, 2), err=True)
         except MeshError as error:
             raise CallFailed(str(error)) from error
-    click.echo("Configuration reload triggered")
+    click.echo(for_output("Configuration reload triggered", logging.INFO))
 
 
 @click.command("force-leave", cls=GoCommand)

@@ -28,6 +28,11 @@ def with_priority(text: str, level: int) -> str:
     return prefix + text.replace("\0", "\\x00").replace("\n", f"\n{prefix}")
 
 
+def for_output(text: str, level: int, descriptor: int = 1) -> str:
+    """Add the priority to a text, if its descriptor leads to the journal."""
+    return with_priority(text, level) if is_journal(descriptor) else text
+
+
 class JournalFormatter(logging.Formatter):
     """A formatter that adds the priority to the lines of another."""
 
@@ -49,8 +54,8 @@ class WorkerWarnings(logging.Handler):
     def __init__(self, form: logging.Formatter, path: str = STREAMS) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as stream:
             stream.connect(path)
-            # The identifier, no unit, the default priority, prefixes on, and three kinds of forwarding off.
-            stream.sendall(b"mesh-worker\n\n4\n1\n0\n0\n0\n")
+            # The identifier, no unit, daemon.warning, prefixes on, and three kinds of forwarding off.
+            stream.sendall(b"mesh-worker\n\n28\n1\n0\n0\n0\n")
             self._stream = stream.dup()
         super().__init__(logging.WARNING)
         self.setFormatter(JournalFormatter(form))

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from agent.system.logs.journal import JournalFormatter, is_journal, with_priority
+from agent.system.logs.journal import JournalFormatter, for_output, is_journal
 from agent.system.logs.targets import SYSLOG_FACILITIES, SYSLOG_TAG, LogFile, LogTarget, RotatedFile, Stream, Syslog
 
 _LOG = logging.getLogger("mesh.log")
@@ -229,10 +229,6 @@ def _update_logger_level(logger: logging.Logger) -> None:
     logger.setLevel(min((handler.level for handler in logger.handlers), default=logging.NOTSET))
 
 
-def _for_output(text: str, level: int) -> str:
-    return with_priority(text, level) if is_journal(1) else text
-
-
 class AgentLog:
     """A handle on the agent's log outputs. As in Consul, they always include standard output."""
 
@@ -242,7 +238,7 @@ class AgentLog:
 
     def write(self, text: str) -> None:
         """Print plain text to standard output, in order with the log lines."""
-        self._output.write(_for_output(text, logging.INFO))
+        self._output.write(for_output(text, logging.INFO))
 
     def reopen(self) -> None:
         """Reopen the log file, for example after logrotate has moved it."""
@@ -264,7 +260,7 @@ def agent_log(
     Each output has its own writer thread, so a slow or failing output affects neither the agent nor the other outputs.
     """
     form = JsonFormatter() if as_json else TextFormatter()
-    output = LineWriter(Stream(1), notice=lambda text: _for_output(f"[{text}]", logging.WARNING))
+    output = LineWriter(Stream(1), notice=lambda text: for_output(f"[{text}]", logging.WARNING))
     rotated = RotatedFile(file, unix_time_s) if file is not None and file.path else None
     handlers = [_Handler(output, JournalFormatter(form) if is_journal(1) else form)]
     if rotated is not None:

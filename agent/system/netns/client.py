@@ -57,7 +57,7 @@ class BrokerClient:
             except OSError as error:
                 self._problem = f"cannot connect to the broker at {self.path}: {error.strerror or error}"
             else:
-                outage.end()
+                connected_at = trio.current_time()
                 _LOG.info("connected to the network namespace broker at %s", self.path)
                 try:
                     reason = await link.run(lambda message, descriptors: self._receive(message, descriptors, watcher))
@@ -66,6 +66,8 @@ class BrokerClient:
                     self._link = None
                     while self._calls:
                         self._calls.popleft().done.set()
+                if trio.current_time() - connected_at >= RESTART_S:  # otherwise the broker may be crashing
+                    outage.end()
             outage.fail(f"{self._problem}; retrying")
             await trio.sleep(RETRY_S)
 
