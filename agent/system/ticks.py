@@ -22,6 +22,11 @@ def tick_after(interval_s: float) -> float:
     return math.floor(deadline) if interval_s % 1 == 0 else deadline
 
 
+def next_multiple(interval_s: float) -> float:
+    """Return the next multiple of an interval, so that tasks with the same code run together. It may be very soon."""
+    return (math.floor(trio.current_time() / interval_s + 1e-6) + 1) * interval_s  # no rounding error repeats one
+
+
 async def poll_on_ticks(is_due: Callable[[], object], interval_s: float, event: trio.Event | None = None) -> None:
     """Wait until `is_due` returns a true value at a multiple of the interval, or until the event is set.
 
@@ -52,8 +57,7 @@ async def poll_on_ticks(is_due: Callable[[], object], interval_s: float, event: 
 
 async def _poll(by_interval: dict[float, _Polls], interval_s: float) -> None:
     while polls := by_interval[interval_s]:
-        ticks = math.floor(trio.current_time() / interval_s + 1e-6)  # a rounding error must not repeat a tick
-        await trio.sleep_until((ticks + 1) * interval_s)
+        await trio.sleep_until(next_multiple(interval_s))
         for scope, is_due in polls.items():
             if is_due():
                 scope.cancel()

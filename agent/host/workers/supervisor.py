@@ -43,7 +43,7 @@ from agent.system.netns.protocol import Added, Removed
 from agent.system.progress import move_on_unless_starved, timeout_steps
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
-from agent.system.ticks import tick_after
+from agent.system.ticks import next_multiple
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
 from mesh.proxy.scaling import Load
@@ -367,7 +367,7 @@ class WorkerSupervisor:
                     await self.replace_workers()
                 except (Refused, Unreachable) as error:
                     _LOG.warning("cannot replace the proxy workers: %s", error)
-            await trio.sleep_until(tick_after(FILES_INTERVAL_S))
+            await trio.sleep_until(next_multiple(FILES_INTERVAL_S))
 
     def _damage(self) -> str:
         if any(worker.pong and worker.pong.has_lost_helper for worker in self.workers):
@@ -517,7 +517,7 @@ class WorkerSupervisor:
                 worker.pong = pong
                 if pong.met_unknown_key:
                     self._on_unknown_key()
-            with trio.move_on_at(tick_after(PING_INTERVAL_S)):
+            with trio.move_on_at(next_multiple(PING_INTERVAL_S)):
                 await worker.client.over.wait()
                 return
 
