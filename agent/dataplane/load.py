@@ -20,8 +20,7 @@ class LoadMeter:
         self.load = Load()
         self._reactor = reactor
         self._measured_at = self._used_at = reactor.time()
-        self._waited_s = cpu_wait_s(os.getpid())
-        self._busy_s = time.thread_time() + self._waited_s
+        self._busy_s = _busy_s()
         self._busy_share = 0.0
         self._number = 0
         self._relays: set[int] = set()
@@ -30,12 +29,10 @@ class LoadMeter:
     def measure(self, connections: int) -> None:
         """Update `load`. One busy second does not count, because a configuration or a scrape can cause it."""
         reactor = self._reactor
-        now, number = reactor.time(), reactor.next_number()
+        now, busy_s, number = reactor.time(), _busy_s(), reactor.next_number()
         share = busy_share(busy_s[0] - self._busy_s[0], busy_s[1] - self._busy_s[1], now - self._measured_at)
         if connections or number != self._number + 1:  # each connection takes a number
-            self._used_at, self._waited_s = now, cpu_wait_s(os.getpid())
-        busy_s = time.thread_time() + self._waited_s
-        share = min(1.0, (busy_s - self._busy_s) / max(1.0, now - self._measured_at))
+            self._used_at = now
         handlers = reactor.handlers() if 0 < connections < CONNECTIONS_MAX else ()
         relays = {one.number for one in handlers if isinstance(one, TcpAccepted) and one.is_relaying}
         self.load = Load(

@@ -24,7 +24,8 @@ def tick_after(interval_s: float) -> float:
 
 def next_multiple(interval_s: float) -> float:
     """Return the next multiple of an interval, so that tasks with the same code run together. It may be very soon."""
-    return (math.floor(trio.current_time() / interval_s + 1e-6) + 1) * interval_s  # no rounding error repeats one
+    now = trio.current_time() + 1e-6  # a rounding error must not repeat a multiple
+    return (math.floor(now / interval_s) + 1) * interval_s if interval_s else now
 
 
 async def poll_on_ticks(is_due: Callable[[], object], interval_s: float, event: trio.Event | None = None) -> None:
