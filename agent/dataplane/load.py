@@ -29,9 +29,11 @@ class LoadMeter:
     def measure(self, connections: int) -> None:
         """Update `load`. One busy second does not count, because a configuration or a scrape can cause it."""
         reactor = self._reactor
-        now, busy_s, number = reactor.time(), _busy_s(), reactor.next_number()
+        now, number = reactor.time(), reactor.next_number()
+        is_used = connections > 0 or number != self._number + 1  # each connection takes a number
+        busy_s = _busy_s() if is_used else (time.thread_time(), self._busy_s[1])
         share = busy_share(busy_s[0] - self._busy_s[0], busy_s[1] - self._busy_s[1], now - self._measured_at)
-        if connections or number != self._number + 1:  # each connection takes a number
+        if is_used:
             self._used_at = now
         handlers = reactor.handlers() if 0 < connections < CONNECTIONS_MAX else ()
         relays = {one.number for one in handlers if isinstance(one, TcpAccepted) and one.is_relaying}

@@ -54,6 +54,18 @@ async def test_a_new_cluster_can_elect_its_leader_before_an_election_timeout(aut
         assert await cluster.propose(b"one") == 1
 
 
+async def test_the_only_server_takes_a_snapshot_that_becomes_due_while_it_is_idle(autojump_clock, nursery, caplog):
+    caplog.set_level("INFO")
+    config = replace(CONFIG, snapshot_entries=3, snapshot_interval_s=30.0, trailing_entries=2)
+    cluster = Cluster(nursery, lambda _: MemoryRaftStore(), config)
+    (await cluster.start("a")).bootstrap({"a": "a"})
+    for _ in range(12):
+        await cluster.propose(b"entry")
+    caplog.clear()
+    await trio.sleep(31)
+    assert "saved a Raft snapshot" in caplog.text
+
+
 # -- commits
 
 
