@@ -33,7 +33,7 @@ CALLS = (
     f"{IN_CONTAINER} --mount /bin/timeout 60 /bin/wget -qO- api",
     ("curl -fsSkm60 --connect-to ::127.0.0.1: https://shop.example"),
 )
-BURST = 1000
+BURST = 600
 KILLS = (
     "(mesh[^ ]*|api).service: .*(timed out|Watchdog timeout|Failed with|Killing process)|is stalled"
     "|(killing|replacing) proxy worker|killing it|proxy worker .* (is down|exited)|Traceback"

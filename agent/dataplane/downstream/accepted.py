@@ -63,12 +63,15 @@ class Accepted(Connection):
         return f"from {self.source} at {self.remote_address}" if self.source else f"from {self.remote_address}"
 
     def time_is_up(self) -> None:
-        """Extend a handshake's deadline once if the client's bytes still wait for their turn."""
-        if self._setup == HANDSHAKING and not self._was_queued and self.memory is None and self.wire.is_readable():
+        """Extend a handshake's deadline once if the client's bytes wait for their turn, or may just have had it."""
+        if self._setup == HANDSHAKING and not self._was_queued and self.memory is None and self._is_worker_late():
             self._was_queued = True
             self.set_deadline(self.reactor.now + QUEUED_HANDSHAKE_S)
         else:
             super().time_is_up()
+
+    def _is_worker_late(self) -> bool:
+        return self.wire.is_readable() or (self.heard and self.reactor.queued_handshakes() > 0)
 
     def handshake_failed(self, reason: str, metrics: ListenerMetrics) -> None:
         """Count and log a failed TLS handshake, unless the client sent nothing, as TCP health checks do."""

@@ -21,6 +21,9 @@ _LOG = logging.getLogger("mesh.dataplane")
 ACCEPTS_MAX = 16  # per event, so that a flood of new connections cannot starve the open ones
 EXHAUSTED_PAUSE_S = 0.1
 YIELD_S = 0.02
+QUEUED_HANDSHAKES_MAX = 128  # further connections wait in the backlog, where no deadline runs
+QUEUE_PAUSE_S = 0.005
+QUEUE_WAIT_S_MAX = 5.0  # between two batches, so that a flood at other ports cannot shut this one out
 
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
@@ -100,6 +103,7 @@ class Listener:
         self._exhausted_logged = False
         self._suspended = False
         self._has_yielded = False  # the connections that wait now were left to the other workers in vain
+        self._queues_until = 0.0  # 0 unless the last batch has added handshakes
         self._sock = sock or listen(key)
         self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
         self._descriptor = self._sock.fileno()
@@ -120,11 +124,16 @@ class Listener:
     def ready(self, mask: int) -> None:
         """Accept a batch of connections. A nearly full worker first leaves them to the others for a moment."""
         reactor = self._reactor
-        if not self._has_yielded and reactor.workers > 1 and reactor.capacity.load(reactor.sockets) >= YIELD_LOAD:
+        if reactor.queued_handshakes() >= QUEUED_HANDSHAKES_MAX and reactor.now < self._queues_until:
+            self._has_yielded = False
+            self._pause(QUEUE_PAUSE_S)
+        elif not self._has_yielded and reactor.workers > 1 and reactor.capacity.load(reactor.sockets) >= YIELD_LOAD:
             self._pause(YIELD_S)
             self._has_yielded = True
         else:
+            handshakes = reactor.handshakes()
             self._has_yielded = self._accept_batch() and self._has_yielded
+            self._queues_until = reactor.now + QUEUE_WAIT_S_MAX if reactor.handshakes() > handshakes else 0.0
 
     def _accept_batch(self) -> bool:
         """Accept up to ACCEPTS_MAX connections. Return whether more may be waiting."""
@@ -202,7 +211,7 @@ class Listener:
     def close(self) -> None:
         """Accept the connections that are already queued, then close the socket. Open connections are unaffected."""
         if self._acceptor is not None:
-            if self._suspended and self._has_yielded:
+            if self._suspended and (self._has_yielded or self._queues_until):
                 self._resume_accepting()
             with contextlib.suppress(OSError):
                 for _ in range(0, BACKLOG, ACCEPTS_MAX):

@@ -393,6 +393,14 @@ class Reactor(Clock):
         """Return the handlers of all registered descriptors."""
         return list(self._handlers.values())
 
+    def handshakes(self) -> int:
+        """Return the number of connections that need a handshake."""
+        return len(self._newcomers.masks)
+
+    def queued_handshakes(self) -> int:
+        """Return the number of handshakes that wait for this worker, and not for their peers."""
+        return len(self._newcomers.events)
+
     def register_newcomer(self, descriptor: int, handler: Handler, mask: int) -> None:
         """Start watching a connection that needs a handshake. It has low priority until it leaves the lane."""
         if descriptor <= FIRST_DESCRIPTOR:

@@ -2,12 +2,14 @@
 
 import socket
 import ssl
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 import trio
 
 from agent.dataplane.io.connection import READ_BYTES, READ_BYTES_MIN, Connection
+from agent.dataplane.io.listener import ACCEPTS_MAX, QUEUED_HANDSHAKES_MAX, Listener, ReservedDescriptor
 from agent.dataplane.io.reactor import (
     COLD_FACTOR,
     EVENTS_AT_ONCE,
@@ -18,7 +20,9 @@ from agent.dataplane.io.reactor import (
     SHORT_TURN_EVENTS,
     Reactor,
 )
+from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.contexts import client_context, server_context
+from mesh.proxy.resources import ListenerKey
 from tests.support.agents.workers import Authority
 
 
@@ -368,3 +372,28 @@ async def test_waiting_for_the_cpu_does_not_count_as_costly_input(autojump_clock
     reader.abort()
     reactor.turn()
     reactor.dispose()
+
+
+@pytest.mark.parametrize("closes", [False, True])
+async def test_a_burst_of_handshakes_waits_in_the_backlog_and_none_is_lost(autojump_clock, closes):
+    reactor, reserved, log, count = reactor_here(autojump_clock), ReservedDescriptor(), [], 2 * QUEUED_HANDSHAKES_MAX
+    with ExitStack() as stack:
+        stack.callback(reactor.dispose)
+        stack.callback(reserved.free)
+
+        def accept(sock, _client):
+            stack.callback(sock.close)
+            Costly(reactor, autojump_clock, sock, "new", log)
+
+        server = socket.create_server(("127.0.0.1", 0), backlog=count)
+        listener = Listener(reactor, ListenerKey(*server.getsockname()), reserved, server)
+        stack.callback(listener.close)
+        listener.serve(SimpleNamespace(metrics=ListenerMetrics(), connections_max=count, row=None, accept=accept))
+        for _ in range(count):
+            stack.enter_context(socket.create_connection(server.getsockname())).send(b"x")
+        for turn in range(2 * count):
+            reactor.turn()
+            if closes and turn == 20:
+                listener.close()
+            assert closes or reactor.queued_handshakes() < QUEUED_HANDSHAKES_MAX + 2 * ACCEPTS_MAX
+    assert len(log) == count
