@@ -32,17 +32,17 @@ def timeout_steps(timeout_s: float, pid: int = 0) -> Iterator[float]:
 
 @contextmanager
 def move_on_unless_starved(
-    timeout_s: float, pid: int = 0, shielded: "trio.CancelScope | None" = None
+    timeout_s: float, pid: int = 0, shielded: "trio.CancelScope | None" = None, *, after_s: float = 0.0
 ) -> Iterator["trio.CancelScope"]:
-    """Act like `trio.move_on_after`. The timeout also cancels `shielded`, a scope within the block."""
+    """Act like `trio.move_on_after`. The timeout begins `after_s` later, and also cancels the inner `shielded`."""
     import trio  # late: most commands start without Trio
 
     scope, watching = trio.CancelScope(), trio.CancelScope()
 
     async def watch() -> None:
         with watching:
-            for step_s in timeout_steps(timeout_s, pid):
-                await trio.sleep(step_s)
+            for number, step_s in enumerate(timeout_steps(timeout_s, pid)):
+                await trio.sleep(step_s if number else after_s + step_s)
             scope.cancel()
             if shielded is not None:
                 shielded.cancel()

@@ -22,6 +22,7 @@ _Http = TypeVar("_Http", httpx.Client, httpx.AsyncClient)
 Params = Mapping[str, str | int | Sequence[str]]
 
 REQUEST_TIMEOUT_S: Final = 30.0  # a write may wait for an election
+_BLOCKED_SHARE: Final = 2 / 3  # of the timeout of a blocking query, in which no response is due
 BLOCKING_WAIT_S: Final = 60
 ERROR_CHARS_MAX: Final = 1000
 TOKEN_HEADER: Final = "X-Consul-Token"
@@ -141,8 +142,9 @@ class AgentClient(_Base[httpx.AsyncClient]):
         request = self._request(method, path, body, params)
         if token:
             request.headers[TOKEN_HEADER] = token
+        idle_s = timeout_s * _BLOCKED_SHARE if "wait" in request.url.params else 0.0
         with self._reaching(method, path):
-            with move_on_unless_starved(timeout_s) as deadline:
+            with move_on_unless_starved(timeout_s - idle_s, after_s=idle_s) as deadline:
                 response = await self._http.send(request)
             if deadline.cancelled_caught:
                 raise httpx.TimeoutException("")

@@ -417,7 +417,8 @@ class WorkerSupervisor:
         earlier worker. Clients then fail over instead of waiting in the backlog.
         """
         while not self._wanted.is_set() and (place.serves or self._configurator.accepted is None):
-            with move_on_unless_starved(QUEUE_S, os.getpid()) as waiting:
+            has_queue = self._sockets.of(place.number) and not place.serves
+            with move_on_unless_starved(QUEUE_S, os.getpid()) if has_queue else trio.move_on_after(QUEUE_S) as waiting:
                 await self._ready.wait()
             if waiting.cancelled_caught and not self._wanted.is_set() and not place.serves:
                 self._sockets.close_place(place.number)

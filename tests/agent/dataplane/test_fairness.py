@@ -386,9 +386,10 @@ async def test_a_burst_of_handshakes_waits_in_the_backlog_and_none_is_lost(autoj
             Costly(reactor, autojump_clock, sock, "new", log)
 
         server = socket.create_server(("127.0.0.1", 0), backlog=count)
+        server.settimeout(0)
         listener = Listener(reactor, ListenerKey(*server.getsockname()), reserved, server)
         stack.callback(listener.close)
-        listener.serve(SimpleNamespace(metrics=ListenerMetrics(), connections_max=count, row=None, accept=accept))
+        listener.serve(SimpleNamespace(metrics=ListenerMetrics({}), connections_max=count, row=None, accept=accept))
         for _ in range(count):
             stack.enter_context(socket.create_connection(server.getsockname())).send(b"x")
         for turn in range(2 * count):
