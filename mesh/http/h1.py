@@ -70,12 +70,13 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 class ServerConnection(RequestReceiver, ResponseWriter):
     """The server side of an HTTP/1.1 connection, which parses requests and encodes responses."""
 
-    __slots__ = ("_sender", "must_close")
+    __slots__ = ("_sender", "has_ended", "must_close")
 
     def __init__(self, path_policy: PathPolicy = DEFAULT_POLICY, *, raw_paths: bool = False) -> None:
         super().__init__(path_policy, raw_paths=raw_paths)
         self._sender = BodySender()
         self.must_close = False  # close after the current response; callers may set this, e.g. to drain
+        self.has_ended = False  # the last response is completely encoded
 
     def send_response(self, head: ResponseHead, request: RequestHead) -> bytes:
         """Return the encoded status line and headers of the response to `request`.
@@ -132,6 +133,7 @@ class ServerConnection(RequestReceiver, ResponseWriter):
 
         The client need not have sent `TE: trailers`. Go's client reads trailers, but does not send that header.
         """
+        self.has_ended = self.must_close
         if not trailers:
             return self._sender.end(())
         # Unlike those of a request, a response's trailers have the same rules and encoding as its headers.

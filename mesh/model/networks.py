@@ -56,6 +56,7 @@ class Networks:
         return any(own == width and value >> bits in prefixes for (own, bits), prefixes in self._prefixes.items())
 
 
+@lru_cache(maxsize=ADDRESSES_CACHED_MAX)
 def subscriber_of(address: str) -> int:
     """Return a number for the party that has an address. One IPv6 subscriber has at least a /64 network."""
     _, width, value = _parse_address(address)

@@ -162,6 +162,10 @@ class Row:
         words[at + 2] = requests
         words[at + 3] = retries
 
+    def tell_connections(self, connections: int) -> None:
+        """Publish the only count of a listener."""
+        self._words[self._own + CONNECTIONS] = connections
+
     @property
     def workers(self) -> int:
         """Return the number of workers, including this one."""

@@ -47,11 +47,11 @@ class Accepted(Connection):
     @property
     def local_address(self) -> str:
         """The local address and port. As in Envoy, a redirected outbound call has those that the application dialed."""
-        if not self._local_address:
+        if not self.wire.local_address:
             own = socket_address_of(self.sock.getsockname)
             original = original_destination(self.sock) if own.startswith(("127.", "[::1]")) else None
-            self._local_address = own if original is None else shown_address(original)
-        return self._local_address
+            self.wire.local_address = own if original is None else shown_address(original)
+        return self.wire.local_address
 
     @property
     def peer_names(self) -> tuple[str, str]:

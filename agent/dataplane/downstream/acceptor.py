@@ -97,4 +97,4 @@ class BaseAcceptor(ABC):
     def share_count(self) -> None:
         """Publish the number of open connections to the host's other workers."""
         if self.row is not None:
-            self.row.tell(self.metrics.active, 0, 0, 0)
+            self.row.tell_connections(self.metrics.active)

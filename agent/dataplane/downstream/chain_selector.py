@@ -114,7 +114,11 @@ class ChainSelector:
 
     def _admit(self, sock: Socket, client: Client) -> None:
         address = client[0]
-        limit = 0 if self._trusted.has(address) else self._policy.connections_per_client_max
+        limit = (
+            0
+            if self._policy.trusted_proxies and self._trusted.has(address)
+            else self._policy.connections_per_client_max
+        )
         if limit and self._policy.scales_client_limit:
             limit = max(limit, self._reactor.capacity.connections_max // 4)
         if not self._clients.take(address, limit):
@@ -206,7 +210,7 @@ class ChainSelector:
     def _count_closed(self) -> None:
         self.metrics.active -= 1
         if self.row is not None:
-            self.row.tell(self.metrics.active, 0, 0, 0)
+            self.row.tell_connections(self.metrics.active)
 
     @property
     def pending(self) -> int:

@@ -282,6 +282,8 @@ class Http1Session(Session, Caller):
     def write(self, data: bytes) -> None:
         if self._sent_first_byte:
             data, self._sent_first_byte = data[1:], False
+        if self._codec.has_ended and self._exchange is not None and self._exchange.request_ended:
+            self._accepted.wire.cork()  # `exchange_done` follows
         self._accepted.write(data)
 
     def pause_reading(self) -> None:

@@ -115,7 +115,9 @@ class ListenerStats:
 
     def identified(self, accepted: Accepted) -> None:
         """Give a connection the counters of its caller, if that is a user or in another cluster."""
-        label = "" if accepted.caller is ANONYMOUS else caller_label(accepted.caller)
+        if accepted.caller is ANONYMOUS:
+            return
+        label = caller_label(accepted.caller)
         is_user = is_user_name(label)
         if label == accepted.caller.name and not is_user:
             return

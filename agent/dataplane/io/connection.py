@@ -77,7 +77,7 @@ class Connection(TransportOwner):
 
     __slots__ = (
         "_armed_at", "_discarded_bytes", "_ending", "_flow", "_full_bytes", "_interest", "_just_opened",
-        "_local_address", "_out", "_out_bytes", "_paid_at", "_paused", "_read_bytes", "_setup", "_suspended", "_timer",
+        "_out", "_out_bytes", "_paid_at", "_paused", "_read_bytes", "_setup", "_suspended", "_timer",
         "_upload_deadline", "_was_reset", "deadline", "descriptor", "events_in_read", "flush_timeout_s", "heard",
         "keeper", "monitor", "number", "passed_bytes_max", "sock", "wire", "write_blocked",
     )  # fmt: skip
@@ -95,7 +95,6 @@ class Connection(TransportOwner):
         self._ending = ACTIVE
         self.sock = sock
         self.wire: Transport = transport_for(sock)
-        self._local_address = ""  # cached, because logs read it for each request
         self.deadline = NEVER
         self._armed_at = NEVER
         self._timer: Timer | None = None
@@ -236,9 +235,9 @@ class Connection(TransportOwner):
     @property
     def local_address(self) -> str:
         """Return the local address and port."""
-        if not self._local_address:
-            self._local_address = socket_address_of(self.sock.getsockname)
-        return self._local_address
+        if not self.wire.local_address:
+            self.wire.local_address = socket_address_of(self.sock.getsockname)
+        return self.wire.local_address
 
     @property
     def remote_address(self) -> str:
@@ -758,6 +757,8 @@ class Connection(TransportOwner):
 
     def _end_after_flush(self) -> None:
         if self._ending == FLUSHING:
+            if self.wire.is_corked:
+                self._shut_socket()  # with unread input, a close would discard the output
             self._finish()
             return
         self._enter_ending(LINGERING)

@@ -9,7 +9,8 @@ from typing import Protocol
 
 from agent.dataplane.downstream.accepted import Client
 from agent.dataplane.io.memory_socket import Socket
-from agent.dataplane.io.reactor import READABLE, Reactor
+from agent.dataplane.io.reactor import READABLE, Handler, Reactor
+from agent.dataplane.io.socket_calls import is_readable
 from agent.dataplane.io.sockets import BACKLOG, accept, is_to_host_loopback, listen
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from mesh.proxy.capacity import YIELD_LOAD
@@ -63,7 +64,7 @@ def count_open(acceptor: Acceptor) -> None:
     metrics.connections += 1
     metrics.active += 1
     if row is not None:
-        row.tell(metrics.active, 0, 0, 0)
+        row.tell_connections(metrics.active)
 
 
 class ReservedDescriptor:
@@ -88,7 +89,7 @@ class ReservedDescriptor:
             self._descriptor = -1
 
 
-class Listener:
+class Listener(Handler):
     """One bound address. Its acceptor can be replaced while connections stay open."""
 
     def __init__(
@@ -152,6 +153,8 @@ class Listener:
                 self._shed_connection(acceptor, error)
                 return False
             self.pass_on(sock, client)
+            if not is_readable(self._sock):  # a failed accept allocates a socket, and raises an exception
+                return False
         return True
 
     def pass_on(self, sock: Socket, client: Client) -> None:

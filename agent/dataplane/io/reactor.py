@@ -560,7 +560,8 @@ class Reactor(Clock):
                     continue
                 handler.ready(mask)
                 began, now = now, self.time()
-                if now - began > long_s and mask & READABLE:  # a write-only event is not this peer's doing
+                # A write-only event is not this peer's doing, and a handshake already has low priority.
+                if now - began > long_s and mask & READABLE and descriptor not in self._newcomers.masks:
                     self._suspects.add(descriptor)
             except Exception as error:
                 self._report(error)

@@ -192,7 +192,7 @@ def original_destination(sock: "Socket") -> tuple[str, int] | None:
     """Return the address that a client connected to before the firewall redirected it, or None if it did not."""
     try:
         host, local_port = sock.getsockname()[:2]
-        if sock.family == socket.AF_INET6 and not host.startswith(_MAPPED):
+        if ":" in host and not host.startswith(_MAPPED):
             port, packed = _IPV6.unpack(sock.getsockopt(socket.IPPROTO_IPV6, SO_ORIGINAL_DST, _IPV6.size))
             original = socket.inet_ntop(socket.AF_INET6, packed), port
         else:

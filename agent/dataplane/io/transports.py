@@ -35,6 +35,7 @@ READ_BYTES_FIRST: Final = 16 * 1024  # the usual read size, until the data has p
 RESET_BY_PEER: Final = os.strerror(errno.ECONNRESET)
 RESET_BEHIND_BYTES_MAX: Final = 16 * 1024  # with more in flight, a reset must discard them, which a frame cannot
 
+_MORE: Final = int(socket.MSG_MORE)  # the kernel holds a partial packet until the next send, for about 200 ms at most
 _NOT_REUSABLE: Final = "the transport is not reusable"
 _ENCRYPTED_BYTES_FIRST: Final[Any] = encrypted_size(READ_BYTES_FIRST)  # as an int, each read would box it again
 _buffer: Final = tls_records.received  # one per process: filled and copied out within one call
@@ -106,10 +107,12 @@ class TransportOwner(Handler):
 class Transport:
     """A two-way byte stream. By default it leaves the bytes unchanged, and ends with its connection."""
 
-    __slots__ = ("held",)
+    __slots__ = ("held", "is_corked", "local_address")
 
     def __init__(self) -> None:
         self.held = b""  # input that followed the handshake, not yet decoded
+        self.is_corked = False
+        self.local_address = ""  # cached by its owners, because logs read it for each request or relay
 
     # ---- opening
 
@@ -146,6 +149,9 @@ class Transport:
     @abstractmethod
     def send(self, data: bytes | memoryview) -> int:
         """Send encoded bytes, and return how many were taken. Raises OSError."""
+
+    def cork(self) -> None:
+        """Let the remaining output share a packet with the FIN. The owner must close before its callback returns."""
 
     def can_splice(self) -> bool:
         return False
@@ -240,7 +246,12 @@ class PlainTransport(Transport):
         return _buffer[: receive_into(self._sock, _buffer, size)]
 
     def send(self, data: bytes | memoryview) -> int:
+        if self.is_corked:
+            return self._sock.send(data, _MORE)
         return send_some(self._sock, data)
+
+    def cork(self) -> None:
+        self.is_corked = self.framing() is None  # a reusable transport sends no FIN
 
     def can_splice(self) -> bool:
         return True

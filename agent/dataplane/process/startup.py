@@ -17,6 +17,9 @@ _LOG = logging.getLogger("mesh.dataplane")
 DESCRIPTORS_AT_ONCE = 65536  # 512 KiB of kernel memory
 _ARGUMENTS_BYTES_MAX = 65536
 _LIFELINES_MAX = 253  # the kernel's limit for one message
+# Requests in flight hold thousands of objects and leave no cycles, so a low first threshold only scans them repeatedly.
+# The older generations are collected after as many objects as by default in Python 3.13.
+GC_THRESHOLDS = (8000, 1, 10)
 
 
 def raise_descriptor_limit() -> None:
@@ -48,6 +51,7 @@ def fork_workers(controls: Sequence[Path], lifelines: Sequence[int]) -> tuple[Pa
     lifeline, a pipe that stays open until it exits.
     """
     gc.freeze()  # the next collection would write to every object, and each page written to is copied
+    gc.set_threshold(*GC_THRESHOLDS)
     gc.enable()
     forked: set[int] = set()
     own = 0

@@ -190,9 +190,11 @@ class Tracer:
         if queue is None:
             is_untraced = self._marks_unsampled and not _ANY_CONTEXT.select(headers)
             return self._begin(headers, 0) if is_untraced else (headers, None)
-        remote = read_context(named) if named and not is_unsampled(named.get(b"traceparent", b"")) else None
+        if b"traceparent" in named and is_unsampled(named[b"traceparent"]):
+            return headers, None
+        remote = read_context(named) if named else None
         if remote is None and _ANY_CONTEXT.select(headers):
-            return headers, None  # it is not sampled, or the application may understand it
+            return headers, None  # the application may understand it
         if not self._marks_unsampled and (remote is None or remote.sampled is None):
             if zlib.crc32(first_value(headers, b"x-request-id") or b"") >= below >> 32:
                 return headers, None  # the next proxy has the same request ID, and so decides alike

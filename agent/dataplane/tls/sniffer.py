@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from agent.dataplane.io.memory_socket import Socket
-from agent.dataplane.io.reactor import READABLE, Reactor
+from agent.dataplane.io.reactor import READABLE, Handler, Reactor
 from agent.dataplane.io.socket_calls import is_readable
 from mesh.client_hello import WIRE_BYTES_MAX, ClientHello, ClientHelloParser, InvalidClientHello
 
@@ -21,7 +21,7 @@ def any_client_hello(sock: Socket, hello: ClientHello) -> bool:
     return True
 
 
-class Sniffer:
+class Sniffer(Handler):
     """A connection whose protocol is not known yet. It calls either `decided` or `gone`, once."""
 
     __slots__ = (

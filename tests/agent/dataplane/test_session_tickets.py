@@ -83,6 +83,18 @@ async def test_a_session_resumes_with_each_of_four_workers(tmp_path, nursery):
 
 
 @VERSIONS
+def test_clients_with_one_request_for_each_connection_keep_resuming(edge, version):
+    context = browser(version=version)
+    session = first_session(edge, context)
+    for _ in range(3):
+        client = edge.https("shop.example", context, session=session)
+        assert status(client, headers=b"Connection: close\r\n") == 200
+        assert client.sock.session_reused
+        session, client.sock.suppress_ragged_eofs = client.sock.session, False
+        assert client.sock.recv(1) == b""
+
+
+@VERSIONS
 def test_a_session_resumes_only_under_the_secret_of_its_first_handshake(pair, edge, version):
     context = browser(version=version)
     pair.worker.ask(Ping(None, b"first"))

@@ -177,6 +177,30 @@ def test_bytes_arrive_in_order_in_both_directions(network, ends):
     assert near.received == far.received == sent
 
 
+@pytest.mark.parametrize("linger", [False, True])
+@pytest.mark.parametrize("is_full", [False, True])
+def test_corked_output_arrives_with_the_close(network, ends, is_full, linger):
+    near, far = ends
+    sent = fill(near) if is_full else b""
+    near.wire.cork()
+    near.write(b"the last response")
+    near.close(linger=linger)
+    network.until(lambda: far.events)
+    assert (far.received, far.events) == (sent + b"the last response", ["eof"])
+
+
+def test_unread_input_does_not_discard_corked_output(network, ends):
+    near, far = ends
+    near.pause_reading()
+    far.write(b"\r\n")
+    network.until(near.wire.is_readable)
+    near.wire.cork()
+    near.write(b"the last response")
+    near.close()
+    network.until(lambda: far.events)
+    assert far.received == b"the last response"
+
+
 def test_a_paused_reader_blocks_the_writer_until_it_resumes(network, ends):
     near, far = ends
     far.pause_reading()
