@@ -12,14 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from training.applications import serving
-from training.host import Host, Setup, copy_program
+from training.host import TIMEOUT_S, Host, Setup, copy_program
 from training.traffic import TRAFFIC
 
 # A branch that is never taken becomes slow, so each feature is both on and off.
 SETUPS = (
-    Setup(in_memory=False, access_logs=True, tracing=True, istio_metrics=True, workers=2),
-    Setup(in_memory=False, access_logs=False, tracing=False, istio_metrics=False, workers=1),
-    Setup(in_memory=True, access_logs=True, tracing=False, istio_metrics=False, workers=1),
+    Setup(new_cluster=True, in_memory=False, access_logs=True, tracing="provider", istio_metrics=True, workers=2),
+    Setup(new_cluster=False, in_memory=False, access_logs=False, tracing="", istio_metrics=False, workers=1),
+    Setup(new_cluster=True, in_memory=True, access_logs=True, tracing="environment", istio_metrics=False, workers=1),
 )
 CLIENTS = 12  # enough that requests share connections between the sidecars
 DEADLINE_S = 3600
@@ -29,7 +29,11 @@ def train(program: Path, folder: Path, setup: Setup, scale: float) -> None:
     """Start an agent, and send each kind of traffic from one client and then from many."""
     host, step = Host(program, folder, setup), "start"
     try:
-        with serving(host.address, host.ports, host.key_pair), host.running(), ThreadPoolExecutor(CLIENTS) as pool:
+        with (
+            serving(host.address, host.ports, host.key_pair) as exported,
+            host.running(),
+            ThreadPoolExecutor(CLIENTS) as pool,
+        ):
             for step, (send, count) in TRAFFIC.items():
                 print(time.strftime("%X"), step, flush=True)
                 for clients in (1, CLIENTS):
@@ -38,6 +42,8 @@ def train(program: Path, folder: Path, setup: Setup, scale: float) -> None:
                     for client in [pool.submit(send, host, random.Random(seed), share) for seed in seeds]:
                         client.result()
             step = "stop"
+            if setup.tracing and not exported.wait(TIMEOUT_S):
+                raise RuntimeError("no proxy has called the collector")
     except Exception as error:
         sys.exit(f'{host.logs()}\n{traceback.format_exc()}\nThe training failed at "{step}" with {setup}: {error!r}')
 

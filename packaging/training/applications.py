@@ -65,10 +65,16 @@ class _Server(socketserver.ThreadingTCPServer):
 
 
 @contextmanager
-def serving(address: str, ports: Mapping[str, int], key_pair: Path) -> Iterator[None]:
-    """Run the servers on the ports `http`, `tls`, `tcp` and `grpc`. The first also accepts traces."""
+def serving(address: str, ports: Mapping[str, int], key_pair: Path) -> Iterator[threading.Event]:
+    """Run the servers on the ports `http`, `tls`, `tcp`, `grpc` and `collector`. Yield the event of a first export."""
+    exported = threading.Event()
+
+    def collector(*connection: object) -> None:
+        exported.set()
+        _Http(*connection)
+
     with ExitStack() as stack:
-        for name, handler in (("http", _Http), ("tls", _Http), ("tcp", _Echo)):
+        for name, handler in (("http", _Http), ("tls", _Http), ("tcp", _Echo), ("collector", collector)):
             server = stack.enter_context(_Server((address, ports[name]), handler))
             if name == "tls":
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -84,4 +90,4 @@ def serving(address: str, ports: Mapping[str, int], key_pair: Path) -> Iterator[
         loans.add_insecure_port(f"{address}:{ports['grpc']}")
         loans.start()
         stack.callback(loans.stop, None)
-        yield
+        yield exported

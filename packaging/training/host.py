@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from string import Template
+from typing import Literal
 from uuid import uuid4
 
 import httpx
@@ -50,9 +51,10 @@ def confine(data_dir, *, may_listen):
 class Setup:
     """The settings of one run of the agent."""
 
+    new_cluster: bool  # with the defaults of `mesh init`
     in_memory: bool
     access_logs: bool
-    tracing: bool
+    tracing: Literal["", "environment", "provider"]
     istio_metrics: bool
     workers: int
 
@@ -134,13 +136,15 @@ class Host:
                 "tokens": {"initial_management": self.token, "agent": self.token},
             },
         }
+        if self._setup.new_cluster:
+            config["connect"] = {"initial_protocol": "auto"}
         (self._folder / "agent.json").write_text(json.dumps(config))
         variables = os.environ | {
             "HOME": str(self._folder),
             "PYTHONPATH": f"{self._program}:{os.environ['PYTHONPATH']}",
         }
-        if self._setup.tracing:
-            collector = f"http://{self.address}:{self.ports['http']}"
+        if self._setup.tracing == "environment":
+            collector = f"http://{self.address}:{self.ports['collector']}"
             variables |= {"OTEL_EXPORTER_OTLP_ENDPOINT": collector, "OTEL_TRACES_SAMPLER_ARG": "0.1"}
         command = [sys.executable, "-sP", "-m", "agent", "agent", "-config-file=agent.json"]
         with (self._folder / "agent.log").open("wb") as log:
@@ -168,6 +172,10 @@ class Host:
         for source in ("kiosk", "door"):
             put(f"connect/intentions/exact?source={source}&destination=*", {"Action": "allow"})
         put("resources", self._resources())
+        if self._setup.tracing == "provider":
+            collector = {"service": self.address, "port": self.ports["collector"], "http": {"path": "/v1/traces"}}
+            tracing = {"defaultProviders": {"tracing": ["spans"]}, "defaultConfig": {"tracing": {"sampling": 10}}}
+            put("resources", tracing | {"extensionProviders": [{"name": "spans", "opentelemetry": collector}]})
         if self._setup.istio_metrics:
             telemetry = {"apiVersion": "telemetry.istio.io/v1", "kind": "Telemetry", "metadata": {"name": "metrics"}}
             put("resources", telemetry | {"spec": {"metrics": [{"providers": [{"name": "prometheus"}]}]}})
