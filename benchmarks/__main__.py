@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from benchmarks import page
 
 BENCHMARKS = (
-    "targets", "realistic", "databases", "bulk_tcp", "resilience", "overload",
+    "targets", "realistic", "five_hops", "databases", "bulk_tcp", "resilience", "overload",
     "traffic", "http2", "http2_attacks", "http2_open", "bursts", "idle_connections", "configuration_changes",
     "kv_puts", "kv_gets", "kv_million", "catch_up", "blocking_queries", "agent_tls", "intention_flips", "leader_death",
     "api_reads", "tokens", "dns_queries", "crowded_agent", "thousand_checks", "open_page", "large_page",

@@ -56,7 +56,7 @@ CASES = {
     "many": Case("256 connections", _requests(256), RATE_MIN, is_timed=True),
     "varied": Case("32 connections, no two requests alike", _requests(32, script=VARIED), RATE_MIN, is_timed=True),
     # wrk resumes its TLS sessions where a gateway allows that.
-    "close": Case("a connection per request", _requests(32, header="Connection: close"), 0.85),
+    "close": Case("a connection per request", _requests(32, header="Connection: close"), 0.9),
 }
 
 

@@ -118,7 +118,7 @@ def add_earlier_option(parser: argparse.ArgumentParser) -> None:
             raise argparse.ArgumentTypeError(f"{path} is not a program named mesh")
         return os.path.abspath(path)
 
-    text = "another build, which takes turns with this one; the targets assume 0.6.0"
+    text = "another build, which takes turns with this one"
     parser.add_argument("--earlier", type=program, metavar="PATH/bin/mesh", help=text)
 
 

@@ -92,10 +92,13 @@ def _sidecars(rounds: int, seconds: int, program: str) -> Iterator[Row]:
     yield from _rows("Milliseconds for a first burst (lower is better)", 1.0, peers, slowest_ms, at_most=True)
 
 
-def _gateways(rounds: int, seconds: int, program: str) -> Iterator[Row]:
+def _new_connections(rounds: int, seconds: int, program: str) -> Iterator[Row]:
     close = gateway.CASES["close"]
     with _with_earlier(partial(gateway.serving, ("Envoy",)), program) as peers:
-        yield from _rates("New connections at a gateway", 0.85, peers, lambda peer: close.run(peer, seconds), rounds)
+        yield from _rates("New connections at a gateway", 0.9, peers, lambda peer: close.run(peer, seconds), rounds)
+
+
+def _gateways(rounds: int, seconds: int, program: str) -> Iterator[Row]:
     with gateway.serving(("Envoy",), workers=4) as peers:
         ours, theirs = (100 * gateway.resumed_share(peer) for peer in peers)
     title = f"Percentage of TLS sessions resumed at a gateway with {peers[0].workers} workers"
@@ -112,7 +115,7 @@ def _gateways(rounds: int, seconds: int, program: str) -> Iterator[Row]:
         yield from _rates("New connections at a mesh gateway", 1.0, peers, run, rounds)
 
 
-GROUPS = {"sidecars": _sidecars, "gateways": _gateways}
+GROUPS = {"sidecars": _sidecars, "connections": _new_connections, "gateways": _gateways}
 
 
 def main(arguments=()) -> int:

@@ -3,7 +3,7 @@
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -35,12 +35,13 @@ http {{
   client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
   server {{ listen {address}:{collector}; access_log exports.log; return 200 ""; }}
   server {{
-    listen {address}:{application} backlog=4096; default_type application/json;
+    listen {application} backlog=4096; default_type application/json;
     add_header etag 'W/"$request_id"'; add_header set-cookie "seen=$msec; Path=/; HttpOnly";
     add_header cache-control "private, max-age=0"; add_header vary "Accept-Encoding, Cookie";
     add_header x-content-type-options nosniff;
     set $kib "{kib}"; return 200 "$kib$kib$kib$kib";
   }}
+  {more}
 }}
 """
 
@@ -86,6 +87,13 @@ class MeshSidecars(Sidecars):
         assert (mesh.carriers, mesh.others) == (self.carriers, self.others), "a process of Mesh was replaced"
 
 
+def start_nginx(folder: Path, more: str = "") -> subprocess.Popen[bytes]:
+    """Start the HTTP application, the collector, and the servers in `more`."""
+    ports = {"collector": COLLECTOR_PORT, "application": APPLICATION_PORT}
+    (folder / "nginx.conf").write_text(_NGINX.format(address=BACKEND, kib="x" * 1024, more=more, **ports))
+    return start_service(["nginx", "-p", str(folder), "-c", "nginx.conf"])
+
+
 @contextmanager
 def mesh_sidecars(
     name: str, workload: Workload, sampling: float, *, mtls_hop: bool = False, program: str = ""
@@ -96,13 +104,9 @@ def mesh_sidecars(
         setting = Setting(workload, sampling, folder)
         (container,) = stack.enter_context(containers.networks(1))
         server, host = stack.enter_context(joined(folder, program=program))
-        ports = {"collector": COLLECTOR_PORT, "application": APPLICATION_PORT}
-        (folder / "nginx.conf").write_text(_NGINX.format(address=BACKEND, kib="x" * 1024, **ports))
-        for command in (
-            ["nginx", "-p", str(folder), "-c", "nginx.conf"],
-            [sys.executable, "-m", "benchmarks.grpc_peer", BACKEND, str(GRPC_PORT)],
-        ):
-            stack.callback(end, start_service(command, cwd=REPOSITORY))
+        stack.callback(end, start_nginx(folder))
+        grpc_server = [sys.executable, "-m", "benchmarks.grpc_peer", BACKEND, str(GRPC_PORT)]
+        stack.callback(end, start_service(grpc_server, cwd=REPOSITORY))
         server.configure_proxies(folder / "mesh-access.log", mtls_hop=mtls_hop)
         address, mesh = _start_mesh(setting, server, host, container), host.mesh()
         sidecars = MeshSidecars(
@@ -173,7 +177,10 @@ def _start_mesh(setting: Setting, server: Machine, host: Machine, container: Hos
     return containers.resolve(containers.start(host, container, "web"), AUTHORITY)
 
 
-def resources(workload: Workload) -> list[dict[str, object]]:
+def resources(
+    workload: Workload, targets: Sequence[Sequence[str]] = TARGETS, *, caller: str = "web", tier: str = "back"
+) -> list[dict[str, object]]:
+    """Return the routes of the first service in `targets`, and the policies of the services of a tier."""
     routes = [
         {
             "name": f"r{at}",
@@ -184,40 +191,46 @@ def resources(workload: Workload) -> list[dict[str, object]]:
             "timeout": "60s",
             "retries": {"attempts": 2, "retryOn": RETRY_ON},
         }
-        for at, (route, names) in enumerate(zip(workload.routes, TARGETS, strict=True))
+        for at, (route, names) in enumerate(zip(workload.routes, targets, strict=True))
     ]
-    selector = {"matchLabels": {"tier": "back"}}
+    selector = {"matchLabels": {"tier": tier}}
     issuer = {"issuer": ISSUER, "audiences": [AUDIENCE], "jwks": jwks(), "forwardOriginalToken": True}
     rule = {
-        "from": [{"source": {"principals": ["cluster.local/ns/default/sa/web"]}}],
+        "from": [{"source": {"principals": [f"cluster.local/ns/default/sa/{caller}"]}}],
         "to": [{"operation": {"methods": METHODS, "paths": [f"{prefix}*" for prefix in workload.prefixes]}}],
         "when": [{"key": "request.auth.claims[role]", "values": ROLES}],
     }
     return [
-        {"apiVersion": f"{group}.istio.io/v1", "kind": kind, "metadata": {"name": "shop"}, "spec": spec}
+        {"apiVersion": f"{group}.istio.io/v1", "kind": kind, "metadata": {"name": tier}, "spec": spec}
         for group, kind, spec in (
-            ("networking", "VirtualService", {"hosts": [AUTHORITY], "http": routes}),
+            ("networking", "VirtualService", {"hosts": [targets[0][0]], "http": routes}),
             ("security", "RequestAuthentication", {"selector": selector, "jwtRules": [issuer]}),
             ("security", "AuthorizationPolicy", {"selector": selector, "action": "ALLOW", "rules": [rule]}),
         )
     ]
 
 
+def envoy_manager(setting: Setting, name: str, routes: list[object], **options: object) -> list[dict]:
+    """Return the network filters of a listener with access logs and tracing."""
+    log = setting.folder / "envoy-access.log"
+    filters = envoy.http(name, routes, access_log=log, log_format=CONSUL_FORMAT, **options)
+    exporter = {"http_uri": {"uri": f"{COLLECTOR}/envoy/v1/traces", "cluster": "collector", "timeout": "10s"}}
+    tracer = envoy.typed("otel", "config.trace.v3.OpenTelemetryConfig", service_name=name, http_service=exporter)
+    filters[0]["typed_config"]["tracing"] = {"random_sampling": {"value": setting.sampling * 100}, "provider": tracer}
+    return filters
+
+
+def envoy_inbound(setting: Setting, name: str, caller_id: str) -> list[dict]:
+    """Return the network filters that authorize a service's requests, and pass them to the cluster `local-NAME`."""
+    local = [{"match": {"prefix": "/"}, "route": {"cluster": f"local-{name}", "timeout": "0s"}}]
+    filters = envoy_manager(setting, name, local, allowed_id=caller_id)
+    filters[0]["typed_config"]["http_filters"][:-1] = _envoy_access_filters(setting.workload, caller_id)
+    return filters
+
+
 def _envoy_configuration(setting: Setting, authority: Authority, container: Host) -> dict[str, object]:
     address, folder, http2 = ENVOY_ADDRESS, setting.folder, setting.workload.protocol == "grpc"
-    web = authority.spiffe_id("web")
-
-    def manager(name: str, routes: list[object], **options: object) -> list[dict]:
-        filters = envoy.http(name, routes, access_log=folder / "envoy-access.log", log_format=CONSUL_FORMAT, **options)
-        exporter = {"http_uri": {"uri": f"{COLLECTOR}/envoy/v1/traces", "cluster": "collector", "timeout": "10s"}}
-        tracer = envoy.typed("otel", "config.trace.v3.OpenTelemetryConfig", service_name=name, http_service=exporter)
-        filters[0]["typed_config"]["tracing"] = {
-            "random_sampling": {"value": setting.sampling * 100},
-            "provider": tracer,
-        }
-        return filters
-
-    listeners = [envoy.listener("web", OUTBOUND_PORT, manager("web", _envoy_routes(setting.workload)))]
+    listeners = [envoy.listener("web", OUTBOUND_PORT, envoy_manager(setting, "web", envoy_routes(setting.workload)))]
     listeners[0]["address"]["socket_address"]["network_namespace_filepath"] = f"/run/netns/{container.namespace}"
     clusters = [envoy.cluster("collector", COLLECTOR_PORT, address=BACKEND)]
     accepts, dials = (
@@ -225,23 +238,26 @@ def _envoy_configuration(setting: Setting, authority: Authority, container: Host
         envoy.tls_context(folder, "web", peer_id=authority.spiffe_id("api")),
     )
     for at, name in enumerate(SERVICES):
-        local = [{"match": {"prefix": "/"}, "route": {"cluster": f"local-{name}", "timeout": "0s"}}]
-        filters = manager(name, local, allowed_id=web)
-        filters[0]["typed_config"]["http_filters"][:-1] = _envoy_access_filters(setting.workload, web)
+        filters = envoy_inbound(setting, name, authority.spiffe_id("web"))
         listeners.append(envoy.listener(name, ENVOY_INBOUND_PORT + at, filters, address=address, tls=accepts))
         clusters.append(
             envoy.cluster(name, ENVOY_INBOUND_PORT + at, address=address, tls=dials, outlier=True, http2=http2)
         )
         clusters.append(envoy.cluster(f"local-{name}", setting.application_port, address=BACKEND, http2=http2))
-    # Batches of spans are as large as Mesh's.
+    return envoy_bootstrap(listeners, clusters)
+
+
+def envoy_bootstrap(listeners: list[object], clusters: list[object]) -> dict[str, object]:
+    """Return a configuration whose batches of spans are as large as Mesh's."""
     runtime = {"tracing.opentelemetry.min_flush_spans": 512, "re2.max_program_size.error_level": 1000}
     layers = [{"name": "static", "static_layer": runtime}]
     return {**envoy.configuration(listeners, clusters), "layered_runtime": {"layers": layers}}
 
 
-def _envoy_routes(workload: Workload) -> list[object]:
+def envoy_routes(workload: Workload, targets: Sequence[Sequence[str]] = TARGETS) -> list[object]:
+    """Return the same routes as in `resources`."""
     routes = []
-    for at, (route, names) in enumerate(zip(workload.routes, TARGETS, strict=True)):
+    for at, (route, names) in enumerate(zip(workload.routes, targets, strict=True)):
         paths = {"prefix": {"prefix": route.value}, "exact": {"path": route.value}}
         match = paths.get(route.kind, {"safe_regex": {"regex": route.value}})
         match["headers"] = [{"name": route.flag, "string_match": {"exact": "true"}}] if route.flag else []
