@@ -52,6 +52,7 @@ SHARE: Final = 1 / 100  # of the worker's time for long events; a connection tha
 SHARE_EVENTS: Final = 75  # burst allowance in ordinary events, enough for a first request and its connections
 WRITE_BYTES_HIGH: Final = 256 * 1024  # above this, the producer for this connection stops reading
 WRITE_BYTES_LOW: Final = 64 * 1024  # below this, it resumes
+LONG_QUEUE: Final = 32  # of handshakes; a dial passes it, because its call has already waited and has a deadline
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 FLUSH_TIMEOUT_S: Final = 10.0  # by default, for the peer to take more of the buffered data after `close`
 LINGER_TIMEOUT_S: Final = 1.0  # as in Envoy, keep reading after the last write so that a reset cannot destroy it
@@ -174,6 +175,8 @@ class Connection(TransportOwner):
         self._interest = WRITABLE
         if handshakes:
             self.reactor.register_newcomer(self.descriptor, self, WRITABLE)
+            if self.reactor.queued_handshakes() >= LONG_QUEUE:
+                self.reactor.has_begun(self.descriptor)
         else:
             self.reactor.register(self.descriptor, self, WRITABLE)
         code = self.sock.connect_ex(address)
