@@ -9,6 +9,7 @@ of its inputs. Later runs only compare those, renew the host's claims, and send 
 
 After any difference, error or timeout, the same process makes a full run, so no problem is found a run later.
 There is also one every hour, which limits the effect of an input that the baseline lacks.
+The full run repeats a ping that has failed, because the server may have a new CA.
 
 A resident process would need memory, and something that notices its death. Keep this module's imports minimal.
 """
