@@ -9,7 +9,7 @@ Leases, Raft and gossip must not use this, because other hosts rely on their dea
 
 from collections.abc import Mapping
 
-WAITING_STATES = frozenset("RDt")  # it runs or waits for a CPU, it waits for a disk, or a debugger holds it
+_AFFECTED_S_MIN = 0.005  # of the observer's own wait; a throttled neighbour also causes pressure, on an idle host
 _STARVED_SHARE_MIN = 0.5  # less is the scheduling delay of an ordinary busy host
 _UNOBSERVED_SHARE = 0.25  # of a timeout; most waits end within it, and need no sample
 _STEPS = 10
@@ -21,6 +21,9 @@ class Sample:
     `waits_s` has counters of time without a CPU, which may overlap. `state` and `cpu_s` describe the awaited process,
     if it is known. `load` is the number of runnable tasks per CPU.
     """
+
+    pressure_s = 0.0  # in which any task of the host has waited for a CPU
+    observer_wait_s = 0.0
 
     def __init__(
         self, now: float, waits_s: Mapping[str, float], *, state: str = "", cpu_s: float = 0.0, load: float = 0.0
@@ -34,7 +37,10 @@ def starved_s(before: Sample, after: Sample) -> float:
         return 0.0
     elapsed_s = after.now - before.now
     estimates = [total_s - before.waits_s.get(name, total_s) for name, total_s in after.waits_s.items()]
-    if after.state in WAITING_STATES:  # the counters include a wait only once it has ended
+    if after.observer_wait_s - before.observer_wait_s >= _AFFECTED_S_MIN:
+        estimates.append(after.pressure_s - before.pressure_s)
+    has_slow_disk = after.state == "D" and after.cpu_s > before.cpu_s
+    if after.state == "R" or has_slow_disk:  # the counters include a wait only once it has ended
         estimates.append(elapsed_s - (after.cpu_s - before.cpu_s))
     return min(elapsed_s, max([elapsed_s - elapsed_s / max(1.0, after.load), *estimates]))
 

@@ -3,6 +3,7 @@
 import os
 import time
 from contextlib import suppress
+from threading import get_native_id
 
 from mesh.progress import Sample
 
@@ -28,10 +29,10 @@ def take_sample(pid: int = 0) -> Sample:
         host = {name: values for name, *values in (line.split(None, 9) for line in _read("stat").splitlines())}
         stolen_s = {name: int(values[7]) / ticks_per_s for name, values in host.items() if name[3:].isdecimal()}
         waits_s |= stolen_s
-        if not pid and (pressure := _read("pressure/cpu")):
-            waits_s["pressure"] = int(pressure.split()[4].removeprefix("total=")) / 1e6
-        elif not pid:  # some kernels have that file turned off
+        if not pid:
             sample.load = (int(host["procs_running"][0]) - 1) / len(stolen_s)
+            sample.observer_wait_s = waits_s[str(get_native_id())]
+            sample.pressure_s = int(_read("pressure/cpu").split()[4].removeprefix("total=")) / 1e6  # may be turned off
     return sample
 
 

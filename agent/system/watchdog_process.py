@@ -22,6 +22,7 @@ _EXTENSION_S_MAX = 1800.0  # for that computation with a tenth of a core
 _GIL_WAKE_UPS_PER_S = 10  # a thread wakes every 5 ms while another one has the GIL, which may itself wait for a disk
 _STALL_S_MIN = 0.5  # with a short WatchdogSec
 _FILE_BYTES_MAX = 65536
+_EXCUSED_STATES = frozenset("RDt")  # it runs or waits for a CPU, it waits for a disk, or a debugger holds it
 
 
 def inspect(stat: int, status: int) -> tuple[str, float, int]:
@@ -34,7 +35,7 @@ def inspect(stat: int, status: int) -> tuple[str, float, int]:
 def _find_stall(timeout_s: float, stat: int, status: int) -> str:
     """Return the parent's state once it counts as stalled, or "" after a heartbeat."""
     from agent.system.scheduler import take_sample
-    from mesh.progress import WAITING_STATES, ProgressTimeout
+    from mesh.progress import ProgressTimeout
 
     timeout, state, former_wake_ups = ProgressTimeout(timeout_s, _EXTENSION_S_MAX), "", None
     while timeout.step_s:
@@ -43,9 +44,9 @@ def _find_stall(timeout_s: float, stat: int, status: int) -> str:
         sample = take_sample(os.getppid())
         state, sample.cpu_s, wake_ups = inspect(stat, status)
         is_busy = former_wake_ups is not None and (
-            state in WAITING_STATES or wake_ups - former_wake_ups >= _GIL_WAKE_UPS_PER_S * timeout.step_s
+            state in _EXCUSED_STATES or wake_ups - former_wake_ups >= _GIL_WAKE_UPS_PER_S * timeout.step_s
         )
-        sample.state, former_wake_ups = state, wake_ups
+        sample.state, former_wake_ups = "R" if state in _EXCUSED_STATES else state, wake_ups
         timeout.observe(sample, BUSY_WEIGHT if is_busy else 1)
     return state
 

@@ -203,7 +203,7 @@ def systemd(tmp_path):
 
 def heard(listener: socket.socket) -> bytes:
     """The next word that is not a request for more time."""
-    while (word := listener.recv(100)).startswith(b"EXTEND_TIMEOUT_USEC="):
+    while (word := listener.recv(100)).startswith((b"EXTEND_TIMEOUT_USEC=", b"STATUS=")):
         pass
     return word
 
@@ -214,7 +214,7 @@ def test_an_agent_is_ready_when_it_has_found_its_cluster(agents, tmp_path, syste
     client = agents("c1", f"-retry-join={server.address}", environment={"NOTIFY_SOCKET": str(tmp_path / "notify")})
     client.start()
     wait_until(lambda: client.get("/v1/agent/self"))
-    assert systemd.recv(100) == b"EXTEND_TIMEOUT_USEC=60000000"
+    assert b"EXTEND_TIMEOUT_USEC=60000000" in iter(lambda: systemd.recv(100), b"READY=1")
     systemd.setblocking(False)
     with suppress(BlockingIOError):
         raise AssertionError(f"alone, and told systemd {heard(systemd)}")

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.progress import ProgressTimeout, Sample
+from mesh.progress import ProgressTimeout, Sample, starved_s
 
 
 def expiry_s(state="S", cpu=0.0, waits=(), load=0.0, timeout_s=20.0, late_s=0.0):
@@ -21,6 +21,7 @@ def expiry_s(state="S", cpu=0.0, waits=(), load=0.0, timeout_s=20.0, late_s=0.0)
     "process",
     [
         pytest.param({}, id="deadlock"),
+        pytest.param({"state": "D"}, id="hung file system"),
         pytest.param({"state": ""}, id="no figures"),
         pytest.param({"state": "R", "cpu": 1}, id="endless loop"),
         pytest.param({"state": "R", "cpu": 0.7, "waits": [0.3, 0.3]}, id="endless loop on a busy host"),
@@ -35,6 +36,7 @@ def test_a_process_without_progress_gets_no_extension(process):
     "process",
     [
         pytest.param({"state": "R", "cpu": 0.1}, id="throttled"),
+        pytest.param({"state": "D", "cpu": 0.1}, id="swapping"),
         pytest.param({"waits": [0, 0.9]}, id="another thread is starved"),
         pytest.param({"state": "R", "cpu": 1, "waits": [0.9]}, id="stolen time is charged as CPU time"),
         pytest.param({"state": "", "load": 10}, id="long run queue"),
@@ -44,9 +46,8 @@ def test_the_observed_time_passes_ten_times_as_slowly_with_a_tenth_of_a_core(pro
     assert expiry_s(**process) == pytest.approx(5 + 150, abs=2)
 
 
-@pytest.mark.parametrize("state", "RD")
-def test_a_process_that_never_runs_reaches_the_final_deadline(state):
-    assert expiry_s(state) == pytest.approx(320, abs=2)
+def test_a_process_that_never_runs_reaches_the_final_deadline():
+    assert expiry_s("R") == pytest.approx(320, abs=2)
 
 
 def test_a_pause_of_the_observer_counts_as_one_step():
@@ -56,3 +57,10 @@ def test_a_pause_of_the_observer_counts_as_one_step():
 @given(st.sampled_from("RSDT"), st.floats(0, 4), st.lists(st.floats(-1, 2), max_size=3), st.floats(1, 600))
 def test_every_timeout_ends_between_its_two_deadlines(state, cpu, waits, timeout_s):
     assert timeout_s - 1e-6 <= expiry_s(state, cpu, waits, timeout_s=timeout_s) <= 1.11 * timeout_s + 300
+
+
+@pytest.mark.parametrize(("own_wait_s", "expected_s"), [(0.0001, 0), (0.05, 9)])
+def test_the_hosts_pressure_counts_only_if_the_observer_waits_too(own_wait_s, expected_s):
+    sample = Sample(10, {})
+    sample.pressure_s, sample.observer_wait_s = 9, own_wait_s
+    assert starved_s(Sample(0, {}), sample) == expected_s

@@ -98,8 +98,8 @@ class Units:
         await self._load()
         with suppress(MeshError, OSError):  # `repair` logs that
             await self._apply()  # at boot, the agent opens the units' ports next
-        await self._update_drop_ins(*self._definitions)
         task_status.started()
+        await self._update_drop_ins(*self._definitions)  # a reload before READY=1 would undo `extend_timeout`
         async with trio.open_nursery() as nursery:
             nursery.start_soon(repeat_missed_starts, self._definition_of)
             nursery.start_soon(self._follow_listeners)
