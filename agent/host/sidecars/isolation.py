@@ -52,6 +52,10 @@ class Isolation:
         self._dialing: set[str] = set()  # the proxies that have endpoints without mTLS, or a listener for any port
         self.has_news = False  # `confine` found ports of config entries that `take_outdated` has not considered
 
+    def next_look(self, now: float) -> float:
+        """Return the latest time at which to call `is_outdated`."""
+        return now + MODE_CHECK_S if self.contested else float("inf")
+
     def is_outdated(self) -> bool:
         """Return whether to call `take_outdated` even if no registration has changed."""
         return bool(self.contested) and (self._is_enforced != self.acls_enforced() or bool(self._tenants.unsettled))

@@ -534,8 +534,12 @@ class SidecarManager:
 
     async def _follow_services(self) -> None:
         while True:
-            with trio.move_on_at(self._departures.next_end(trio.current_time())):
-                await poll_on_ticks(self._isolation.is_outdated, MODE_CHECK_S, self._stale)
+            now = trio.current_time()
+            with trio.move_on_at(ends_at := self._departures.next_end(now)):
+                if self._isolation.next_look(now) < ends_at:
+                    await poll_on_ticks(self._isolation.is_outdated, MODE_CHECK_S, self._stale)
+                else:
+                    await self._stale.wait()
             self._stale, self._is_reconciling = trio.Event(), True
             await self._reconcile()
             self.addresses.save()

@@ -44,6 +44,7 @@ LISTENERS_MAX = 32_768
 WORKERS_MAX = 256
 CONNECTIONS_MAX = 512  # the agent, its workers, and the workers that still drain
 HANDOVER_TIMEOUT_S = 5.0
+EXPIRY_INTERVAL_S = 1.0
 ACCEPT_PAUSE_S = 0.1
 
 T = TypeVar("T")
@@ -112,7 +113,7 @@ class Broker:
                         await self._join(other, nursery)
                 nursery.start_soon(self._accept, bound[self._path], self._serve_client, nursery)
                 task_status.started()
-                await self._listeners.run()
+                await self._listeners.run(EXPIRY_INTERVAL_S)
         finally:
             for path, sock in bound.items():
                 path.unlink(missing_ok=True)

@@ -79,11 +79,12 @@ class ListenerStore:
         stored.kept_until = now + ABANDONED_S
         self._abandoned.set()
 
-    async def run(self) -> NoReturn:
-        """Close each abandoned socket when its time is up."""
+    async def run(self, pause_s: float) -> NoReturn:
+        """Close each abandoned socket when its time is up. The pause between two scans merges their deadlines."""
         while True:
             self._abandoned = trio.Event()
             self.expire(trio.current_time())
+            await trio.sleep(pause_s)
             with trio.move_on_at(min((kept.kept_until for _, kept in self if not kept.holders), default=math.inf)):
                 await self._abandoned.wait()
 
