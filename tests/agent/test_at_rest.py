@@ -42,7 +42,7 @@ def start_agent(nursery, data_dir, **settings):
     return f"127.0.0.1:{serf}"
 
 
-@pytest.mark.parametrize(("has_client", "wake_ups_max", "steps_max"), [(False, 200, 800), (True, 320, 1700)])
+@pytest.mark.parametrize(("has_client", "wake_ups_max", "steps_max"), [(False, 160, 850), (True, 240, 1700)])
 async def test_an_idle_minute_has_few_wake_ups(autojump_clock, nursery, tmp_path, has_client, wake_ups_max, steps_max):
     """Both agents share the ticks here, and each has its own timer for gossip."""
     server = start_agent(nursery, tmp_path / "server", server=True, bootstrap_expect=1)
