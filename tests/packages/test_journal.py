@@ -3,7 +3,7 @@
 import pytest
 
 from tests.packages.machines import WORKLOADS_ROOT
-from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write_unit
+from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write, write_unit
 
 pytestmark = pytest.mark.skipif(not WORKLOADS_ROOT.exists(), reason="needs a Debian root: run `.ci/run packages`")
 
@@ -60,8 +60,10 @@ def test_routine_work_causes_no_warning(hosts):
 
 def test_the_problems_of_each_process_are_shown(hosts):
     server, client = hosts
-    client.require(f"ip route add unreachable {server.address}")
-    client.eventually(f"docker exec web wget -T 2 -qO- http://db:8000; {WARNINGS} -t mesh-worker", "cannot be reached")
+    write(server, "absent.hcl", 'service { name = "absent", port = 9100, connect { sidecar_service {} } }')
+    server.require("mesh services register absent.hcl && mesh intention create web absent")
+    client.require("docker exec -d web sh -c 'while sleep 1; do wget -qO- http://absent:9100; done'")
+    server.eventually(f"{WARNINGS} -t mesh-worker", "cannot be reached")
     client.require("echo 'no_such_key = 1' >/etc/mesh.d/wrong.hcl; systemctl --no-block restart mesh")
     client.eventually("journalctl -p err -u mesh", "no_such_key")
     client.eventually(WARNINGS, "cannot list the agent's workloads")

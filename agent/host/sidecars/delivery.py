@@ -121,7 +121,8 @@ class Delivery:
                 _LOG.warning("the worker rejected a configuration: %s; retrying one sidecar at a time", error)
                 await self._push_one_by_one(candidate)
         except Unreachable as error:
-            _LOG.error("cannot send the sidecar configuration to the proxy workers, retrying: %s", error)
+            level = logging.ERROR if self._backoff.failures else logging.INFO  # a stop interrupts one attempt
+            _LOG.log(level, "cannot send the sidecar configuration to the proxy workers, retrying: %s", error)
             self._retry_later()
             return
         self._pushing_since = float("inf")

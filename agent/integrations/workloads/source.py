@@ -11,6 +11,7 @@ from agent.system.netns.requests import RequestHandler
 
 RUN_DIR: Final = Path("/run/mesh-workloads")  # it outlives the process, but not the boot
 CONTROL_SOCKET: Final = RUN_DIR / "control.sock"  # also in runtime.c and boot_gate.py
+NO_UNIT_RULES: Final = RUN_DIR / "no-unit-rules"  # for boot_gate.py
 RANGE_FILE: Final = Path("/var/lib/mesh-workloads/virtual-network")  # for the rules at boot
 BROKER_SOCKET: Final = RUN_DIR / "netns.sock"
 TICK_S: Final = 0.9  # of all polls, so that they share one wake-up

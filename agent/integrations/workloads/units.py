@@ -23,7 +23,7 @@ from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.hosts_file import write_hosts
 from agent.integrations.workloads.missed_starts import repeat_missed_starts
 from agent.integrations.workloads.resolvers import host_resolvers
-from agent.integrations.workloads.source import TICK_S
+from agent.integrations.workloads.source import NO_UNIT_RULES, TICK_S
 from agent.integrations.workloads.systemd import (
     UnitState,
     has_start_job,
@@ -97,6 +97,8 @@ class Units:
             self._has_rules = await self._network.has_rules()
         await self._load()
         with suppress(MeshError, OSError):  # `repair` logs that
+            if not self._has_rules:
+                NO_UNIT_RULES.touch()
             await self._apply()  # at boot, the agent opens the units' ports next
         task_status.started()
         await self._update_drop_ins(*self._definitions)  # a reload before READY=1 would undo `extend_timeout`
@@ -328,6 +330,7 @@ class Units:
                 if unit.follow_discovery(status):
                     self._changed.set()
             await self._set_rules()
+            NO_UNIT_RULES.unlink(missing_ok=True)
             for egress, mode, routed in modes:
                 egress.applied, egress.applied_routed = mode, routed
             if self._units and not HOSTS.exists():

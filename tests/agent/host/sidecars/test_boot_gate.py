@@ -43,3 +43,14 @@ async def test_nothing_waits_unless_roots_process_has_yet_to_run(autojump_clock,
 
 def test_the_gate_watches_the_socket_of_roots_process():
     assert CONTROL_SOCKET == source.CONTROL_SOCKET
+
+
+async def test_a_unit_waits_while_its_rules_fail_to_load(autojump_clock, backend, tmp_path):
+    for path in (SETTINGS_FILE, source.CONTROL_SOCKET, source.NO_UNIT_RULES):
+        (tmp_path / path.name).touch()
+    async with agent_in(tmp_path, backend) as agent:
+        await settle(2 * PATIENCE_S)
+        assert not agent.served("unit")
+        (tmp_path / source.NO_UNIT_RULES.name).unlink()
+        await settle(0.6)
+        assert agent.served("unit")
