@@ -3,6 +3,9 @@
 Its subscription stream goes first, and waits in a server's queue (`agent.common.rpc.intake`). Long polls and periodic
 syncs wait until that stream has resumed, so the server's pace applies to them too. Writes and the requests of API
 callers never wait here.
+
+An agent tries another server after 5 s if this one is still starting, and otherwise after at most 35 s. Once admitted,
+it presents a digest of each result, and receives only those that differ. Its calls then go to the same server.
 """
 
 import math

@@ -1,4 +1,9 @@
-"""Remote clusters, which are the other datacenters of the federation and the peers, and their imported services."""
+"""Remote clusters, which are the other datacenters of the federation and the peers, and their imported services.
+
+The leader receives their trust bundles, gateways and instances: from a datacenter by blocking queries
+(`agent.server.federation`), and from a peer by a stream (`agent.server.peering`). It stores them in the local Raft
+state. Agents therefore read only their own servers, and the last known values survive a cut link.
+"""
 
 from collections.abc import Iterable
 from typing import Final

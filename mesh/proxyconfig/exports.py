@@ -2,6 +2,9 @@
 
 An operator has chosen each collector, and no application can use its target. So the rules for a workload's own egress
 do not apply, while a collector's sidecar authorizes exports like any other call.
+
+`agent.dataplane.telemetry.tracing` samples a request, and adds its span to the proxy's `mesh.proxy.otlp_queue`.
+`agent.dataplane.exports` sends that queue. Its failures reach `mesh check` with the traffic metrics.
 """
 
 import dataclasses

@@ -7,6 +7,18 @@ or are wrong, from the first fault on. A stalled thread also loses the calls tha
 baselines have as many workers as Mesh, ignore health checks, and try another instance if a connection fails.
 
 A run has only a few hundred calls, so a scenario that seems to miss a bar is repeated, and its mean cost decides.
+
+In 10 of 10,000 scenarios, the default has more bad calls than both round robin and least connections:
+
+| Faults | Bad calls | With round robin |
+|---|---|---|
+| Wrong responses with the status 200, and overload (two scenarios) | 94 %, 92 % | 72 %, 82 % |
+| Wrong responses from two instances | 92 % | 75 % |
+| A cold cache, and 404 responses (two scenarios) | 30 %, 66 % | 24 %, 62 % |
+| A cold cache, and rejected calls (two scenarios) | 20 %, 51 % | 13 %, 45 % |
+| Load shedding, and a slow instance | 14 % | 12 % |
+| Load shedding, and connection resets | 96 % | 91 % |
+| Overload, and an agent that does not respond | 5 % | 0 % |
 """
 
 import random

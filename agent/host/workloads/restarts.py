@@ -2,6 +2,9 @@
 
 A restarting workload stays registered as a last resort, also after its exit, until a successor takes over its sidecar's
 port. Callers therefore need no update.
+
+Meanwhile, the agent polls the workers (`mesh.proxy.hold_report`). The instance's metadata tells the callers' hosts
+which handshakes to delay or to refuse.
 """
 
 import logging

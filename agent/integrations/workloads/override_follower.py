@@ -1,4 +1,8 @@
-"""Watches the files of added projects. Root's process never opens them: after an edit it runs `override_update`."""
+"""Watches the files of added projects. Root's process never opens them: after an edit it runs `override_update`.
+
+It also follows a deployment to another folder. The override covers the services without the runtime. Only commands edit
+the project's own files (`agent.cli.setup.project_files`).
+"""
 
 import logging
 import math

@@ -1,4 +1,9 @@
-"""The leader's handling of observed pairs: it validates agents' reports, stores what is new, and expires the rest."""
+"""The leader's handling of observed pairs: it validates agents' reports, stores what is new, and expires the rest.
+
+Workers record the callers of their services, and `agent.host.workers.pairs` reports them. The leader checks that the
+reporting host can have seen each call. `mesh.authz.suggestion` compares the stored pairs with the intentions, and dry
+runs read the same pairs.
+"""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
