@@ -144,7 +144,9 @@ def test_a_burst_of_connections_queues(host):
 
 def test_frozen_processes_are_replaced(host):
     since = f"journalctl --since=@{time.time():.3f}"
-    workers = host.require(WORKERS).split()
+    started = re.findall(r"started worker (\d+)", host.require("journalctl --boot -u mesh"))  # a start has 300 s
+    workers = set(host.require(WORKERS).split()).intersection(started)
+    assert workers
     host.require(f"kill -STOP {' '.join(workers)} $(systemctl show -P MainPID mesh-workloads)")
     host.eventually(f"{since} -u mesh-workloads", "Watchdog timeout")
     for pid in workers:
