@@ -211,6 +211,7 @@ class _Start:
         self.path = path
         self.problem = ""
         self.pid = 0
+        self.loader: trio.Process | None = None  # it imports the code for all workers of one launch
         self._lifeline, self.given = os.pipe()  # the pipe closes when the worker exits for any reason
         os.set_blocking(self._lifeline, False)
 
@@ -271,6 +272,8 @@ class WorkerStarter:
                     await trio.sleep(CONNECT_INTERVAL_S)
         except trio.TooSlowError as error:
             started.end()
+            if started.loader and not started.pid:
+                started.loader.kill()
             raise Unreachable(f"the worker was not ready within {START_TIMEOUT_S:g} s") from error
         except trio.Cancelled:
             started.end()
@@ -294,6 +297,8 @@ class WorkerStarter:
             log = self._directory.open_log()
             process = await launch([*arguments, *self._flags], [start.given for start in starts], log)
             nursery.start_soon(_reap, process)
+            for start in starts:
+                start.loader = process
         except OSError as error:
             for start in starts:
                 start.problem = f"the worker process cannot be started: {error}"

@@ -10,6 +10,7 @@ import trio
 
 from agent.host.workers import preloading
 from agent.host.workers.process import WorkerDirectory, WorkerStarter, stopped_groups
+from mesh.errors import Unreachable
 from tests.support.agents.processes import cluster_of, is_alive, wait_until
 
 
@@ -88,3 +89,14 @@ def test_the_workers_of_a_boot_are_forked_from_a_preloaded_process(tmp_path):
         agent.wait_ready()
         assert all(map(is_preloaded, workers()))
         socket.create_connection((agent.address, 21000)).close()
+
+
+async def test_a_process_that_hangs_in_its_imports_is_killed(preloaded, tmp_path, monkeypatch):
+    monkeypatch.setattr("agent.host.workers.process.START_TIMEOUT_S", 1)
+    process, _ = preloaded
+    process.send_signal(signal.SIGSTOP)
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            with pytest.raises(Unreachable, match="not ready within"):
+                await WorkerStarter(WorkerDirectory(tmp_path), exit_with_agent=True).start(nursery)
+    assert process.returncode == -signal.SIGKILL
