@@ -1,7 +1,11 @@
 """The build follows MESH_COMPILE, names a compiler that does not work, and caches object files."""
 
+import importlib
+import inspect
 import os
+import re
 import runpy
+import tomllib
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -98,3 +102,17 @@ def test_the_cache_keeps_the_most_recently_used_objects(script, tmp_path, monkey
     assert build("used.o", "new") == "old"
     script["_trim_cache"](len("old"))
     assert (build("used.o", "new"), build("unused.o", "new")) == ("old", "new")
+
+
+def test_no_uncompiled_class_derives_from_a_compiled_one(script, tmp_path):
+    """Such a class fails only at run time, and only in the packages."""
+    config = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
+    hook = script["CompileHook"](str(ROOT), config["hooks"]["custom"], None, None, str(tmp_path), "wheel")
+    compiled = {ROOT / name for name in hook._modules()}
+    names = {name for path in compiled for name in re.findall(r"(?m)^class (\w+)", path.read_text())}
+    for path in {*ROOT.glob("agent/**/*.py"), *ROOT.glob("mesh/**/*.py")} - compiled:
+        for name, bases in re.findall(r"\nclass (\w+)\(([^)]*)", path.read_text()):
+            if names.intersection(re.findall(r"\w+", bases)):
+                module = importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+                sources = {Path(inspect.getfile(base)) for base in getattr(module, name).__bases__}
+                assert not sources & compiled, f"{name} in {path}"

@@ -20,7 +20,8 @@ def is_preloaded(pid):
 
 async def test_only_the_groups_that_had_workers_and_have_none_are_expected(tmp_path):
     async def expected(*, has_broker=False):
-        return [group.path.name for group in await stopped_groups(tmp_path, has_broker=has_broker)]
+        groups = await stopped_groups(tmp_path, has_broker=has_broker)
+        return ["workers" if group.path == sidecars.path else "edge" for group in groups]
 
     assert await expected(has_broker=True) == list(tmp_path.iterdir()) == []
     sidecars = WorkerDirectory(tmp_path)
