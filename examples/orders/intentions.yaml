@@ -18,7 +18,6 @@ kind: ServiceIntentions
 metadata: {name: inventory}
 spec:
   destination: {name: inventory}
-  # Without an explicit deny, the containers of one Compose project may call each other.
   sources: [{name: orders, action: allow}, {name: client, action: deny}]
 ---
 apiVersion: consul.hashicorp.com/v1alpha1

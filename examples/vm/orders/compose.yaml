@@ -40,4 +40,4 @@ services:
     restart: unless-stopped
     environment: {MEMORY_MAX_TRACES: "5000"}
     ports: ["127.0.0.1:16686:16686"]
-    labels: {mesh.service: jaeger, mesh.port: "4317"}
+    labels: {mesh.service: jaeger, mesh.port: "4317", mesh.open-ports: "16686"}
