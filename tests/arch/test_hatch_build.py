@@ -1,7 +1,6 @@
 """The build follows MESH_COMPILE, names a compiler that does not work, and caches object files."""
 
 import importlib
-import inspect
 import os
 import re
 import runpy
@@ -114,5 +113,7 @@ def test_no_uncompiled_class_derives_from_a_compiled_one(script, tmp_path):
         for name, bases in re.findall(r"\nclass (\w+)\(([^)]*)", path.read_text()):
             if names.intersection(re.findall(r"\w+", bases)):
                 module = importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
-                sources = {Path(inspect.getfile(base)) for base in getattr(module, name).__bases__}
+                sources = {
+                    ROOT / (base.__module__.replace(".", "/") + ".py") for base in getattr(module, name).__bases__
+                }
                 assert not sources & compiled, f"{name} in {path}"
