@@ -13,6 +13,7 @@ _LOG = logging.getLogger("mesh.workloads")
 
 LOG_INTERVAL_S: Final = 60.0  # for each pair of services
 LINES_MAX: Final = 64  # in that time
+_REPEATED_S: Final = 180.0  # a refusal is normal while a stack starts, so only its repeated line is a warning
 _DENIED: Final = "a call from %s to %s was denied; to allow it, run: mesh intention create -replace %s"
 _REFUSED: Final = "a connection from %s to %s was refused, because no usable instance listens on its port"
 
@@ -32,7 +33,9 @@ class FailedCallLog:
             tally.denied += calls.count
         else:
             tally.metrics.relays_failed += calls.count
-        self._logged_at = {key: at for key, at in self._logged_at.items() if now < at + LOG_INTERVAL_S}
-        if (key := (*pair, calls.denied)) not in self._logged_at and len(self._logged_at) < LINES_MAX:
+        self._logged_at = {key: at for key, at in self._logged_at.items() if now < at + _REPEATED_S}
+        recent = {key for key, at in self._logged_at.items() if now < at + LOG_INTERVAL_S}
+        if (key := (*pair, calls.denied)) not in recent and len(recent) < LINES_MAX:
+            level = logging.WARNING if calls.denied or key in self._logged_at else logging.INFO
             self._logged_at[key] = now
-            _LOG.warning(_DENIED % (*pair, shlex.join(pair)) if calls.denied else _REFUSED % pair)
+            _LOG.log(level, _DENIED % (*pair, shlex.join(pair)) if calls.denied else _REFUSED % pair)

@@ -32,7 +32,8 @@ async def handle_recovery_key(
         )
     if call.action != "read":
         await change(partial(_changed, call.action))
-        _LOG.warning("an operator has requested to %s the recovery key", call.action)
+        level = logging.INFO if call.action == "confirm" else logging.WARNING
+        _LOG.log(level, "an operator has requested to %s the recovery key", call.action)
     return _key_of(store.agent_tls)
 
 

@@ -341,8 +341,9 @@ def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Ite
             known.add(fold(finding.name))
             yield finding
         yield from check_overload(metrics)
-        # The longer window keeps the finding open between the calls of a quiet site.
-        yield from workloads.check_missing_instances((*metrics.edges, *recent), known, queries.terminating_gateways)
+        # The longer window keeps the finding open between the calls of a quiet site, while the caller exists.
+        earlier = [edge for edge in recent if fold(edge.source) in known]
+        yield from workloads.check_missing_instances((*metrics.edges, *earlier), known, queries.terminating_gateways)
         defaults = [
             queries.optional(f"/v1/config/{kind}-defaults", tuple[Defaults, ...]) for kind in ("proxy", "service")
         ]

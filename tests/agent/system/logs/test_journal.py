@@ -8,9 +8,12 @@ from contextlib import closing
 import pytest
 import trio
 
+from agent.host.workers.external_traffic import ProxyTraffic
+from agent.host.workloads.failed_calls import FailedCallLog
 from agent.system.logs.journal import WorkerWarnings
 from agent.system.logs.lines import TextFormatter, agent_log
 from agent.system.logs.repeats import OutageLog
+from mesh.model.host_workloads import FailedCalls
 
 
 def logged_lines(capfd, *, as_json=False):
@@ -58,3 +61,13 @@ async def test_only_an_outage_that_outlasts_a_restart_is_a_warning(caplog, autoj
             await trio.sleep(1)
         outage.end()
     assert [record.levelname for record in caplog.records] == ["INFO", "INFO", "INFO", "WARNING"]
+
+
+@pytest.mark.parametrize(("denied", "levels"), [(False, ["INFO", "WARNING"]), (True, ["WARNING", "WARNING"])])
+async def test_refused_connections_are_a_warning_only_if_they_last(autojump_clock, caplog, denied, levels):
+    caplog.set_level(logging.INFO)
+    log = FailedCallLog(ProxyTraffic("", trio.current_time))
+    for _ in range(9):
+        log.record(FailedCalls(service="web", destination="db", count=1, denied=denied))
+        await trio.sleep(10)
+    assert [record.levelname for record in caplog.records] == levels
