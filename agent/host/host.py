@@ -165,7 +165,7 @@ class Host:
         self.node = node
         self.data_dir = data_dir = Path(config.data_dir) if config.data_dir else None
         self.contact = ServerContact(has_leader, lambda: any(server.alive for server in servers.all()), is_rejected)
-        self._boot_gate = BootGate(config.sources)
+        self._boot_gate = BootGate(config.sources, broker=config.netns_broker)
         self._set_up_records(backend, time)
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
         self.state = LocalState(

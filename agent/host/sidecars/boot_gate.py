@@ -30,9 +30,12 @@ _LATE_LOOK_S: Final = 0.5
 class BootGate:
     """A gate that opens once. It starts closed only if the `config_paths` have the settings for root's process."""
 
-    def __init__(self, config_paths: Iterable[Path] = (), control_socket: Path = CONTROL_SOCKET) -> None:
+    def __init__(
+        self, config_paths: Iterable[Path] = (), control_socket: Path = CONTROL_SOCKET, broker: str = ""
+    ) -> None:
         self._control_socket = control_socket
-        self._is_closed = any(os.path.exists(path / SETTINGS_NAME) for path in config_paths)
+        has_other_broker = bool(broker) and Path(broker).parent != control_socket.parent
+        self._is_closed = not has_other_broker and any(os.path.exists(path / SETTINGS_NAME) for path in config_paths)
         self._is_closed_to_units = self._is_closed
         self._has_held = trio.Event()
 

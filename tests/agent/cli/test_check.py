@@ -232,3 +232,9 @@ def test_a_collector_that_rejects_the_spans_of_all_workers_is_reported_once():
     text = "telemetry for http://127.0.0.1:4318/v1/traces is dropped: the collector returned 400"
     proxies = Proxies((), workers=(cluster.Worker(problems=(text,)),) * 2)
     assert [(finding.level, finding.text) for finding in cluster.check_proxies(proxies)] == [("warning", text)]
+
+
+@pytest.mark.parametrize(("members", "level"), [("1", "well"), ("2", "warning")])
+def test_a_raised_health_score_matters_only_with_other_members(members, level):
+    stats = own().stats | {"serf_lan": {"health_score": "2", "members": members}}
+    assert [finding.level for finding in check_agent(AgentSelf({}, stats)) if finding.name == "gossip"] == [level]

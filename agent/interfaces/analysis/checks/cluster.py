@@ -273,7 +273,7 @@ def check_agent(own: AgentSelf) -> Iterator[Finding]:
     if own.stats.get("serf_lan", {}).get("udp_blocked"):
         text = "members respond only over TCP, so joins and failures spread slowly"
         yield Finding("agent", "gossip", "warning", text, "open port 8301, tcp and udp, between all hosts")
-    elif score:
+    elif score and own.stats["serf_lan"].get("members") != "1":  # only a probe of another member lowers the score
         text = f"gossip probes time out (health score {score}): the agent is overloaded, or members are unreachable"
         yield Finding("agent", "gossip", "warning", text, "check this host's load, and see: mesh members")
     else:
