@@ -31,6 +31,7 @@ from agent.interfaces.analysis.checks.cluster import (
     Server,
     Service,
     Usage,
+    check_agent,
 )
 from agent.interfaces.analysis.examination.run import certificate_end
 from agent.interfaces.analysis.traffic_metrics import ServiceRow, Silent, Traffic
