@@ -63,7 +63,7 @@ from agent.system.net.steering import spread
 from agent.system.sandbox.client import start_helper
 from agent.system.ticks import tick_after
 from agent.system.worker_code import worker_code
-from mesh.errors import ConfigError, MeshError
+from mesh.errors import ConfigError, MeshError, Unreachable
 from mesh.proxy.scaling import QUIET_STRAIN
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -270,10 +270,10 @@ class Worker:
             async with stream:
                 try:
                     await self._serve_requests(stream, scope)
+                except (Unreachable, trio.BrokenResourceError, trio.ClosedResourceError):
+                    _LOG.info("this proxy worker lost its control connection to the agent")
                 except MeshError as error:
                     self._reactor.repeats.warning("control", "a control connection was closed: %s", error)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
-                    _LOG.info("this proxy worker lost its control connection to the agent")
                 except trio.TooSlowError:
                     _LOG.warning("closed the control connection because the agent is not reading replies")
         if self._current is scope:

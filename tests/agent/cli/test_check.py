@@ -31,7 +31,6 @@ from agent.interfaces.analysis.checks.cluster import (
     Server,
     Service,
     Usage,
-    check_agent,
 )
 from agent.interfaces.analysis.examination.run import certificate_end
 from agent.interfaces.analysis.traffic_metrics import ServiceRow, Silent, Traffic
@@ -238,4 +237,6 @@ def test_a_collector_that_rejects_the_spans_of_all_workers_is_reported_once():
 @pytest.mark.parametrize(("members", "level"), [("1", "well"), ("2", "warning")])
 def test_a_raised_health_score_matters_only_with_other_members(members, level):
     stats = own().stats | {"serf_lan": {"health_score": "2", "members": members}}
-    assert [finding.level for finding in check_agent(AgentSelf({}, stats)) if finding.name == "gossip"] == [level]
+    assert [finding.level for finding in cluster.check_agent(AgentSelf({}, stats)) if finding.name == "gossip"] == [
+        level
+    ]
