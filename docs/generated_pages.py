@@ -17,7 +17,7 @@ HEAD = """# HTTP API endpoints
 This page lists every `/v1` endpoint with its parameters, request body, responses and required ACLs. The page and
 [openapi.json](openapi.json) (OpenAPI 3.1) are generated from the definitions that the agent validates requests against.
 See [HTTP API](http-api.md) for the behavior that all endpoints share. Request bodies have the fields of Consul's API;
-[Traffic config entries](traffic.md) lists the config entry fields that take effect.
+[Traffic config entries](traffic.md) lists the config entry fields that have no effect.
 """
 
 
