@@ -4,6 +4,8 @@ Each is a copy of the service's own listener, with its routes and policies. A ta
 has only that endpoint, healthy or not, because the caller has chosen it. A route can also lead to a target without it,
 such as another subset. That target gets only a few of its endpoints, and different ones at each address. With all of
 them, the size of the configuration would be quadratic in the number of instances.
+
+A locality policy is load balancing, not a route. It selects those few endpoints, but never replaces the dialed one.
 """
 
 import math
@@ -21,15 +23,20 @@ from mesh.proxyconfig.endpoints import endpoint_id
 ROUTED_ENDPOINTS: Final = 4  # at each address; more if the addresses together would not reach all
 
 
-class _Target:
-    """A target of the service's listener, with an index of its endpoints."""
+def _preferred(target: TargetConfig) -> tuple[int, list[EndpointConfig]]:
+    """Return the priority that gets a target's calls, and its usable endpoints."""
+    usable = [endpoint for endpoint in target.endpoints if endpoint.healthy] or target.endpoints
+    priority = min((endpoint.priority for endpoint in usable), default=0)
+    return priority, [endpoint for endpoint in usable if endpoint.priority == priority]
 
-    def __init__(self, config: TargetConfig, claimants: Set[str]) -> None:
-        self._config = config
-        self._by_id = {endpoint.id: endpoint for endpoint in config.endpoints}
-        usable = [endpoint for endpoint in config.endpoints if endpoint.healthy] or config.endpoints
-        self._priority = min((endpoint.priority for endpoint in usable), default=0)
-        self._preferred = [endpoint for endpoint in usable if endpoint.priority == self._priority]
+
+class _Target:
+    """A target of the service's listener, with an index of its endpoints. `whole` is the same in all localities."""
+
+    def __init__(self, config: TargetConfig, whole: TargetConfig, claimants: Set[str]) -> None:
+        self._config, self._whole = config, whole
+        self._by_id = {endpoint.id: endpoint for endpoint in whole.endpoints}
+        self._priority, self._preferred = _preferred(whole)[0], _preferred(config)[1]
         self._rotation = cycle(self._preferred)
         routed = max(1, sum(self._dialed(claimant) is None for claimant in claimants))
         self._share = max(ROUTED_ENDPOINTS, math.ceil(len(self._preferred) / routed))
@@ -41,7 +48,7 @@ class _Target:
 
     def for_instance(self, row: ServiceHealth) -> TargetConfig:
         if dialed := self._dialed(endpoint_id(row)):
-            return replace(self._config, endpoints=(replace(dialed, healthy=True, doubtful=False),), outlier=None)
+            return replace(self._whole, endpoints=(replace(dialed, healthy=True, doubtful=False),), outlier=None)
         return replace(self._config, endpoints=tuple(islice(self._rotation, min(len(self._preferred), self._share))))
 
 
@@ -50,10 +57,12 @@ def discovered_listeners(
     rows: Sequence[ServiceHealth],
     loopback_node: str,
     unrouted: Callable[[ServiceHealth, int], OutboundListener],
+    without_locality: Callable[[int], OutboundListener | None],
 ) -> Iterator[OutboundListener]:
     """Yield a listener for each instance with a claim. `of_service` are those for any port and for single ports.
 
-    `unrouted` returns a listener for one instance and port, without the service's routes.
+    `unrouted` returns a listener for one instance and port, without the service's routes. `without_locality`
+    returns the service's listener for a port without its locality policies, or None if it has none.
     """
     by_port = {listener.bind_port: listener for listener in of_service}
     targets: dict[int, list[_Target]] = {}
@@ -63,9 +72,11 @@ def discovered_listeners(
             listener = by_port.get(port, by_port[0])
             if not is_proven(row.node, row.checks):
                 listener = unrouted(row, port)
-                choices = [_Target(listener.target, set())]
+                choices = [_Target(listener.target, listener.target, set())]
             elif not (choices := targets.setdefault(listener.bind_port, [])):
-                choices += (_Target(target, claimants.keys()) for target in (listener.target, *listener.targets))
+                everywhere = without_locality(listener.bind_port) or listener
+                pairs = zip((listener.target, *listener.targets), (everywhere.target, *everywhere.targets), strict=True)
+                choices += (_Target(target, whole, claimants.keys()) for target, whole in pairs)
             first, *others = (target.for_instance(row) for target in choices)
             listener = replace(listener, bind_address=address, bind_port=port, target=first, targets=tuple(others))
             yield replace(listener, is_discovered=not is_leaving(row.service))

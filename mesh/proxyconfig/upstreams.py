@@ -140,11 +140,23 @@ def outbound_listener(
 
 
 class UpstreamRender:
-    """The renderer of one upstream, declared or not, with the settings that apply to all its targets."""
+    """The renderer of one upstream, declared or not, with the settings that apply to all its targets.
+
+    With `ignores_locality`, no policy selects or ranks this datacenter's instances by their locality.
+    """
 
     def __init__(
-        self, upstream: Upstream, known: UpstreamInputs, chain: Chain, here: CallerContext, warnings: list[str]
+        self,
+        upstream: Upstream,
+        known: UpstreamInputs,
+        chain: Chain,
+        here: CallerContext,
+        warnings: list[str],
+        *,
+        ignores_locality: bool = False,
     ) -> None:
+        self._ignores_locality = ignores_locality
+        self.has_locality_policy = False  # in one of the targets that it has rendered
         self._name = upstream.destination_name
         self._label = upstream_label(upstream, here.datacenter)
         self._settings = upstream_config(
@@ -253,7 +265,7 @@ class UpstreamRender:
 
     def _distribution(self, at_port: PortTarget) -> Distribution:
         policy = policy_at(self._chain.policies.get(fold(at_port.target.name), TargetPolicy()), at_port.numbers)
-        return policy.distribution if isinstance(policy, TlsPolicy) else ()
+        return policy.distribution if isinstance(policy, TlsPolicy) and not self._ignores_locality else ()
 
     def whole_target(self, at_port: PortTarget, protocol: str, own: ExternalHost | None = None) -> TargetConfig:
         """Return the same without a Kubernetes Service's choice of endpoints, as a call to a pod's own IP needs."""
@@ -328,7 +340,9 @@ class UpstreamRender:
             text = f"upstream {self._name}: the upgrade to HTTP/2 needs a declared protocol"
             self._warnings.append(Caused(text, Cause.UNDECLARED_PROTOCOL))
         first = target.instances[0]
-        endpoints = self._endpoints(target, port, groups, self._distribution(at_port), doubts=policy.outlier is None)
+        distribution, locality = self._distribution(at_port), "" if self._ignores_locality else here.locality
+        self.has_locality_policy |= bool(distribution or _pairs(policy))
+        endpoints = self._endpoints(target, port, groups, distribution, doubts=policy.outlier is None)
         has_limits, timeout_s = self._has_consul_defaults(port), here.response_timeout_s
         if timeout_s is None:
             timeout_s = REQUEST_TIMEOUT_S if has_limits else 0.0
@@ -339,7 +353,7 @@ class UpstreamRender:
             service=first.service,
             expected_spiffe_ids=tuple(dict.fromkeys(filter(None, identities))) or (self._local_id(first.service),),
             expected_namespaces=() if "" in namespaces else tuple(sorted(namespaces)),
-            endpoints=by_region(endpoints, target, policy, here.locality, here.datacenter),
+            endpoints=by_region(endpoints, target, policy, locality, here.datacenter),
             datacenter=first.elsewhere or here.datacenter,
             spans_clusters=any(groups),
             imported=first.label if first.elsewhere else "",

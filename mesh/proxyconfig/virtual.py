@@ -277,12 +277,19 @@ def _render(
         plain = replace(
             chain, target=ChainTarget(name, (Instances(name),)), targets=(), routes=RouteTable(), tcp_routes=()
         )
-        of_row = UpstreamRender(upstream, UpstreamInputs(plain, {name: (row,)}), plain, here, [])
+        of_row = UpstreamRender(upstream, UpstreamInputs(plain, {name: (row,)}), plain, here, [], ignores_locality=True)
         return replace(of_row.listener(service.address, port, service_port=port), role="virtual", service=name)
 
+    def without_locality(port: int) -> OutboundListener | None:
+        if not render.has_locality_policy:
+            return None
+        everywhere = UpstreamRender(upstream, known, chain, here, [], ignores_locality=True)
+        return everywhere.listener(service.address, port, service_port=port)
+
+    claimants = rows or known.discovered
     discovered = (
         replace(unrouted.get((routed.bind_address, routed.bind_port), routed), is_discovered=routed.is_discovered)
-        for routed in discovered_listeners((listener, *by_port), rows or known.discovered, here.loopback_node, alone)
+        for routed in discovered_listeners((listener, *by_port), claimants, here.loopback_node, alone, without_locality)
     )
     external = _destination_listeners(listener, rows, entries, here)
     further = (*by_port, *_workload_listeners(name, render, rows), *discovered, *direct, *external)

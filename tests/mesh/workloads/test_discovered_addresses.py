@@ -14,6 +14,7 @@ from mesh.nftables import capture_rules
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import Chain, ChainTarget, Instances
+from mesh.traffic.ports import TlsPolicy
 from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 from mesh.wire import encode
@@ -43,9 +44,10 @@ def instance(number, status="passing", **fields):
     )
 
 
-def render(rows, chain=WHOLE, deferred=()):
+def render(rows, chain=WHOLE, deferred=(), locality=""):
     service = AddressedService("api", "240.0.0.1", addresses=ServiceAddresses(discovered=(("10.0.0.1", 30001),)))
-    upstreams, here = {"api": UpstreamInputs(chain, {"api": tuple(rows)})}, CallerContext("dc1", "test.consul", None)
+    upstreams = {"api": UpstreamInputs(chain, {"api": tuple(rows)})}
+    here = CallerContext("dc1", "test.consul", None, locality=locality)
     listeners = VirtualListeners().render((service,), upstreams, (), {}, here, {}, [], deferred)
     return {(listener.bind_address, listener.bind_port): listener for listener in listeners if listener.is_discovered}
 
@@ -76,6 +78,32 @@ def test_a_split_keeps_the_instance_in_its_own_subset_and_uses_all_healthy_ones_
 def test_a_failover_applies_once_its_first_group_has_no_healthy_instance(status, receiver):
     found = render([instance(1), instance(2, status)], replace(WHOLE, target=ChainTarget("api", (V1, V2))))
     assert receivers(found["10.0.0.2", 30002].target) == [receiver]
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [
+        TlsPolicy(distribution=(("eu", (("eu", 100),)),)),
+        TlsPolicy(distribution=(("", (("eu", 100),)),)),
+        TlsPolicy(failover_regions=(("eu", "us"),)),
+    ],
+    ids=["distribute", "distribute from anywhere", "failover"],
+)
+def test_a_locality_policy_moves_no_call_but_selects_the_instances_of_a_route(policy):
+    regions = {1: "eu", 2: "eu", 3: "us", 4: "us"}
+    rows = [instance(number) for number in regions]
+    rows = [
+        replace(row, node=replace(row.node, meta={"region": region}))
+        for row, region in zip(rows, regions.values(), strict=True)
+    ]
+    policies = dict.fromkeys(("api", "v1.api", "v2.api"), policy)
+    dialed = render(rows, replace(WHOLE, policies=policies), locality="eu")["10.0.0.4", 30004].target
+    assert (receivers(dialed), dialed.load_balancing.locality_weights) == (["10.0.0.4"], ())
+    subsets = render(rows, replace(SPLIT, policies=policies), locality="eu")["10.0.0.4", 30004].targets
+    assert list(map(receivers, subsets)) == [["10.0.0.4"], ["10.0.0.1"]]
+    unproven = [replace(row, checks=()) for row in rows]
+    listener = render(unproven, replace(WHOLE, policies=policies), locality="eu")["10.0.0.4", 30004]
+    assert receivers(listener.target) == ["10.0.0.4"]
 
 
 @pytest.mark.parametrize("chain", [SPLIT, replace(WHOLE, target=ChainTarget("api", (V2,)))])
