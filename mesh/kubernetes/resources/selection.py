@@ -111,6 +111,8 @@ def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatew
         return None
     if kind.name == "AuthorizationPolicy":  # here, so that the sidecars of earlier releases follow
         spec = with_gateway_accounts(spec, namespace, may_widen=cluster.istio_conventions)
+    if kind.name == "VirtualService" and spec.get("hosts") == []:  # Flagger writes a delegate in this way
+        spec = {field: value for field, value in spec.items() if field != "hosts"}
     metadata: Json = {"name": name, "namespace": namespace}
     # In Kubernetes, cert-manager itself acts on its annotations.
     given = resource.metadata.annotations

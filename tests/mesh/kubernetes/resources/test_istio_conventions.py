@@ -258,6 +258,15 @@ def test_kubectl_warns_of_what_cannot_take_effect(given, is_on, expected):
     assert expected in found if expected else not found
 
 
+def test_flaggers_delegate_with_an_empty_list_of_hosts_is_accepted():
+    delegate = "VirtualService", "shop/api", "{hosts: [], http: [{route: [{destination: {host: api-primary}}]}]}"
+    root = "VirtualService", "shop/root", "{hosts: [api], http: [{delegate: {name: api}}]}"
+    assert "only where a VirtualService delegates" in warnings(delegate)
+    assert (
+        not config_of(wanted_in(installed(delegate, root))).translations["VirtualService/shop/root"].expansion.problems
+    )
+
+
 def test_istios_annotation_for_the_service_type_gets_no_warning():
     assert not warnings(EDGE, annotations={"networking.istio.io/service-type": "ClusterIP"})
 
