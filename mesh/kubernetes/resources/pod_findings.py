@@ -7,7 +7,7 @@ from mesh.errors import ConfigError
 from mesh.kubernetes.enrollment.placement import service_account
 from mesh.kubernetes.enrollment.ports import port_aliases, target_port
 from mesh.kubernetes.kinds import Json, Key
-from mesh.kubernetes.objects import Pod
+from mesh.kubernetes.objects import Pod, Service
 from mesh.kubernetes.resources.cluster import Cluster, objects_at, values_at
 from mesh.kubernetes.resources.fallbacks import CLIENT_TLS_PATHS
 from mesh.kubernetes.resources.services import unlisted_ports
@@ -25,6 +25,8 @@ _OPT_IN = "set the chart's istioConventions=true"
 def pod_findings(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[str]:
     """Yield the problems of a valid resource that the servers cannot know."""
     (kind, key), spec = wanted.origin, wanted.candidates[0].manifest.get("spec", {})
+    if kind == "AuthorizationPolicy" and not cluster.istio_conventions and _selector(wanted):
+        yield from _unmatched_target_ports(spec, _selected(wanted, pods), cluster)
     if kind == ISTIO_GATEWAY:
         yield from _unexposed_ports(spec, _selected(wanted, pods), cluster)
     elif kind == "VirtualService":
@@ -78,18 +80,33 @@ def _selected(wanted: Wanted, pods: Sequence[Pod]) -> list[Pod]:
     return [pod for pod in near if labels.items() <= pod.metadata.labels.items()]
 
 
-def _unexposed_ports(spec: Json, pods: Sequence[Pod], cluster: Cluster) -> Iterator[str]:
-    """Yield a sentence for each port of a Gateway to which no Service of its pods leads."""
+def _gateways(pods: Sequence[Pod], cluster: Cluster) -> Iterator[tuple[Pod, Service, list[Service]]]:
+    """Yield one pod of each gateway among the pods, with its own Service and all Services that select it."""
     gateways = {Key(pod.metadata.namespace, pod.metadata.labels.get(GATEWAY_LABEL, "")): pod for pod in pods}
     for key in sorted(gateways.keys() & cluster.services.keys()):
         pod, own = gateways[key], cluster.services[key]
         near = (
             other for at, other in cluster.services.items() if at.namespace == key.namespace and other.spec.selector
         )
-        selecting = [other for other in near if other.spec.selector.items() <= pod.metadata.labels.items()]
+        yield pod, own, [other for other in near if other.spec.selector.items() <= pod.metadata.labels.items()]
+
+
+def _unmatched_target_ports(spec: Json, pods: Sequence[Pod], cluster: Cluster) -> Iterator[str]:
+    """Yield a sentence for each port of a policy that would match a gateway's calls only with Istio's conventions."""
+    paths = ("rules.to.operation.ports", "rules.to.operation.notPorts")
+    named = {str(port) for path in paths for port in values_at(spec, path)}
+    for pod, own, selecting in _gateways(pods, cluster):
+        for alias, port in port_aliases(own, pod, selecting).items():
+            if str(alias) in named and str(port) not in named:
+                yield f"the port {alias} matches no call through the Service {own.key}; use {port}, or {_OPT_IN}"
+
+
+def _unexposed_ports(spec: Json, pods: Sequence[Pod], cluster: Cluster) -> Iterator[str]:
+    """Yield a sentence for each port of a Gateway to which no Service of its pods leads."""
+    for pod, own, selecting in _gateways(pods, cluster):
         exposed, aliases = {port.port for port in own.spec.ports}, port_aliases(own, pod, selecting)
         exposed.update(target_port(port, pod) for other in selecting for port in other.spec.ports)
         for port in dict.fromkeys(values_at(spec, "servers.port.number")):
             if port not in exposed and not (cluster.istio_conventions and port in aliases):
                 fix = f"use {aliases[port]}, or {_OPT_IN}" if port in aliases else "add it there, or use another port"
-                yield f"the Service {key} does not lead to port {port}; {fix}"
+                yield f"the Service {own.key} does not lead to port {port}; {fix}"

@@ -225,6 +225,15 @@ def test_a_route_for_a_gateway_is_not_advised_to_hide_from_it():
     assert "exportTo" not in wanted.rejection.message
 
 
+def port_policy(port, labels=LABELS):
+    spec = {
+        "selector": {"matchLabels": labels},
+        "action": "DENY",
+        "rules": [{"to": [{"operation": {"ports": [port]}}]}],
+    }
+    return "AuthorizationPolicy", "istio-system/ports", json.dumps(spec)
+
+
 def client_tls(namespace, labels, mode="MUTUAL"):
     tls = {"mode": mode, "credentialName": "client"}
     spec = {"host": "pay.example", "workloadSelector": {"matchLabels": labels}, "trafficPolicy": {"tls": tls}}
@@ -248,6 +257,11 @@ def client_tls(namespace, labels, mode="MUTUAL"):
         (policy("ALLOW", source(principals=[PRINCIPAL])), False, "istioConventions=true"),
         (policy("DENY", source(serviceAccounts=["web", "wbe"])), True, "no pod has the service account shop/wbe"),
         (policy("DENY", source(serviceAccounts=["bank/unknown"])), True, ""),
+        (port_policy("8443"), False, "use 443, or set the chart's istioConventions=true"),
+        (port_policy("8443"), True, ""),
+        (port_policy("443"), False, ""),
+        (port_policy("8443", {"app": "web"}), False, ""),
+        (port_policy("8443", {}), False, ""),
         (client_tls("shop", {"app": "web"}), True, "only gateways may read the key of the Secret client"),
         (client_tls("shop", {"app": "web"}, "SIMPLE"), True, ""),
         (client_tls("istio-system", LABELS), True, ""),
