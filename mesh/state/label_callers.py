@@ -43,7 +43,7 @@ def listed_callers(command: LabelCallersSet) -> tuple[str, ...]:
     return tuple(sorted(set(map(fold, command.callers))))
 
 
-def new_intentions(table: IntentionTable, command: LabelCallersSet, formats: int) -> list[Intention]:
+def new_intentions(table: IntentionTable, command: LabelCallersSet, formats: int = 0) -> list[Intention]:
     """Return the intentions to create, including a secondary's own copies of borrowed ones."""
     service, copies = fold(command.service), knows(formats, "automatic intentions yield")
     known = known_names(table, service).union(command.withdrawn)
@@ -70,6 +70,13 @@ def unlisted_callers(table: IntentionTable, catalog: Catalog, command: LabelCall
         if all(host == node for host in rule.label_hosts or running):
             found.append(caller)
     return found
+
+
+def changes_nothing(table: IntentionTable, catalog: Catalog, command: LabelCallersSet) -> bool:
+    """Return whether the command leaves the callers as they are. As in 0.7.0, this ignores sites."""
+    stored = table.label_callers.get(fold(command.service), {}).get(fold(command.node), ())
+    callers = tuple(name for name in stored if not name.startswith(SITE))
+    return callers == listed_callers(command) and not unlisted_callers(table, catalog, command)
 
 
 def new_lists(

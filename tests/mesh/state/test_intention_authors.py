@@ -19,7 +19,7 @@ from mesh.model.formats import ADDITIONS, LEVEL
 from mesh.model.intention import Intention
 from mesh.model.intention_authors import LABEL_DESCRIPTION, authors_of, label_intention, overruled
 from mesh.model.ownership import OWNER_KEY, SHARED_KEY
-from mesh.state import snapshot
+from mesh.state import label_callers, snapshot
 from mesh.state.applied_intentions import applied_intentions, was_changed_elsewhere
 from mesh.state.screening import result_without_log
 from mesh.state.store import Store
@@ -144,3 +144,10 @@ def test_a_label_adds_to_an_entry_that_its_owner_shares():
     cluster = Cluster(owned, label("a", "web", "pod"))
     assert cluster.write(owned) == {"pod": "an operator; mesh.allow on a", "web": "mesh.allow on a"}
     assert cluster.write(label("a")) == {"pod": "an operator"}
+
+
+def test_the_functions_of_0_7_0_still_predict_the_effect_of_a_list():
+    store = Cluster(label("a", "web", sites=("site:db.example",), withdrawn=("site:db.example",))).store
+    assert [rule.source for rule in label_callers.new_intentions(store.intentions, label("a", "web", "job"))] == ["job"]
+    assert label_callers.changes_nothing(store.intentions, store.catalog, label("a", "web"))
+    assert not label_callers.changes_nothing(store.intentions, store.catalog, label("a", "job"))
