@@ -147,7 +147,7 @@ def test_a_label_adds_to_an_entry_that_its_owner_shares():
 
 
 def test_the_functions_of_0_7_0_still_predict_the_effect_of_a_list():
-    store = Cluster(label("a", "web", sites=("site:db.example",), withdrawn=("site:db.example",))).store
+    store = Cluster(label("a", "web", sites=("https://db.example",), withdrawn=("https://db.example",))).store
     assert [rule.source for rule in label_callers.new_intentions(store.intentions, label("a", "web", "job"))] == ["job"]
     assert label_callers.changes_nothing(store.intentions, store.catalog, label("a", "web"))
     assert not label_callers.changes_nothing(store.intentions, store.catalog, label("a", "job"))
