@@ -12,6 +12,8 @@ from contextlib import suppress
 STREAMS = "/run/systemd/journal/stdout"
 _PRIORITIES = {logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 _DEBUG = 7
+_LINE_BYTES_MAX = 48_000  # by default the journal splits a line at 48 KiB, and reads a priority from the rest
+_PIECE_CHARACTERS = 4096  # of a longer line; they fit even as escapes
 
 
 def is_journal(descriptor: int) -> bool:
@@ -25,7 +27,14 @@ def is_journal(descriptor: int) -> bool:
 def with_priority(text: str, level: int) -> str:
     """Prefix each line with the priority of a `logging` level. The journal also ends a line at a NUL."""
     prefix = f"<{_PRIORITIES.get(level, _DEBUG)}>"
-    return prefix + text.replace("\0", "\\x00").replace("\n", f"\n{prefix}")
+    lines = text.replace("\0", "\\x00").split("\n")
+    return "\n".join(prefix + piece for line in lines for piece in _pieces(line))
+
+
+def _pieces(line: str) -> list[str]:
+    if len(line.encode(errors="backslashreplace")) <= _LINE_BYTES_MAX:
+        return [line]
+    return [line[start : start + _PIECE_CHARACTERS] for start in range(0, len(line), _PIECE_CHARACTERS)]
 
 
 def for_output(text: str, level: int, descriptor: int = 1) -> str:
@@ -58,11 +67,13 @@ class WorkerWarnings(logging.Handler):
             stream.sendall(b"mesh-worker\n\n28\n1\n0\n0\n0\n")
             self._stream = stream.dup()
         super().__init__(logging.WARNING)
+        self._line_end = b""  # for a copy that was cut; the journal ignores an empty line
         self.setFormatter(JournalFormatter(form))
 
     def emit(self, record: logging.LogRecord) -> None:
         with suppress(Exception):  # the worker's own log has the record, or the reason why it cannot be formatted
-            self._stream.send(f"{self.format(record)}\n".encode(errors="backslashreplace"))
+            data = self._line_end + f"{self.format(record)}\n".encode(errors="backslashreplace")
+            self._line_end = b"\n" if self._stream.send(data) < len(data) else b""
 
     def close(self) -> None:
         self._stream.close()

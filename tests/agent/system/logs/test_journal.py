@@ -10,10 +10,12 @@ import trio
 
 from agent.host.workers.external_traffic import ProxyTraffic
 from agent.host.workloads.failed_calls import FailedCallLog
-from agent.system.logs.journal import WorkerWarnings
+from agent.system.logs.journal import WorkerWarnings, with_priority
 from agent.system.logs.lines import TextFormatter, agent_log
 from agent.system.logs.repeats import OutageLog
 from mesh.model.host_workloads import FailedCalls
+
+JOURNAL_LINE_BYTES = 48 * 1024
 
 
 def logged_lines(capfd, *, as_json=False):
@@ -71,3 +73,29 @@ async def test_refused_connections_are_a_warning_only_if_they_last(autojump_cloc
         log.record(FailedCalls(service="web", destination="db", count=1, denied=denied))
         await trio.sleep(10)
     assert [record.levelname for record in caplog.records] == levels
+
+
+@pytest.mark.parametrize("character", ["x", "\0", "\N{GRINNING FACE}", "\udc80"])
+def test_no_line_is_so_long_that_the_journal_would_split_it(character):
+    text = character * JOURNAL_LINE_BYTES + "<0>forged"
+    lines = with_priority(text, logging.WARNING).encode(errors="backslashreplace").split(b"\n")
+    assert all(line.startswith(b"<4>") and len(line) < JOURNAL_LINE_BYTES for line in lines)
+    assert b"".join(line[3:] for line in lines) == text.replace("\0", "\\x00").encode(errors="backslashreplace")
+
+
+def test_a_long_json_line_stays_whole_if_the_journal_takes_it():
+    assert "\n" not in with_priority("x" * 47_000, logging.INFO)
+
+
+def test_a_workers_warning_does_not_join_one_that_was_cut():
+    logger = logging.Logger("mesh.worker")
+    with socket.socket(socket.AF_UNIX) as journal:
+        journal.bind("")
+        journal.listen()
+        with closing(WorkerWarnings(TextFormatter(), journal.getsockname())) as handler, journal.accept()[0] as stream:
+            logger.addHandler(handler)
+            logger.warning("x" * 2**23)
+            received = stream.recv(2**23)
+            logger.error("next")
+            received += stream.recv(2**23)
+    assert received.splitlines()[-1].startswith(b"<3>")
