@@ -18,6 +18,7 @@ from mesh.traffic_metrics.trends import Period
 
 CHANGES_BEFORE_S: Final = 300.0
 CHANGES_AFTER_S: Final = 70.0  # the onset is an estimate
+_REACTION_S: Final = 20.0  # after the onset; a later change is more likely a rollback or a scale-out than the cause
 AFFECTED_MAX: Final = 100
 _LOAD_FACTOR_MIN: Final = 2.0
 _WORSE: Final = 3.0  # the factor by which an instance differs from the others
@@ -46,7 +47,7 @@ class SuspectService(TypedDict):
     Where: Annotated[str, "The version or the instances with the problem, if others do not have it"]
     Path: Annotated[list[str], "The services from an entry to the suspect"]
     Affected: Annotated[list[str], "Up to 100 direct and indirect callers that see the problem, nearest first"]
-    Changes: Annotated[list[SuspectChange], "Its last three changes in the five minutes up to the onset, newest first"]
+    Changes: Annotated[list[SuspectChange], "Up to three of its changes near the onset, newest first"]
     Doubts: Annotated[list[str], "The reasons why the cause may be elsewhere"]
 
 
@@ -76,7 +77,7 @@ def describe_suspect(
         "Where": _where(suspect, own) if all(may_read_instance(row, authorizer) for row in own) else "",
         "Path": list(suspect.path),
         "Affected": list(suspect.affected[:AFFECTED_MAX]),
-        "Changes": list(_changes(suspect, changes or (), authorizer))[:NAMED_MAX],
+        "Changes": list(_changes(suspect, changes or (), authorizer)),
         "Doubts": [*(_DOUBTS[doubt] for doubt in suspect.doubts), *filter(gaps.get, gaps)],
     }
 
@@ -127,11 +128,12 @@ def _changes(suspect: Suspect, changes: Sequence[Change], authorizer: AclAuthori
     own = [change for change in changes if concerns(change, suspect.service) and may_see(authorizer, change)]
     founded_s = {c.at_s for c in own if (c.entry[0], c.text) == ("cluster-defaults", "created")}
     near = [change for change in own if -CHANGES_BEFORE_S <= change.at_s - suspect.since_s <= CHANGES_AFTER_S]
-    deployed = {c.node: c for c in near if c.kind == "instance" and c.text != "deregistered"}
-    for change in reversed(near):
-        is_deliberate = change.kind in ("instance", "entry", "intention") and change.at_s not in founded_s
-        if is_deliberate and deployed.get(change.node, change) is change:
-            yield {"At": _time(change.at_s), "Text": f"{change.subject} {change.text}"}
+    near = [c for c in reversed(near) if c.kind in ("instance", "entry", "intention") and c.at_s not in founded_s]
+    likeliest = sorted(near, key=lambda c: (c.at_s > suspect.since_s + _REACTION_S, abs(c.at_s - suspect.since_s)))
+    deployed = {c.node: c for c in reversed(likeliest) if c.kind == "instance" and c.text != "deregistered"}
+    listed = [change for change in likeliest if deployed.get(change.node, change) is change][:NAMED_MAX]
+    for change in sorted(listed, key=lambda change: -change.at_s):
+        yield {"At": _time(change.at_s), "Text": f"{change.subject} {change.text}"}
 
 
 def _time(unix_s: float) -> str:

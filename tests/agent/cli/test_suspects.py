@@ -80,6 +80,18 @@ async def test_only_the_suspects_changes_near_the_onset_are_listed():
     assert "some agents reported no metrics" in suspect.doubts[0]
 
 
+async def test_a_rollback_and_a_scale_out_do_not_displace_the_changes_before_the_onset():
+    app, name = incident("slow")
+    changes = (
+        Change(app.epoch_s + 10, "entry", "route", "changed", entry=("service-router", name)),
+        Change(app.epoch_s + 118, "instance", "v2", "registered", service=name, node="n0"),
+        Change(app.epoch_s + 160, "instance", "v1", "registered", service=name, node="n0"),
+        *(Change(app.epoch_s + 160 + n, "instance", f"extra{n}", "registered", "", f"n{n}", name) for n in (1, 2, 3)),
+    )
+    (suspect,) = (await traffic_of(app, changes)).suspects
+    assert [change.text for change in suspect.changes] == ["extra1 registered", "v2 registered", "route changed"]
+
+
 async def test_a_token_learns_nothing_about_services_and_nodes_that_it_cannot_read():
     app, name = incident("slow version")
     changes = (Change(app.epoch_s + 115, "instance", "new", "registered", service=name, node="n2"),)
