@@ -177,8 +177,16 @@ class Observer:
                 name, namespace = canary_host(row, canary)
                 service = qualified if (qualified := qualified_name(name, namespace)) in self._shown else name
                 subject, text = f"canary of {service}", canary.progress[:OUTPUT_LENGTH_MAX] if after else text
-            scopes = tuple(sorted(scopes_of(row) | scopes_of(before or row))) if row.kind == RESOURCE else ()
+            scopes = tuple(sorted(_all_scopes(row) | _all_scopes(before or row))) if row.kind == RESOURCE else ()
             yield Change(now_s, "entry", subject, text, service=service, entry=(row.kind, row.name), scopes=scopes)
+
+
+def _all_scopes(resource: ConfigEntry) -> frozenset[str]:
+    """Return a resource's scopes, with the backends of a gateway's route, whose sidecars do not read it."""
+    full_spec = resource.body.get("full_spec")
+    if not full_spec:
+        return scopes_of(resource)
+    return scopes_of(resource) | scopes_of(ConfigEntry(RESOURCE, resource.name, {**resource.body, "spec": full_spec}))
 
 
 def _differences(old: Mapping[KeyT, RowT], new: Mapping[KeyT, RowT]) -> Iterator[tuple[KeyT, RowT | None, RowT | None]]:

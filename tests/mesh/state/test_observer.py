@@ -170,6 +170,13 @@ def test_a_resource_concerns_its_present_and_former_hosts(server):
     assert [concerns(server.told[-1], name) for name in ("shop-api", "db", "web")] == [True, True, False]
 
 
+def test_a_gateways_route_concerns_its_backends(server):
+    parent = {"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "edge"}
+    spec = {"parentRefs": [parent], "rules": [{"backendRefs": [{"name": "api", "port": 80}]}]}
+    server.apply(EntriesApply((entry_of(Document("HTTPRoute", "shop", spec=spec)),)))
+    assert [concerns(server.told[-1], name) for name in ("api", "web")] == [True, False]
+
+
 def test_an_instance_with_a_new_version_is_a_change(server):
     service = Service(service="api", service_id="api-1", meta={"version": "v2"})
     assert server.apply(Register(Node("Host-1", "10.0.0.1"), service)) == [
