@@ -26,6 +26,13 @@ def uses_registry(wanted: Wanted) -> bool:
     return False
 
 
+def _exported_to(service: Service) -> list[str]:
+    """Read the Service's annotation. Unlike a resource's `exportTo`, it may list `*` or `~` beside other entries."""
+    annotation = service.metadata.annotations.get("networking.istio.io/exportTo", "")
+    targets = [target for target in map(str.strip, annotation.split(",")) if target] or ["*"]
+    return next(([wildcard] for wildcard in ("*", "~") if wildcard in targets), targets)
+
+
 def registry_entry(
     service: Service, slices: Iterable[EndpointSlice], cluster_name: str, intercepted: Set[str]
 ) -> Wanted | None:
@@ -40,12 +47,11 @@ def registry_entry(
         return None
     namespace, name = service.key
     host = registry_host(name, namespace, node_name_suffix(cluster_name))
-    exported = service.metadata.annotations.get("networking.istio.io/exportTo") or "*"
     spec = {
         "hosts": [host],
         "addresses": sorted(addresses - intercepted),
         "ports": [{"number": port, "name": f"tcp-{port}"} for port in sorted(ports or listed.values())],
-        "exportTo": [target.strip() for target in exported.split(",")],
+        "exportTo": _exported_to(service),
     }
     metadata, origin = {"name": host, "namespace": namespace}, Origin(SERVICE_ENTRY, Key(namespace, host))
     manifest = {"apiVersion": "networking.istio.io/v1", "kind": SERVICE_ENTRY, "metadata": metadata, "spec": spec}

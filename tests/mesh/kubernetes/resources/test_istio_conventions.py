@@ -195,6 +195,14 @@ def test_registry_only_lets_a_pod_reach_the_visible_services_of_its_own_cluster(
     assert (listener.mesh_only, set(listener.outside)) == (True, reachable)
 
 
+@pytest.mark.parametrize(
+    ("annotation", "exported"), [(".,*", ["*"]), ("bank, ~", ["~"]), (".,shop,", [".", "shop"]), ("", ["*"])]
+)
+def test_a_service_may_combine_exports_that_a_resource_may_not(annotation, exported):
+    listed = service("bank/api", {80: 80}, {"networking.istio.io/exportTo": annotation}, clusterIPs=["10.96.0.2"])
+    assert registry_entry(listed, [], "east", set()).candidates[0].manifest["spec"]["exportTo"] == exported
+
+
 def warnings(given, *, is_on=True, annotations=()):
     kind, key, cluster = given[0], key_of(given[1]), installed(CLASS, given, is_on=is_on)
     served, metadata = WATCHED[kind].latest, {**key._asdict(), "annotations": dict(annotations)}
