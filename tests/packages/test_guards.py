@@ -209,6 +209,22 @@ def test_each_cell_holds_or_is_reported_as_open(hosts, reboots):
     assert not any("Traceback" in host.require("journalctl -u mesh -u mesh-workloads") for host in hosts)
 
 
+def test_a_redirection_returns_after_the_firewall_has_flushed_it():
+    with workload_hosts("host") as (host,):
+        write(host, "/etc/nftables.conf", "flush ruleset")
+        host.require("systemctl start nftables")
+        redirect(host, host, "shop", "nobody", 9004)
+        show = "mesh redirect-traffic -show"
+        before = host.require(show)
+        for action in ("reload", "restart"):
+            host.require(f"systemctl {action} nftables")
+            host.eventually(show, before)
+        host.require("mkdir /run/systemd/system/nftables.service.d")
+        write(host, "/run/systemd/system/nftables.service.d/no-flush.conf", "[Service]\nExecStop=")
+        host.require("systemctl daemon-reload && systemctl stop nftables")
+        assert host.require(show) == before
+
+
 @needs_history
 def test_an_upgrade_adopts_a_redirection_that_then_returns_without_the_agent():
     with workload_hosts("host", release="cc2c5015") as (host,):
