@@ -206,7 +206,7 @@ def state_inputs(*, is_faulty: bool) -> Iterator[tuple[str, ...]]:
     """Yield the inputs of both states for a scheduled check. Docker loses a runtime only after its file has."""
     yield from (("path", str(path)) for path in (_PID_FILE, _settings_file()))  # first: a request may start Docker
     if _PID_FILE.exists():
-        yield "stream", _SOCKET, "GET /_ping HTTP/1.0\r\n\r\n"
+        yield "stream", _SOCKET, "GET /info HTTP/1.0\r\n\r\n"  # a stuck Docker can still serve /_ping
         if is_faulty:
             yield "command", *_DOCKER, "info", "--format={{json .Runtimes}}"
 

@@ -8,6 +8,7 @@ import sys
 import threading
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from socketserver import StreamRequestHandler, UnixStreamServer
 
 import msgspec
 import pytest
@@ -17,6 +18,7 @@ from agent.cli.diagnosis import baseline, notifications, quick_run
 from agent.cli.diagnosis.check import check
 from agent.cli.diagnosis.quick_run import read_input, try_quick_run
 from agent.cli.diagnosis.receivers import Receivers
+from agent.cli.setup import docker_engine
 from tests.support.agents.processes import AgentProcess, wait_until
 
 CERTIFICATE = (
@@ -134,3 +136,21 @@ def test_a_ports_listener_is_an_input():
 def test_neither_side_loads_the_commands_libraries(module, unwanted):
     loaded = subprocess.check_output([sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"], text=True)
     assert not unwanted & set(loaded.split())
+
+
+def test_a_docker_that_responds_only_to_pings_needs_a_full_run(tmp_path, monkeypatch):
+    class StuckDocker(StreamRequestHandler):
+        def handle(self):
+            if b"/_ping" in self.rfile.readline():
+                self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+            else:
+                self.rfile.read()
+
+    (tmp_path / "pid").touch()
+    monkeypatch.setattr(docker_engine, "_PID_FILE", tmp_path / "pid")
+    monkeypatch.setattr(docker_engine, "_SETTINGS", tmp_path / "daemon.json")
+    monkeypatch.setattr(docker_engine, "_SOCKET", str(tmp_path / "sock"))
+    with UnixStreamServer(docker_engine._SOCKET, StuckDocker) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        with pytest.raises(TimeoutError):
+            [read_input(*source) for source in docker_engine.state_inputs(is_faulty=False)]
