@@ -340,6 +340,10 @@ def _explain(service: _Service) -> None:
     if not new and failed < max(CALLS_MIN, trends.FAILED_SHARE_MIN * calls):
         return
     parts = {e: e.failed + e.rejected if new else e.counts.failed + e.counts.denied for e in service.outbound}
+    for edge in service.outbound if new else ():
+        # The same failures can be significant for a service, and just miss that for the upstream that causes them.
+        if edge.surplus_failed / edge.calls >= _PART_MIN * failed / calls:
+            parts[edge] = edge.surplus_failed + edge.rejected
     for edge, part in parts.items():
         # Callers eject a failing service, which then makes fewer calls than it fails.
         fails_as_often = part >= _PART_MIN * failed and part / edge.calls >= failed / calls

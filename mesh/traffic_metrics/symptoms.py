@@ -55,6 +55,11 @@ class Symptoms:
         """True if the extra time can keep a thread or a pooled connection busy, so that the caller's requests queue."""
         return self.is_slow and self.extra_ms >= 1000.0 * WINDOW_S / 2
 
+    @property
+    def surplus_failed(self) -> float:
+        """The failures beyond the normal error rate, even if they may be chance."""
+        return max(self.failed, self.counts.failed - self.calls * trends.failed_share(self.normal.counts))
+
     def lasts(self, *, delay_ms: float = 0.0, upstreams: Sequence["Symptoms"] = ()) -> bool:
         """Return whether failures or a delay have lasted, and are not over. Those of `upstreams` do not count.
 

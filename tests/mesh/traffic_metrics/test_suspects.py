@@ -109,6 +109,7 @@ GRAPHS = {
     "the same with a slow gateway": (gateway(3000), ["gateway"]),
     "background errors": ([edge(">web", failed=100), edge("web>ads", failed=1)], ["web"]),
     "permanent errors": ([edge(">web", failed=60), edge("web>ads", normally_failed=50, failed=50)], ["web"]),
+    "an upstream's errors by chance": ([edge(">web", failed=7), edge("web>api", normally_failed=2, failed=7)], []),
     "few errors for each caller": ([edge(f"{name}>api", failed=2) for name in "abcde"], ["api"]),
     "older agents": ([edge(">web", 0, failed=100), edge("web>api", 0, failed=60)], ["api"]),
     "a timeout": ([edge(">web", 20, 2000, failed=100), edge("web>api", 10, 3000)], ["api"]),
