@@ -85,6 +85,8 @@ class Symptoms:
         total = max(self.normal.counts.requests, usual)
         if count < CALLS_MIN or (usual and _z_score(count, self.calls, usual, total) < _Z_MIN):
             return 0.0
+        if 0 < count * total < self.calls:  # the normal has too few calls to show even one failure at this rate
+            return 0.0
         return count - self.calls * usual / max(1, total)
 
 

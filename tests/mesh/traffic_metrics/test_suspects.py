@@ -7,7 +7,7 @@ from mesh.traffic_metrics.counts import Counts
 from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, TrafficMetrics, merge_reports
 from mesh.traffic_metrics.suspects import rank
 from mesh.traffic_metrics.trends import Period, Trend
-from tests.sim.incidents import FAULTS, Application, disturb, histogram, inject
+from tests.sim.incidents import FAULTS, Application, counts_of, disturb, histogram, inject
 
 QUIET = ("load", "deployments", "noise", "polls", "streams")
 
@@ -145,6 +145,13 @@ def test_the_ranking_admits_that_it_cannot_tell(edges):
     ranking = rank(edges)
     assert not ranking.suspects
     assert "web" in ranking.unexplained
+
+
+@pytest.mark.parametrize(("failed", "expected"), [(3, []), (30, ["api"])])
+def test_a_short_normal_without_failures_does_not_make_a_few_errors_new(failed, expected):
+    normal = Period(counts=counts_of([(0.01, False)] * 10))
+    row = replace(edge("web>api", failed=failed), trend=Trend(normal=normal))
+    assert [suspect.service for suspect in rank([row]).suspects] == expected
 
 
 @pytest.mark.parametrize("accounts", [("sa1", "sa2", "sa3"), ("default",) * 3, ("web",) * 3])
