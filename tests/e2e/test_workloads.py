@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
+from agent.host.workloads.registry import CAPTURE_S
 from agent.system.net.nft import run_nft
 from mesh.workloads.container_rules import Reachability, container_rules
 from mesh.workloads.labels import CONTAINER_TABLE, Labels
@@ -660,6 +661,26 @@ def test_a_unit_that_registers_itself_is_one_instance(world, own_id, registers_f
     root.remove("till")
     assert [name for name in root.call("GET", "/v1/agent/services") if "till" in name] == [own_id]
     root.call("PUT", f"/v1/agent/service/deregister/{own_id}")
+
+
+@pytest.mark.extended
+def test_a_registration_waits_for_its_random_port_while_other_units_start(world):
+    root, fields = world.server, {"JoinsRegistration": True, "RegistersPort": True, "PortAccess": "closed"}
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+        with world.server_host.entered():
+            stack.callback(Application("0.0.0.0", 7010, name="kiln").stop)
+        stack.callback(root.call, "PUT", "/v1/agent/service/deregister/kiln-7010")
+        for name in ("kiln", "other"):
+            root.enroll(name, "kiln", **fields)
+            stack.callback(root.remove, name)
+        body = {"ID": "kiln-7010", "Name": "kiln", "Port": 7010}
+        registration = pool.submit(root.call, "PUT", "/v1/agent/service/register", body)
+        for _ in range(round(4 * (CAPTURE_S + 1))):
+            root.enroll("other", "kiln", **fields)
+            assert not wait([registration], timeout=0.25).done
+        root.enroll("kiln", "kiln", Ports=[7010], **fields)
+        registration.result()
+        assert root.call("GET", "/v1/agent/service/kiln-sidecar-proxy")["Meta"]["consul-discovered"] == "7010"
 
 
 def test_an_open_port_is_captured_after_opting_in_and_outdated_rules_cause_no_plaintext_call(world):

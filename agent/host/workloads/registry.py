@@ -86,7 +86,8 @@ RULES_S: Final = 3.0  # for root's process, which may be stopped
 STORED_RULES_S: Final = 4.0  # after the agent's start, until a server has responded or the host counts as cut off
 RESTART_POLL_S: Final = 0.2  # for the time limits of restarts, and for a successor's HTTP check
 LEADER_S: Final = 4.0  # `docker inspect` hangs while a start waits
-CAPTURE_S: Final = 3.0  # for root's process to find a registered port, and for callers to redirect it
+CAPTURE_S: Final = 3.0  # for root's process to find a registered port, once it has no other workload to enroll
+CAPTURE_S_MAX: Final = 15.0  # while it has, as when many units restart together
 FAILURES_MAX: Final = 256
 _RANGE_FULL: Final = "new names may not resolve, because no address is left; set connect.virtual_ip_cidr_v4 to a /16"
 _OTHER_FAMILY: Final = (
@@ -143,6 +144,7 @@ class Workloads:
         self._instances = records.instances
         self._enrollments: dict[str, tuple[WorkloadSpec, str, AclAuthorizer]] = {}  # as root's process sent them
         self._unreported: set[str] = set()  # the workloads whose health `enroll` has yet to report
+        self._enrolled_at = float("-inf")
         self._registrations = UnitRegistrations(state, self._instances, node)
         self._failures: dict[str, WorkloadStatus] = {}  # by folded ID, oldest first
         self._restarts = Restarts(state, sidecars, self._instances, views, contact)
@@ -312,6 +314,7 @@ class Workloads:
 
     async def enroll(self, workload_id: str, spec: WorkloadSpec, token: str, rights: AclAuthorizer) -> WorkloadStatus:
         """Register or update a workload, and wait until its sidecar serves. Raise Unreachable after SERVED_S."""
+        self._enrolled_at = trio.current_time()
         if spec.health == "critical" and self._proxy_of(workload_id) is not None:  # before any wait
             self._state.update_check(health_check_id(workload_id), status="critical", output=_UNHEALTHY)
             self._restarts.publish(workload_id)
@@ -408,16 +411,21 @@ class Workloads:
         """Store the registration of a unit's application, once callers would send their calls through the mesh."""
         known, units = self._state.service(service.service_id), self.units_for(service)
         is_new = known is None or known.port != service.port or KIND_KEY in known.meta
+        began_at = trio.current_time()
 
         def is_found() -> bool:
             return any(spec and spec.is_listening and service.port in spec.ports for spec in map(self._spec, units))
+
+        def is_overdue() -> bool:
+            return trio.current_time() > max(began_at, self._enrolled_at) + CAPTURE_S
 
         with self._registrations.expecting(service):
             await self._registrations.resolve(fold(service.service))
             if is_new and 0 < service.port < 65536 and has_listener(self._node().address, service.port):
                 self._wake()
-                with trio.move_on_after(CAPTURE_S):
-                    await poll_until(is_found)
+                with trio.move_on_after(CAPTURE_S_MAX):
+                    await poll_until(lambda: is_found() or is_overdue())
+                if is_found():  # its port is now closed to the callers that do not redirect it
                     await self._callers.wait_for_callers()
             async with self._lock:
                 await store()
