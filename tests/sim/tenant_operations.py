@@ -162,7 +162,7 @@ async def join(world, _pick):
 
 async def offer_service(world, pick):
     await _add_service(world, "evil", name := pick((pick(ANY_NAME[:-1]), pick(SERVICES), TWIN)).lower())
-    _admit(world, "evil", name, pick(("web", "*")))
+    _admit(world, "evil", name, pick(("web", "*", "aa-host")))  # the last leaves the victim denied
     View(world)  # the victim's agent receives the name
 
 
