@@ -714,8 +714,8 @@ def test_an_open_port_is_captured_after_opting_in_and_outdated_rules_cause_no_pl
             assert get(*address, peer=Peer(sock)) == (200, b"desk")
         assert captured(capture_open_ports=False) == []
         assert is_closed()
-        logs = world.client.agent.log.parent.rglob("*.log")
-        assert any("or has left the mesh" in log.read_text() for log in logs)
+        folder = world.client.agent.log.parent
+        wait_until(lambda: any("or has left the mesh" in log.read_text() for log in folder.rglob("*.log")))
         root.call("DELETE", "/v1/connect/intentions/exact?source=web&destination=desk")
 
 

@@ -558,7 +558,7 @@ class TransparentAcceptor(TcpAcceptor):
         self._outcomes[outcome] += 1
         self.metrics.active -= 1
         sock.close()
-        self.reactor.repeats.warning(kind or outcome, text, *values)
+        self.reactor.repeats.warning(kind or text, text, *values)  # one reason must not hide another
 
     def samples(self) -> Iterable[Sample]:
         """Yield the number of redirected connections by outcome."""

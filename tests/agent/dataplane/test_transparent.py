@@ -290,6 +290,15 @@ def test_a_virtual_address_without_a_callable_service_is_closed(world):
     assert world.outcomes() == {"refused": 1}
 
 
+def test_each_reason_to_close_a_connection_is_logged(world, new_worker):
+    world.serve()
+    assert world.dial("240.9.9.9", 80).at_end()
+    assert world.dial(UNIT_ADDRESS, 80).at_end()
+    assert world.outcomes() == {"refused": 2}
+    assert "the address belongs to no service" in world.worker.log.read_text()
+    assert "that address is reserved" in world.worker.log.read_text()
+
+
 def test_a_connection_to_the_units_address_is_not_relayed(world):
     world.serve()
     assert world.dial(UNIT_ADDRESS, 80).at_end()
