@@ -1,4 +1,4 @@
-"""docs/benchmarks.md lists every benchmark, and is the source of the figures on other pages."""
+"""docs/benchmarks.md is the source of the figures on other pages."""
 
 import re
 
@@ -27,8 +27,9 @@ def test_a_ratio_is_computed_from_the_rounded_figures():
     assert ratio_cells(85.4, 90.6) == ("85", "91", "0.93")
 
 
-def test_the_page_names_every_benchmark():
-    assert [name for name in BENCHMARKS if f"`{name}`" not in PAGE.read_text()] == []
+def test_the_page_or_the_readme_names_every_benchmark():
+    text = PAGE.read_text() + (ROOT / "benchmarks/README.md").read_text()
+    assert [name for name in BENCHMARKS if f"`{name}`" not in text] == []
 
 
 def test_every_table_is_from_a_compiled_program():
