@@ -12,6 +12,7 @@ from agent.system.logs.repeats import OutageLog
 from agent.system.netns import protocol
 from agent.system.netns.link import Link
 from agent.system.netns.protocol import Added, Dial, Listen, Message, Release, Removed, Slot, Sockets
+from agent.system.progress import move_on_unless_starved
 from mesh.causes import Cause, Caused
 from mesh.errors import ProtocolError, Unreachable
 
@@ -111,7 +112,7 @@ class BrokerClient:
         self._calls.append(call)
         link.send(request, descriptors)
         try:
-            with trio.move_on_after(REPLY_TIMEOUT_S) as waiting:
+            with move_on_unless_starved(REPLY_TIMEOUT_S) as waiting:
                 await call.done.wait()
         except BaseException:
             call.is_abandoned = True
