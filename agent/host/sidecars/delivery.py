@@ -11,6 +11,7 @@ from agent.host.sidecars.data_plane import DataPlane
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.tracing import Tracing
 from agent.system.backoff import Backoff
+from agent.system.logs.repeats import OutageLog
 from mesh.causes import Cause, as_caused
 from mesh.errors import Refused, Unreachable
 from mesh.proxy.resources import ListenerKey
@@ -44,6 +45,7 @@ class Delivery:
         # rejected configurations with the reason, for `refusal`
         self._rejections: dict[str, tuple[SidecarConfig, str]] = {}
         self._backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, rng)
+        self._outage = OutageLog(_LOG, logging.ERROR)
         self._pushing_since = float("inf")  # the start of the first push after the last one that the workers got
         self._sent: Mapping[str, SidecarConfig] = {}  # in the latest push
         self._directory: dict[str, str] = {}
@@ -121,10 +123,10 @@ class Delivery:
                 _LOG.warning("the worker rejected a configuration: %s; retrying one sidecar at a time", error)
                 await self._push_one_by_one(candidate)
         except Unreachable as error:
-            level = logging.ERROR if self._backoff.failures else logging.INFO  # a stop interrupts one attempt
-            _LOG.log(level, "cannot send the sidecar configuration to the proxy workers, retrying: %s", error)
+            self._outage.fail(f"cannot send the sidecar configuration to the proxy workers, retrying: {error}")
             self._retry_later()
             return
+        self._outage.end()
         self._pushing_since = float("inf")
         if self._rejected or self.taken:
             self._retry_later()

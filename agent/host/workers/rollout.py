@@ -49,7 +49,8 @@ async def roll_out(
         except Refused as error:
             rejections.append(error)
         except Unreachable as error:
-            _LOG.warning("cannot configure a proxy worker: %s; its replacement will get the configuration", error)
+            if not worker.is_released:
+                _LOG.warning("cannot configure a proxy worker: %s; its replacement will get the configuration", error)
         else:
             accepted.append((place, worker))
 
@@ -72,7 +73,7 @@ async def _configure_first_worker(
         try:
             await configure_worker(place, worker, config, sockets)
         except Unreachable as error:
-            if number or len(workers) == 1:
+            if number or len(workers) == 1 or worker.is_released:
                 raise
             _LOG.warning("cannot configure a proxy worker: %s; trying another worker", error)
             continue

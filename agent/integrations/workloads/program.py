@@ -14,6 +14,7 @@ from agent.integrations.workloads.label_effects import LabelEffects
 from agent.integrations.workloads.self_test import check_containers, check_units
 from agent.integrations.workloads.source import BROKER_SOCKET, CONTROL_SOCKET, TICK_S, Source
 from agent.integrations.workloads.units import Units
+from agent.system.logs.repeats import OutageLog
 from agent.system.netns.broker import Broker
 from agent.system.netns.requests import REQUEST_S, Request, RequestSocket
 from agent.system.process import notify_systemd
@@ -70,20 +71,21 @@ async def _ping(_request: Request) -> None:
 
 
 async def _repair(sources: Sequence[Source], agent: AgentLink) -> NoReturn:
-    logged: set[str] = set()
+    outage, is_failing = OutageLog(_LOG, logging.ERROR), False  # systemd's stop also ends a running nft
 
     def is_due() -> bool:
-        return bool(logged) or any(source.needs_repair() for source in sources)
+        return is_failing or any(source.needs_repair() for source in sources)
 
     while True:
         changed, problems = agent.changed, set()
         for source in sources:
             try:
-                if logged or source.needs_repair():
+                if is_failing or source.needs_repair():
                     await source.repair()
             except (MeshError, OSError) as error:
                 problems.add(str(error))
-        for problem in problems - logged:
-            _LOG.error("cannot restore the rules or names of workloads: %s", problem)
-        logged = problems
+        if is_failing := bool(problems):
+            outage.fail(f"cannot restore the rules or names of workloads: {'; '.join(sorted(problems))}")
+        else:
+            outage.end()
         await poll_on_ticks(is_due, TICK_S, changed)

@@ -65,10 +65,10 @@ class OnceLog:
 
 
 class OutageLog:
-    """A logger for the failures to reach another process. They become warnings once they outlast a restart."""
+    """A logger for failures that a process's stop or restart can cause. They get `level` once they outlast that."""
 
-    def __init__(self, logger: logging.Logger) -> None:
-        self._logger = logger
+    def __init__(self, logger: logging.Logger, level: int = logging.WARNING) -> None:
+        self._logger, self._level = logger, level
         self._since = math.inf
         self._logged = logging.NOTSET, ""
 
@@ -76,7 +76,7 @@ class OutageLog:
         """Log a failure, unless its text and level are those of the previous one."""
         now = trio.current_time()
         self._since = min(self._since, now)
-        level = logging.WARNING if now - self._since >= RESTART_S else logging.INFO
+        level = self._level if now - self._since >= RESTART_S else logging.INFO
         if (level, text) != self._logged:
             self._logged = level, text
             self._logger.log(level, "%s", text)
