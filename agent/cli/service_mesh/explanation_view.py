@@ -112,7 +112,8 @@ def _decision(found: Mapping[str, Any]) -> str:
         return f"Not enforced: {found['Reason']}."
     if found.get("Status") == 0:
         return f"The decision is not shown: {found['DecidedBy']}"
-    effect = "connection closed" if found["Protocol"] in ("tcp", "tls") else found.get("Status", 403)
+    is_closed = found["Protocol"] in ("tcp", "tls") or found.get("ClosedByCaller")
+    effect = "connection closed" if is_closed else found.get("Status", 403)
     result = "Allowed" if found["Allowed"] else f"Denied ({effect})"
     return f"{result}: {found.get('Reason') or found['DecidedBy']}."  # older agents send no Reason
 

@@ -146,6 +146,7 @@ def prepare_closing(changes: Changes, api: Api, unit: str, definition: UnitDefin
     local = api.attempt("GET", "/v1/agent/services").json().values()
     names = {service["Service"].lower() for service in local if KIND_KEY not in (service.get("Meta") or {})}
     if definition.service in names and not changes.dry_run:
+        click.echo(f"{unit} first joins with its port open, so that callers in the mesh can switch to mTLS.", err=True)
         states = add_unit(changes, unit, replace(definition, is_port_open=True))
         _becomes_ready(api, definition.service, running)
         if definition.joins_registration and (advice := registration_advice(api, definition.service, states)):

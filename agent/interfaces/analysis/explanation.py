@@ -28,6 +28,7 @@ from agent.interfaces.analysis.route_choice import (
     header_values,
 )
 from agent.system.net.addresses import LOOPBACK
+from mesh.authz.connections import callable_services
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
@@ -36,6 +37,7 @@ from mesh.model.catalog import EDGE_KINDS, Proxy, Service, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import implied_upstream, is_label_of, is_local, query_in, split_label, upstream_label
+from mesh.model.host_workloads import KIND_KEY
 from mesh.model.kubernetes_services import DECLARING_KIND, NODE_KEY, declared_namespace
 from mesh.model.neighbours import neighbours_among
 from mesh.model.node_ports import pod_network
@@ -170,6 +172,7 @@ class Explanation(msgspec.Struct, frozen=True):
     detected: tuple[str, ...] = ()  # under `auto`, the protocols that the caller's sidecars have seen
     called: tuple[str, ...] = ()  # the services of this cluster to which the route sends it
     is_decided_by_caller: bool = False  # its proxy calls them without a sidecar
+    is_closed_by_caller: bool = False  # the call is denied before it reaches the destination's sidecar
 
 
 async def explain(
@@ -241,6 +244,10 @@ async def explain(
     if admission.status == 200 and arrival.protocol == "http" and asked.is_bare:
         admission = _protocol_mismatch(asked, reports) or admission
     is_routed = listener.router.all_tcp_routes and not detects
+    is_closed = False
+    if admission.status == 403 and not called.neighbours and _call_by_name(label, caller.instances):
+        rules = await intentions.of(label) or ()
+        is_closed = not callable_services(rules, source=caller.service, services=(label,), default_allow=default_allow)
     return Explanation(
         called.protocol if is_http or is_routed else arrival.protocol or called.protocol,
         listeners,
@@ -259,9 +266,18 @@ async def explain(
         remote_paths=paths,
         gateway_calls=onward,
         is_decided_by_caller=direct is not None,
+        is_closed_by_caller=is_closed,
         called=called_services(choice),
         detected=_detected_protocols(reports) if detects else (),
     )
+
+
+def _call_by_name(label: str, callers: Iterable[ServiceHealth]) -> bool:
+    """Return whether the callers are containers or units without an upstream for the service."""
+    sidecars = [(row.service.meta, row.service.proxy) for row in callers if row.service.proxy]
+    upstreams = {fold(upstream.destination_name) for _, proxy in sidecars for upstream in proxy.upstreams}
+    are_workloads = bool(sidecars) and all(KIND_KEY in meta for meta, _ in sidecars)
+    return are_workloads and is_local(label) and fold(label) not in upstreams
 
 
 async def _without_receiver(

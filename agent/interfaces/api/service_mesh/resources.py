@@ -169,6 +169,7 @@ class RequestExplanation(TypedDict):
         "The status from the destination's sidecar; 200 if it forwards, 0 if the token may not read "
         "intentions or it was not evaluated",
     ]
+    ClosedByCaller: Annotated[bool, "True if the caller's own sidecar closes the connection, so it gets no status"]
     Enforced: Annotated[bool, "False if the destination has no sidecar, so that no rule decides"]
     Bypasses: Annotated[list[str], "The ways to reach the destination without passing its rules"]
     DecidedBy: Annotated[str, "The intention, policy or default that decides"]
@@ -524,6 +525,7 @@ class ResourcesApi(StateFamily):
             "Destinations": found.destinations,
             "Allowed": found.admission.status == 200,
             "Status": found.admission.status,
+            "ClosedByCaller": found.is_closed_by_caller,
             "Enforced": absent is None,
             "Bypasses": [bypass.text for bypass in bypasses.values()],
             "DecidedBy": found.admission.by,

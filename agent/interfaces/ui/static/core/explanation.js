@@ -34,7 +34,7 @@ export function explanation(page, { source, destination: asked }, found) {
       null,
       found.Status === 0
         ? state("warning", found.Enforced ? "The decision is not shown" : "Not enforced")
-        : state(found.Allowed ? "well" : "failing", found.Allowed ? "Allowed" : found.Protocol === "tcp" ? "Denied (connection closed)" : `Denied (${found.Status})`),
+        : state(found.Allowed ? "well" : "failing", found.Allowed ? "Allowed" : found.Protocol === "tcp" || found.ClosedByCaller ? "Denied (connection closed)" : `Denied (${found.Status})`),
       `: ${visible(found.Reason)}. `,
       found.Enforced && found.Bypasses.map((/** @type {string} */ text) => `But ${visible(text)}. `),
       !clusterOf(destination) && h("a", { href: page.link(["intentions", destination], { source }) }, "Intentions for ", name(destination)),
