@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 from agent.interfaces.analysis.located import Located
 from mesh.kubernetes.intention_gaps import misnamed_caller
+from mesh.model.catalog import GATEWAY_KINDS
 from mesh.model.check import ServiceHealth
 from mesh.model.users import UserRef, is_user_name
 from mesh.model.workload_identity import declared_identity
@@ -56,6 +57,9 @@ async def find_caller(text: str, located: Located) -> Caller:
             service, namespace = name, suffix
     rows = tuple(row for row in located.instances[service] if namespace in ("", meta_namespace((row.service.meta,))))
     if not rows:
+        await located.read_registered((service,))
+        for gateway in (row.service for row in located.registered[service] if row.service.kind in GATEWAY_KINDS):
+            return Caller(service, meta_namespace((gateway.meta,)), declared_identity(service, gateway.meta), ())
         return Caller(service, namespace or meta_namespace(()), ServiceRef(fold(service), fold(namespace)), ())
     first, *others = (declared_identity(service, row.service.meta) for row in rows)
     namespace = meta_namespace((rows[0].service.meta,))

@@ -255,7 +255,9 @@ def _advice_for_no_instances(wanted: Instances, instances: Mapping[str, Sequence
     other_namespaces = sorted({meta_namespace((row.service.meta,)) for row in rows} - {wanted.namespace})
     if wanted.namespace and other_namespaces:
         return f"{name} is in the namespace {other_namespaces[0]}: {namespace_advice(name, other_namespaces[0])}"
-    return "register an instance" + (", or check the instances' `version` metadata" if wanted.filter else "")
+    if wanted.filter:
+        return "start an instance with its labels; a subset that no DestinationRule defines uses `version` metadata"
+    return "start an instance, or correct the service's name"
 
 
 def _unreachable_rules(service: str, rules: Sequence[Rule]) -> Iterator[Finding]:

@@ -7,8 +7,10 @@ import pytest
 
 from agent.common.definitions.resources import read_resources
 from agent.interfaces.analysis.admission import InboundSidecar
+from agent.interfaces.analysis.caller import find_caller
 from agent.interfaces.analysis.changes import traffic_changes
 from agent.interfaces.analysis.checks.traffic_config import analyse
+from agent.interfaces.analysis.located import Located
 from mesh.http.head import RequestHead
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import EntriesApply, Register
@@ -162,6 +164,13 @@ async def test_a_conflict_is_reported_once_for_the_resource_that_loses(second, s
     (found,) = (one for one in findings if one.code == "does-not-count")
     assert found.subject == subject
     assert text in found.text
+
+
+async def test_a_gateway_calls_with_its_service_account():
+    backend, meta = MemoryBackend(), {"namespace": "istio-system", "service-account": "ingress"}
+    await backend.apply(Register(Node("host", "10.0.0.1"), Service("edge", "edge", kind="api-gateway", meta=meta)))
+    caller = await find_caller("edge", Located(backend))
+    assert caller.identity == ServiceRef("edge", "istio-system", service_account="ingress")
 
 
 @pytest.mark.parametrize(("kind", "codes"), [("api-gateway", []), ("", ["no-instance"])])
