@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-30T02:57:06Z"
+date: "2027-01-03T14:36:41Z"
 gatewayAPIChannel: standard
 gatewayAPIVersion: v1.7.0
 implementation:
@@ -8,7 +8,7 @@ implementation:
   organization: mesh
   project: mesh
   url: https://mesh.example
-  version: 0.5.0.dev202612300252+g2f6f4396
+  version: 0.8.0.dev202701031317+g5431946d
 kind: ConformanceReport
 mode: default
 profiles:
