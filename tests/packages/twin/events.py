@@ -9,6 +9,7 @@ from tests.packages.twin.comparison import LATER_S_MAX
 from tests.packages.twin.deployment import DAY_S, Deployment
 from tests.packages.twin.stack import APPS, CLIENT, SERVER, App
 from tests.packages.workload_hosts import write, write_unit
+from tests.support.host.expected_failures import LIMITS, Limit
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,6 +84,7 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     on_units: str = ""
     watch_s: float = 2.0  # how long all routes must work afterwards
     later_s_max: float = LATER_S_MAX
+    relaxed_limit: Limit | None = None  # replaces `later_s_max`
 
     def commands(self, side: str, apps: Sequence[str], known: dict[str, App] = APPS) -> list[str]:
         containers = [name for name in apps if known[name].container]
@@ -118,7 +120,7 @@ ACTIONS = {
         on_containers="docker compose up -d --force-recreate NAMES",
         on_units="systemctl stop NAMES && systemctl daemon-reload && systemctl start NAMES",
     ),
-    "reboot": Action(on_host=_reboot),
+    "reboot": Action(on_host=_reboot, relaxed_limit=LIMITS["reboot"]),
     "upgrade": Action(on_host=_upgrade, watch_s=4),
     "days": time_passes(4 * DAY_S),  # more than the three after which gossip forgets a member
 }

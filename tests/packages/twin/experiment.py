@@ -72,7 +72,7 @@ class Experiment:
         The `excused` routes fail the test with an error of their own, for tests/expected_failures.toml.
         """
         action, routes = action or ACTIONS[name], self._working_routes()
-        later_s_max = action.later_s_max
+        later_s_max = action.relaxed_limit.tolerated_s if action.relaxed_limit else action.later_s_max
         needed = [part for part in self._missing if part.is_needed]
         probes = [(side, route) for side in SIDES for route in routes]
         probes += [(MESH, route) for route in self.deployed.forbidden]
@@ -108,6 +108,8 @@ class Experiment:
         delays["the command"] = since_s - max(acted_s, returned_s)
         excused_routes = set(map("->".join, excused))
         self._excused_faults += [f"{step}: {route}" for route in excused_routes if delays.get(route, 0) > later_s_max]
+        if action.relaxed_limit and not excused:
+            action.relaxed_limit.record(max(delays.values()))
         faults = [
             f"{subject} {'fails' if delay_s == math.inf else 'is late'}"
             for subject, delay_s in delays.items()
