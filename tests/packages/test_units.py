@@ -136,7 +136,7 @@ def test_a_units_own_preparation_already_calls_by_name(front):
 def test_a_script_runs_with_a_prefix_and_leaves_nothing_behind(front):
     assert front.require(f"cd /; mesh service run report runuser -u nobody -- env {QUERY.format('db')}") == "42"
     assert front.run("echo 7 | STATUS=3 mesh service run report sh -c 'cat; exit $STATUS'") == (3, "7")
-    front.eventually("ls /run/mesh-workloads/units | xargs", "other report web")
+    front.eventually("ls /run/mesh-workloads/units | cut -d: -f1 | uniq | xargs", "other report web")
 
 
 def test_a_new_intention_and_a_replaced_hosts_file_reach_a_running_unit(front, back):
