@@ -206,9 +206,7 @@ async def explain(
     await located.read_registered(registered_services(for_caller(chain, caller.labels)))
     called = CalledPort(label, asked.port, caller.instances, UpstreamInputs(chain, followed, located.registered), here)
     listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
-    is_known = bool(imported) or not is_local(label)
-    is_known = is_known or any(located.instances[name] for name in (label, *(() if chain.service_ports else services)))
-    if not is_known and (host := _external_host(label, called, here)) is not None:
+    if not _is_known(label, chain, located) and (host := _external_host(label, called, here)) is not None:
         _config, chain = await _compile(host.label, applied | new, caller, located, remote.inputs, datacenter)
         calls = await calls_to(intentions, (chain,), (host.name, *host.outside.names))
         await located.read_registered(registered_services(for_caller(chain, caller.labels), is_of_host=True))
@@ -244,10 +242,7 @@ async def explain(
     if admission.status == 200 and arrival.protocol == "http" and asked.is_bare:
         admission = _protocol_mismatch(asked, reports) or admission
     is_routed = listener.router.all_tcp_routes and not detects
-    is_closed = False
-    if admission.status == 403 and not called.neighbours and _call_by_name(label, caller.instances):
-        rules = await intentions.of(label) or ()
-        is_closed = not callable_services(rules, source=caller.service, services=(label,), default_allow=default_allow)
+    may_close = admission.status == 403 and not called.neighbours
     return Explanation(
         called.protocol if is_http or is_routed else arrival.protocol or called.protocol,
         listeners,
@@ -266,18 +261,28 @@ async def explain(
         remote_paths=paths,
         gateway_calls=onward,
         is_decided_by_caller=direct is not None,
-        is_closed_by_caller=is_closed,
+        is_closed_by_caller=may_close and await _closes(caller, label, intentions, default_allow=default_allow),
         called=called_services(choice),
         detected=_detected_protocols(reports) if detects else (),
     )
 
 
-def _call_by_name(label: str, callers: Iterable[ServiceHealth]) -> bool:
-    """Return whether the callers are containers or units without an upstream for the service."""
-    sidecars = [(row.service.meta, row.service.proxy) for row in callers if row.service.proxy]
+def _is_known(label: str, chain: Chain, located: Located) -> bool:
+    """Return whether a name is a remote service, or leads to instances."""
+    if imported_services(chain) or not is_local(label):
+        return True
+    return any(located.instances[name] for name in (label, *(() if chain.service_ports else followed_services(chain))))
+
+
+async def _closes(caller: Caller, label: str, intentions: Intentions, *, default_allow: bool) -> bool:
+    """Return whether the caller is a container or unit whose sidecar has no listener for the service."""
+    sidecars = [(row.service.meta, row.service.proxy) for row in caller.instances if row.service.proxy]
     upstreams = {fold(upstream.destination_name) for _, proxy in sidecars for upstream in proxy.upstreams}
     are_workloads = bool(sidecars) and all(KIND_KEY in meta for meta, _ in sidecars)
-    return are_workloads and is_local(label) and fold(label) not in upstreams
+    if not are_workloads or not is_local(label) or fold(label) in upstreams:
+        return False
+    rules = await intentions.of(label) or ()
+    return not callable_services(rules, source=caller.service, services=(label,), default_allow=default_allow)
 
 
 async def _without_receiver(
