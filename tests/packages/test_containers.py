@@ -202,7 +202,8 @@ def test_strangers_get_nothing(hosts):
         assert "hello" not in output
     app.eventually("grep refused /srv/local && grep wget /srv/other")
     assert app.run(f"docker exec root_api_1 {CALL_DB}")[0]
-    assert app.run(f"docker exec root_api_1 nc -w 3 {db.address} 5432")[0]
+    assert app.run(f"docker exec root_api_1 {CALL_DB.replace(' db ', f' {db.address} ')}")[0]
+    app.eventually("journalctl -u mesh", "a call from api to db was denied")
 
 
 def test_a_published_port_is_closed_and_reported_until_a_label_opens_it(hosts):
