@@ -65,6 +65,7 @@ class AgentLink:
         self._client = client
         self._nursery = nursery
         self._wanted: dict[str, WorkloadSpec | WorkloadFailure] = {}
+        self._enrolled: dict[str, WorkloadStatus] = {}  # since the pending list was requested
         self._unsent: set[str] = set()
         self._syncing: set[str] = set()
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
@@ -75,6 +76,7 @@ class AgentLink:
         deadline = trio.current_time() + AGENT_WAIT_S
         async with self._lock(workload_id):
             status = await _retry_until(deadline, partial(self._register, workload_id, spec))
+            self._enrolled[workload_id] = status
         await self.unused_names.settle(status.denied_hosts)
         return status
 
@@ -150,6 +152,7 @@ class AgentLink:
         """Follow the agent's list, and correct it. Start this after the sources have named their workloads."""
         known, outage = "", OutageLog(_LOG)
         while True:
+            self._enrolled.clear()
             try:
                 response = await self._call("GET", "workloads", None, {"hash": known, "wait": _LIST_WAIT})
                 listed = _decode(response, WorkloadList)
@@ -161,9 +164,12 @@ class AgentLink:
                 known, self.is_connected = "", False
                 await trio.sleep(_RETRY_S)
                 continue
-            known = listed.hash
             outage.end()
-            self.statuses = {one.id: one for one in listed.workloads if one.enrolled}
+            # The list may be older than an enrollment, whose caller is about to use its status. The next list decides.
+            serving = {one.id for one in listed.workloads if one.serving}
+            newer = {key: status for key, status in self._enrolled.items() if key not in serving}
+            known = "" if newer else listed.hash
+            self.statuses = {one.id: one for one in listed.workloads if one.enrolled} | newer
             self.addresses = NameAddresses(listed.addresses, self.virtual_network)
             real = {own.partition("/")[0]: one.service for one in listed.workloads for own in one.interfaces}
             self.services_by_address = real | {address: name for name, address in listed.addresses.items()}

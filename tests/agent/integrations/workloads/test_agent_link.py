@@ -1,4 +1,4 @@
-"""A drain waits for an agent that restarts, but a longer outage does not delay a stop."""
+"""Root's process copes with an agent that restarts, stays away, or responds out of order."""
 
 import math
 from itertools import pairwise
@@ -9,6 +9,7 @@ import trio
 
 from agent.common.http.api_client import AgentClient
 from agent.integrations.workloads.agent_link import AgentLink
+from mesh.model.host_workloads import WorkloadSpec
 
 
 @pytest.mark.slow
@@ -48,3 +49,26 @@ async def test_a_successor_counts_as_pending_while_its_engine_does_not_respond(a
     await trio.sleep(60)
     assert 20 <= reports[-1] < 23
     assert max(later - earlier for earlier, later in pairwise(reports)) < 2
+
+
+API = {"ID": "api", "Service": "api", "Kind": "unit"}
+
+
+@pytest.mark.parametrize("earlier", [[], [API]], ids=["absent", "starting"])
+async def test_an_earlier_list_does_not_undo_an_enrollment_but_a_later_one_does(autojump_clock, nursery, earlier):
+    async def respond(request):
+        if request.method == "PUT":
+            return httpx.Response(200, json=API | {"Serving": True, "Hosts": {"db": "240.0.0.1"}})
+        await trio.sleep(20 if request.url.params["hash"] == "1" else 2)
+        return httpx.Response(200, json={"Hash": "1", "Workloads": earlier})
+
+    http = httpx.AsyncClient(base_url="http://agent", transport=httpx.MockTransport(respond))
+    link = AgentLink(AgentClient(http), nursery)
+    nursery.start_soon(link.run)
+    await trio.sleep(1)
+    status = await link.enroll("api", WorkloadSpec(service="api", kind="unit"))
+    await link.changed.wait()
+    assert link.statuses == {"api": status}
+    await link.changed.wait()
+    assert not any(one.serving for one in link.statuses.values())
+    assert trio.current_time() < 5
