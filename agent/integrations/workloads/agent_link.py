@@ -46,7 +46,7 @@ _LIST_WAIT: Final = "20s"  # less than the client's timeout
 
 
 class AgentLink:
-    """The connection to the agent. `statuses` has the enrolled workloads of its latest list, by ID.
+    """The connection to the agent. `statuses` has the latest known status of each enrolled workload, by ID.
 
     Each workload is either wanted, failed or unwanted. `keep` and `remove` do not wait for the agent.
     """
