@@ -111,6 +111,9 @@ class WorkloadSpec(
     captured_digest: int | None = None
     listening_ports: _Ports = ()
     check_failures: Annotated[int, Meta(ge=1)] = 1
+    result: Annotated[str, Meta(pattern=r"^[a-z-]*$", max_length=64)] = ""  # see `mesh.workloads.unit_failure`
+    exit_status: Annotated[int, Meta(ge=0, le=255)] = 0
+    restarts: Annotated[int, Meta(ge=0, le=2**32)] = 0
 
     @property
     def labels(self) -> dict[str, str]:

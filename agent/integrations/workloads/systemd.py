@@ -49,6 +49,7 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     unit_file_state: str = ""
     result: str = ""
     n_restarts: str = ""
+    exec_main_status: str = ""
     control_group: str = ""
     invocation: str = msgspec.field(name="InvocationID", default="")
     main_pid: str = msgspec.field(name="MainPID", default="0")

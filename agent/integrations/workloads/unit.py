@@ -26,6 +26,7 @@ from mesh.workloads.hosts import RANGE_CHANGED
 from mesh.workloads.other_ports import OtherPorts
 from mesh.workloads.registrations import registered_port
 from mesh.workloads.unit_address import UnitAddress, unit_address
+from mesh.workloads.unit_failure import UnitFailure
 from mesh.workloads.unit_life import UnitLife
 from mesh.workloads.unit_rules import Cgroup, UnitPorts
 from mesh.workloads.units import UnitDefinition, hosts_file, workload_id
@@ -55,6 +56,7 @@ class Unit:
         self.hosts_file = hosts_file(definition.service, defined_by)
         self.subject = f"unit {name}"  # in the reports of internal errors
         self.life = UnitLife()
+        self.last_failure = UnitFailure()
         self.is_current = False  # it has taken over systemd's state completely
         self.egress = WorkloadEgress(EGRESS_FOLDER / Path(self.hosts_file).name)
         self.state = UnitState(id=name)
@@ -113,6 +115,12 @@ class Unit:
             is_own = listener.cgroup not in shared_cgroups and self._owns(listener.cgroup)
             (own if is_own else foreign).add(listener.port)
         self._set_discovery(registered_port(self.port, self.registered_ports, own, foreign), self.captured)
+
+    def follow_result(self, state: UnitState) -> None:
+        """Take over systemd's result of its latest run."""
+        is_down = state.active_state in ("inactive", "failed") or state.sub_state.startswith("auto-restart")
+        numbers = int(state.exec_main_status or 0), int(state.n_restarts or 0)
+        self.last_failure = self.last_failure.after_state(state.result, *numbers, is_down=is_down)
 
     def set_cgroup(self, path: str) -> None:
         """Follow the cgroup that is now at a path, or none. Raises ConfigError."""
@@ -231,6 +239,9 @@ class Unit:
             joins_registration=self.definition.joins_registration,
             port_access="leaving" if self.is_leaving else access,
             captured_digest=self.captured_digest,
+            result=self.last_failure.result,
+            exit_status=self.last_failure.exit_status,
+            restarts=self.last_failure.restarts,
             warnings=(
                 *self._egress_warnings(),
                 *self._hosts_warnings(),

@@ -281,6 +281,8 @@ class Units:
                 await self._agent.changed.wait()
         with isolate(unit.subject, "reading its listeners"):
             unit.scan(self._listeners())  # this request also follows a crash
+        if not unit.is_running():
+            await _read_result(unit)
         if self._units.get(unit.name) is unit:
             self._publish([unit])
         await self._agent.drain(unit.id)
@@ -363,6 +365,7 @@ class Units:
         is_ready = state.is_active and companion.active_state in ("activating", "active")
         unit.life.observe(state.invocation, companion.invocation, is_ready=is_ready)
         unit.state, unit.apparmor_problem = state, apparmor_problem(state)
+        unit.follow_result(state)
         unit.scan(self._listeners())
         self._changed.set()
         unit.is_current = True
@@ -396,6 +399,8 @@ class Units:
         """Make the registrations, the rules and the hosts files match the units. Raises the errors of `starting`."""
         async with self._lock:
             for unit in [unit for unit in self._units.values() if unit.is_current and not unit.is_running()]:
+                if unit.cgroup and unit.defined_by == unit.name:
+                    await _read_result(unit)
                 unit.set_cgroup("")
                 unit.life.exit()
                 if unit.defined_by != unit.name:
@@ -492,6 +497,11 @@ class Units:
             self._routes.delete()
             await self._network.remove_rules()
         self._has_rules = bool(ports)
+
+
+async def _read_result(unit: Unit) -> None:
+    with suppress(MeshError, OSError, KeyError):  # the unit is then reported as stopped
+        unit.follow_result((await trio.to_thread.run_sync(show_with_sockets, [unit.name]))[unit.name])
 
 
 async def _mount_hosts_file(unit: Unit, state: UnitState) -> None:
