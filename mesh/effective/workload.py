@@ -26,6 +26,7 @@ from mesh.proxy.collector import Collector
 from mesh.proxy.metric_overrides import MetricOverride
 from mesh.proxy.sidecar_config import AccessLogConfig, LoggedSide, LogOutput
 from mesh.resources.istio.authorization import AccessPolicy, at_port, with_policies
+from mesh.resources.istio.identity_labels import names_workload
 from mesh.resources.istio.log_providers import LogProviders, as_mesh_log
 from mesh.resources.istio.service_entry import ExternalPort
 from mesh.resources.istio.sidecar import EgressScope, in_namespace, includes_external, includes_service
@@ -225,8 +226,15 @@ def workload_config(
         ext_authz=providers,
         metric_overrides=tuple(override for one in reversed(selected) for override in one.metric_overrides),
         istio_metrics=policies.istio_metrics or any(settings.istio_metrics for settings in selected),
-        span_tags=optional(lambda one: one.span_tags).value or (),
+        span_tags=_span_tags(selected),
     )
+
+
+def _span_tags(selected: Sequence[Workload]) -> tuple[tuple[str, str], ...]:
+    """Return the most specific tags. Those that name a workload are inherited separately, so no team removes them."""
+    levels = [workload.span_tags for workload in selected if workload.span_tags is not None]
+    identity = next(filter(None, ([tag for tag in tags if names_workload(tag[0])] for tags in levels)), [])
+    return tuple(dict.fromkeys((*levels[0], *identity))) if levels else ()
 
 
 class _SideLogs(msgspec.Struct, frozen=True, kw_only=True):

@@ -46,6 +46,7 @@ from mesh.resources.ingress.annotations import PREFIX
 from mesh.resources.ingress.schemas import INGRESS as INGRESS_KIND
 from mesh.resources.ingress.schemas import SHARED_AUTH_ANNOTATION
 from mesh.resources.istio.binding import RULE_FIELDS, applies_to_sidecars, bound_gateways
+from mesh.resources.istio.identity_labels import overridden_identity
 from mesh.resources.istio.target_refs import target_services
 from mesh.resources.mesh_wide import workload_policies
 from mesh.resources.names import DEFAULT_NAMESPACE, ROOT_NAMESPACE, is_external_host, service_of
@@ -317,6 +318,8 @@ def _as_applied(entry: ConfigEntry) -> Document:
     encoded = (msgspec.json.encode(one.body, order="sorted") for one in (entry, expected))
     if entry.name != expected.name or entry.meta != expected.meta or len(set(encoded)) > 1:
         raise _NeedsOperator("it is not stored as `mesh apply` writes it")
+    if (labels := overridden_identity(document)) or document.by_operator:
+        raise _NeedsOperator(f"only an operator may change a label that names a workload; remove {labels}")
     if document.kind in _SELECTING_KINDS:
         translate(document)  # an invalid policy may fail closed for its whole namespace
     return document

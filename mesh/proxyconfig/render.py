@@ -13,8 +13,9 @@ from mesh.http.receiver import VERBATIM_HEAD_BYTES_MAX
 from mesh.jwt.rules import KeySource
 from mesh.model.kubernetes_services import POD_KEY
 from mesh.model.owners import socket_namespace
+from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.names import service_spiffe_id
-from mesh.proxy.istio_metrics import Reporter
+from mesh.proxy.istio_metrics import Party, Reporter
 from mesh.proxy.istio_metrics.edges import instance_party
 from mesh.proxy.sidecar_config import (
     InboundListener,
@@ -144,19 +145,26 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
     )
 
 
+def _own_party(facts: SidecarInputs, service: str) -> Party:
+    """Describe the proxy's instance, without a namespace that the CA could not verify."""
+    meta = facts.service.meta
+    if facts.workload.undeclared is not None:
+        meta = {**meta, NAMESPACE_KEY: "", SERVICE_ACCOUNT_KEY: ""}
+    return instance_party(service, meta, facts.service.tags, facts.host.datacenter)
+
+
 def _otlp_name(facts: SidecarInputs, service: str) -> str:
     """Return Istio's APP.NAMESPACE for a pod, so that the proxies of its Services and its account share one name."""
     if not facts.service.meta.get(POD_KEY):
         return ""
-    party = instance_party(service, facts.service.meta, facts.service.tags, facts.host.datacenter)
+    party = _own_party(facts, service)
     return f"{party.app}.{party.workload_namespace}"
 
 
 def _istio_reporter(facts: SidecarInputs, service: str) -> Reporter | None:
     if not facts.workload.istio_metrics or facts.service.kind == "mesh-gateway":  # sidecars count what that relays
         return None
-    party = instance_party(service, facts.service.meta, facts.service.tags, facts.host.datacenter)
-    return Reporter(service=service, party=party, overrides=facts.workload.metric_overrides)
+    return Reporter(service=service, party=_own_party(facts, service), overrides=facts.workload.metric_overrides)
 
 
 def with_rules(former: SidecarConfig, wanted: SidecarConfig) -> SidecarConfig:

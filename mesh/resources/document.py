@@ -34,7 +34,8 @@ class Document(msgspec.Struct, frozen=True):
     evaluated but not enforced, and `predates_namespaces` one that a release stored which ignored the namespace in a
     principal. `reviewed` marks a resource that earlier releases read differently, if it was applied with its current
     meaning. `ignored` has the positions of the notes about parts without effect. It is None if the notes have the
-    wording of 0.4.0, whose servers reject a team's resource that has an unknown field.
+    wording of 0.4.0, whose servers reject a team's resource that has an unknown field. `by_operator` marks a
+    Telemetry whose writer was authorized to override the labels that name a workload.
     """
 
     kind: str
@@ -48,6 +49,7 @@ class Document(msgspec.Struct, frozen=True):
     annotations: dict[str, str] = {}
     reviewed: bool = False
     ignored: tuple[int, ...] | None = None
+    by_operator: bool = False
 
     @property
     def key(self) -> str:
@@ -68,7 +70,7 @@ class Document(msgspec.Struct, frozen=True):
 def entry_of(document: Document) -> ConfigEntry:
     """Return the config entry that stores a resource."""
     body = msgspec.to_builtins(document)
-    for name in ("annotations", "reviewed"):
+    for name in ("annotations", "reviewed", "by_operator"):
         if not body[name]:
             del body[name]  # the entry stays as earlier releases wrote it
     if document.ignored is None:

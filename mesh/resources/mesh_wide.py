@@ -26,6 +26,7 @@ from mesh.resources.istio.caller_scope import caller_of
 from mesh.resources.istio.cluster_registry import is_registered, registries
 from mesh.resources.istio.collectors import MeshTracing, mesh_tracing
 from mesh.resources.istio.destination_rule import limit
+from mesh.resources.istio.identity_labels import may_rename, names_workload
 from mesh.resources.istio.log_providers import LogProviders, log_providers, standalone_logging
 from mesh.resources.istio.mesh_config import default_retry
 from mesh.resources.istio.schemas import PEER_AUTHENTICATION
@@ -256,7 +257,7 @@ def workload_of(document: Document) -> Workload:
     inbound, outbound = standalone_logging([rules], "inbound"), standalone_logging([rules], "outbound")
     mode = spec.table("outboundTrafficPolicy").text("mode")
     http = spec.table("inboundConnectionPool").table("http")
-    return Workload(
+    workload = Workload(
         mtls=_MODES.get(spec.table("mtls").text("mode")),
         mtls_at=_modes_at(spec),
         log_rules=rules,
@@ -276,6 +277,15 @@ def workload_of(document: Document) -> Workload:
         trace_provider=telemetry.trace_provider(spec),
         span_tags=telemetry.span_tags(spec),
     )
+    return workload if may_rename(document) else _without_identity_labels(workload)
+
+
+def _without_identity_labels(workload: Workload) -> Workload:
+    def permitted(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], ...]:
+        return tuple((name, value) for name, value in labels if not names_workload(name))
+
+    overrides = tuple(replace(override, labels=permitted(override.labels)) for override in workload.metric_overrides)
+    return replace(workload, metric_overrides=overrides, span_tags=workload.span_tags and permitted(workload.span_tags))
 
 
 def _modes_at(spec: Table) -> dict[str, MtlsMode] | None:

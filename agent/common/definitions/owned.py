@@ -3,12 +3,15 @@
 from collections.abc import Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.common.definitions.manifest_text import as_json
 from agent.common.definitions.resources import read_resources
 from mesh.errors import ConfigError
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.resources.document import document_of
+from mesh.resources.document import Document, document_of, entry_of
 from mesh.resources.ingress.schemas import INGRESS
+from mesh.resources.istio.identity_labels import HOW_TO_GRANT, ignored_override
 
 _FAULTS_MAX: Final = 5
 
@@ -24,5 +27,16 @@ def read_owned(manifest: Mapping[str, object], named: ConfigEntry) -> tuple[Conf
     if [one.entry.key for one in reading.accepted] != [named.key]:
         raise ConfigError(f"the manifest does not define {named.name}")
     (accepted,) = reading.accepted
-    # A resource's other notes advise how to register a service, which a controller does by itself.
-    return accepted.entry, document_of(accepted.entry).notes if named.kind == RESOURCE else accepted.notes
+    if named.kind != RESOURCE:
+        return accepted.entry, accepted.notes
+    document = document_of(accepted.entry)
+    if document.by_operator:  # the controller's token is an operator's, but the manifest is a namespace's
+        document = replace(document, by_operator=False)
+        return entry_of(document), owned_notes(document)
+    return accepted.entry, owned_notes(document)
+
+
+def owned_notes(document: Document) -> tuple[str, ...]:
+    """Return the notes for a controller. The others advise how to register a service, which it does by itself."""
+    ignored = ignored_override(document)
+    return (*document.notes, f"{ignored}; {HOW_TO_GRANT}") if ignored else document.notes

@@ -31,20 +31,24 @@ def naming_tags(tags: Sequence[str]) -> tuple[str, ...]:
 
 
 def instance_party(service: str, meta: Mapping[str, str], tags: Sequence[str], cluster: str) -> Party:
-    """Describe an instance. The workload of a pod is its owner, and that of any other instance is its service."""
+    """Describe an instance. The workload of a pod is its owner, and that of any other instance is its service.
+
+    Any token may register any metadata. It names a workload only together with a namespace, which the CA verifies.
+    """
     identity = declared_identity(service, meta)
     workload = short_name(identity.name, identity.namespace)
     labels = {tag.partition("=")[0]: tag.partition("=")[2] for tag in tags} | dict(meta)
-    if meta.get(POD_KEY):
+    names = labels if identity.namespace else {}
+    if identity.namespace and meta.get(POD_KEY):
         owner, kind = pod_owner(meta, tags)
         workload = _CRON_RUN.sub("", owner) if kind == "Job" else owner
     return Party(
         workload=workload,
         workload_namespace=identity.namespace or DEFAULT_NAMESPACE,
         principal=_principal(identity),
-        app=_first(labels, _NAMES[::-1]) or workload,
+        app=_first(names, _NAMES[::-1]) or workload,
         version=_first(labels, VERSION_LABELS) or UNKNOWN,
-        canonical_service=_first(labels, _NAMES) or workload,
+        canonical_service=_first(names, _NAMES) or workload,
         canonical_revision=_first(labels, VERSION_LABELS[::-1]) or "latest",
         cluster=cluster,
     )

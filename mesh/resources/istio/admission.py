@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from mesh.causes import no_effect
 from mesh.proxy.external_match import is_ip_address
 from mesh.resources.document import Document
+from mesh.resources.istio.identity_labels import ignored_override
 from mesh.resources.istio.target_refs import with_target_list
 from mesh.resources.istio.telemetry import with_stored_filters
 from mesh.resources.names import ROOT_NAMESPACE
@@ -51,8 +52,10 @@ def stored_form(document: Document) -> Document:
     In Istio, the selector of a Sidecar or Telemetry in the root namespace reaches only that namespace. Earlier releases
     applied it everywhere. Storing the namespace as a label gives a new resource Istio's meaning on every agent, and
     lifts no restriction that is already stored.
+
+    Servers deny a resource with `by_operator` to any caller without mesh:write.
     """
-    document = replace(document, spec=with_stored_filters(document.table))
+    document = replace(document, spec=with_stored_filters(document.table), by_operator=bool(ignored_override(document)))
     if not has_mesh_wide_selector(document):
         return replace(document, spec=with_target_list(document.spec))
     field, member = _SELECTORS_BY_KIND[document.kind]

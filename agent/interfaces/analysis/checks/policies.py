@@ -58,6 +58,7 @@ from mesh.resources.istio.authorization_manifest import DRY_RUN, has_newer_forms
 from mesh.resources.istio.authorization_older import older_spec
 from mesh.resources.istio.caller_scope import caller_of
 from mesh.resources.istio.egress import denying_intention
+from mesh.resources.istio.identity_labels import HOW_TO_GRANT, ignored_override
 from mesh.resources.istio.telemetry import STORED_FILTER
 from mesh.resources.kinds import KINDS
 from mesh.resources.mesh_wide import WorkloadPolicies, fails_closed, workload_policies
@@ -326,6 +327,8 @@ def _check_valid_resource(
     if own.policies and is_enforced_dry_run(document):
         text = f"it is enforced, because the release that stored it ignored {DRY_RUN}"
         yield kinds.DRY_RUN_ENFORCED, text, "apply it again, with the annotation or without"
+    if text := ignored_override(document):
+        yield kinds.NO_EFFECT, text, HOW_TO_GRANT
     if has_mesh_wide_selector(document):
         text = f"an earlier release stored it, so its selector reaches every namespace; in Istio, only {ROOT_NAMESPACE}"
         yield kinds.CHANGED_MEANING, text, "apply a copy in each namespace that needs it, then delete this one"

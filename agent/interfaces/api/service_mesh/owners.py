@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_apply
-from agent.common.definitions.owned import read_owned
+from agent.common.definitions.owned import owned_notes, read_owned
 from agent.common.definitions.resources import TEXT_BYTES_MAX
 from agent.common.http.permission import by_agent
 from agent.common.http.request import READ, ApiRequest, ApiResponse, json_response, require_applied
@@ -219,5 +219,5 @@ def _result(result: Result, message: str = "", notes: Sequence[str] = ()) -> Own
 
 
 def _entry_json(entry: ConfigEntry) -> OwnedEntry:
-    notes = document_of(entry).notes if entry.kind == RESOURCE else ()
+    notes = owned_notes(document_of(entry)) if entry.kind == RESOURCE else ()
     return {"Kind": entry.kind, "Name": entry.name, "Meta": entry.meta, "Notes": list(notes)}

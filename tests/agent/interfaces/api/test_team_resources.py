@@ -8,6 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from agent.common.definitions.resources import read_resources
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpSettings
 from agent.common.rpc.calls import EdgesGatherCall
@@ -705,3 +706,36 @@ async def test_a_team_prunes_only_its_own_resources(send):
     changes = (await send("shop", of_service("shop"), **folder("shop"))).json()["Resources"]
     assert [one["Name"] for one in changes if one["Change"] == "deleted"] == ["shop-v2"]
     await denial(send, "shop", of_service("shop"), **folder("billing"))
+
+
+def relabeling(**spec):
+    own = manifest("Telemetry", "shop", {"selector": {"matchLabels": {"app": "shop"}}, **spec})
+    return {**own, "apiVersion": "telemetry.istio.io/v1"}
+
+
+def with_label(name, **override):
+    return relabeling(metrics=[{"overrides": [{"tagOverrides": {name: override}}]}])
+
+
+async def test_only_an_operator_overrides_a_label_that_names_a_workload(send):
+    await applied(send, "shop", with_label("team", value="'a'"))
+    for name, telemetry in {
+        "destination_workload": with_label("destination_workload", value="'billing'"),
+        "local_cluster": with_label("local_cluster", operation="REMOVE"),
+        "service.name": relabeling(tracing=[{"customTags": {"service.name": {"literal": {"value": "billing"}}}}]),
+    }.items():
+        for target in ("/v1/resources", "/v1/resources?dry-run"):
+            assert f"names a workload; remove {name}" in await denial(send, "shop", telemetry, path=target)
+        assert "is ignored" not in (await send("operator", telemetry)).raise_for_status().text
+
+
+async def test_an_override_that_0_8_stored_is_reported_until_an_operator_applies_it(send, server):
+    telemetry = with_label("destination_workload", value="'billing'")
+    (entry,) = (accepted.entry for accepted in read_resources({"": json.dumps(telemetry).encode()}).accepted)
+    entry = replace(entry, body={name: value for name, value in entry.body.items() if name != "by_operator"})
+    for who, replacement in (("operator", telemetry), ("shop", with_label("team", value="'a'"))):
+        await server.write(EntriesApply((entry,), (), 0.0))
+        analysis = {"method": "POST", "path": "/v1/resources/analysis"}
+        assert "override of destination_workload is ignored" in (await send("operator", **analysis)).text
+        await applied(send, who, replacement)
+        assert "is ignored" not in (await send("operator", **analysis)).text
