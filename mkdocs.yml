@@ -53,6 +53,7 @@ nav:
           - how-to/compose.md
           - how-to/units.md
           - how-to/self-registration.md
+          - how-to/catalog-readers.md
           - how-to/add-a-service.md
           - how-to/health-checks.md
           - how-to/dns.md

@@ -374,6 +374,10 @@ class ProxySettings:
         _FLAG, False, "Set by the agent for a [container](../how-to/compose.md) or unit",
         since=LEVEL_0_5, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
+    hide_from_discovery = Setting(
+        _FLAG, False, "Traefik, Fabio and Prometheus [do not select the sidecar](../how-to/catalog-readers.md)",
+        since=LEVEL_0_9, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+    )
     container_interfaces = Setting(
         _INTERFACES, (), "Set by the agent: a Compose container's addresses",
         since=LEVEL_0_6, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,

@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from mesh.model.catalog import SIDECAR_KIND, Service
+from mesh.model.catalog import DECLARED_TAGS, SIDECAR_KIND, VIRTUAL_TAG, Service
 from mesh.model.host_workloads import KIND_KEY, OPEN_PORTS_KEY, is_crashed
 from mesh.model.intention import WILDCARD
 from mesh.model.kubernetes_services import is_unmeshed
@@ -16,6 +16,7 @@ from mesh.model.reserved import is_server_service
 from mesh.names import fold
 
 _PORTS_MAX: Final = 16  # in the metadata, whose values have a size limit
+_TRANSLATED_TAGS: Final = ("wan", "wan_ipv4", "wan_ipv6", VIRTUAL_TAG, *DECLARED_TAGS)
 _ADD_SIDECAR: Final = "register each instance with `connect { sidecar_service {} }`, or use `mesh service add -unit`"
 
 
@@ -63,10 +64,33 @@ def _bypass(name: str, services: Sequence[Service], linked: Container[str]) -> B
     if (missing := len(plain) - sum(bool(service.kind) for service in services)) > 0:
         text = f"{name} has no sidecar at {missing} of its instances, so nothing enforces its rules there"
         return Bypass(cause="missing-sidecar", text=text, advice=_ADD_SIDECAR)
+    advertised = _advertised_ports(plain, services)
     if ports := {port for service in services for port in service.meta.get(OPEN_PORTS_KEY, "").split(",") if port}:
-        text = f"{name} has a published or open port ({', '.join(sorted(ports))}), where callers bypass its rules"
+        listed = ", ".join(sorted(ports | advertised))
+        text = f"{name} has a published or open port ({listed}), where callers bypass its rules"
         advice = "unless the port is meant for everyone, remove it from `ports:` and from the label mesh.open-ports"
         if not any(KIND_KEY in service.meta for service in services if OPEN_PORTS_KEY in service.meta):
             advice = "have the application listen only on 127.0.0.1, or close the port with `mesh service add -unit`"
         return Bypass(cause="open-port", text=text, advice=advice)
+    if advertised:
+        listed = ", ".join(sorted(advertised))
+        text = f"{name} advertises another port in TaggedAddresses ({listed}), where callers bypass its rules"
+        advice = "unless the port is meant for everyone, close it in the firewall, or serve it from a separate service"
+        return Bypass(cause="open-port", text=text, advice=advice)
     return None
+
+
+def _advertised_ports(plain: Sequence[Service], services: Sequence[Service]) -> set[str]:
+    """Return the ports in the instances' tagged addresses that no sidecar serves.
+
+    A WAN or virtual address belongs to a router or a load balancer, so its port is not one of the application's.
+    """
+    sidecar_ports = {service.port for service in services if service.proxy}
+    return {
+        str(address.port)
+        for service in plain
+        for tag, address in service.tagged_addresses.items()
+        if tag not in _TRANSLATED_TAGS
+        and address.port not in (0, service.port, *(named.port for named in service.ports))
+        and address.port not in sidecar_ports
+    }

@@ -8,6 +8,7 @@ from difflib import get_close_matches
 from typing import Final, Literal, get_args
 
 from mesh.model.catalog import Service
+from mesh.model.discovered import AUTO_SIDECAR_KEY
 from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.proxy_settings import SETTINGS, ProxySettings
 
@@ -35,6 +36,8 @@ def is_registration_only(key: str, value: object) -> bool:
 
 
 def _is_from_nomad(service: Service) -> bool:
+    if AUTO_SIDECAR_KEY in service.meta:  # it inherits both marks from a job that has no Envoy
+        return False
     return service.meta.get(EXTERNAL_SOURCE) == "nomad" or service.service_id.startswith(_NOMAD_ID_PREFIX)
 
 

@@ -41,7 +41,10 @@ class ListNodes(ReadQuery[tuple[Node, ...]], frozen=True, tag=True):
 
 
 class ListServices(ReadQuery[dict[str, tuple[str, ...]]], frozen=True, tag=True):
-    """A query for all service names, each with the sorted union of its instances' tags."""
+    """A query for all service names, each with the sorted union of its instances' tags.
+
+    It omits the sidecars of `mesh.model.hidden_sidecars`.
+    """
 
     node_meta: dict[str, str] = {}
 

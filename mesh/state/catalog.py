@@ -24,6 +24,7 @@ from mesh.model.catalog import (
 from mesh.model.check import SERF_HEALTH_ID, Check, ServiceHealth
 from mesh.model.command import Deregister, Register
 from mesh.model.equality import strictly_equal
+from mesh.model.hidden_sidecars import discovered_row
 from mesh.model.slices import Sliced, filter_in_steps, run_to_end
 from mesh.names import fold
 from mesh.state.catalog_indexes import CatalogIndexes
@@ -145,6 +146,8 @@ class Catalog:
         if known_index == index:
             return known
         rows = tuple([self._health_of.get(key) or self._make_health(key) for key in self.instances(group)])
+        if group[0] != "connect":
+            rows = tuple(map(discovered_row, rows))
         if passing_only:
             rows = tuple(row for row in rows if all(check.status == "passing" for check in row.checks))
         self._health[group, passing_only] = (index, rows)
@@ -175,6 +178,8 @@ class Catalog:
         if known_index == index:
             return known
         rows = tuple(ServiceNode(self.nodes[key[0]], self.services[key]) for key in self.instances(group))
+        if group[0] != "connect":
+            rows = tuple(map(discovered_row, rows))
         self._rows[group] = (index, rows)
         return rows
 

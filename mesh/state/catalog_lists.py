@@ -3,14 +3,20 @@
 from collections.abc import Sequence
 
 from mesh.model.catalog import AddressHolder, Node, Service
+from mesh.model.hidden_sidecars import is_hidden
 from mesh.model.slices import Sliced, map_in_steps, sort_in_steps, visit_in_steps
 from mesh.names import fold
 
 
 def tags_among(services: Sequence[Service]) -> Sliced[dict[str, tuple[str, ...]]]:
-    """Return the sorted service names, each with the sorted tags of all its instances."""
+    """Return the sorted service names, each with the sorted tags of all its instances. Omit hidden sidecars."""
     found: dict[str, set[str]] = {}
-    yield from visit_in_steps(services, lambda row: found.setdefault(row.service, set()).update(row.tags))
+
+    def add(row: Service) -> None:
+        if not is_hidden(row):
+            found.setdefault(row.service, set()).update(row.tags)
+
+    yield from visit_in_steps(services, add)
     names = list(found)
     names = yield from sort_in_steps(names, names)
     return dict(zip(names, (yield from map_in_steps(names, lambda name: tuple(sorted(found[name])))), strict=True))

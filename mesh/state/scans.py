@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from mesh.model.catalog import Node, Service, ServiceNode
 from mesh.model.check import Check, NodeHealth, ServiceHealth
+from mesh.model.hidden_sidecars import discovered_row
 from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.query import (
     FindAddress,
@@ -249,6 +250,8 @@ def _group(store: Store, query: OfService) -> Sliced[list[ServiceHealth]]:
 
 def _service_health(store: Store, query: ListServiceHealth | ListServiceNodes) -> Sliced[tuple[ServiceHealth, ...]]:
     rows = yield from _group(store, query)
+    if not query.connect:
+        rows = yield from map_in_steps(rows, discovered_row)
     if isinstance(query, ListServiceHealth) and query.passing_only:
         rows = yield from filter_in_steps(rows, lambda row: all(check.status == "passing" for check in row.checks))
     if query.tags or query.node_meta:

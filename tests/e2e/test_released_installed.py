@@ -293,7 +293,7 @@ def assert_a_unit_and_its_registration_are_one_instance(server: Shell, host: She
     assert taxes.keys() == {"taxes-07c2", "taxes-9d41"}  # the first is that of a killed run
     assert taxes["taxes-9d41"]["Weights"]["Passing"] == 3
     assert listed_instances(server, "rates") == {}
-    (sidecar,) = read(server, "/v1/catalog/service/ledger-sidecar-proxy")
+    (sidecar,) = read(server, "/v1/catalog/connect/ledger")
     assert (sidecar["ServiceMeta"]["version"], sidecar["ServiceMeta"]["team"]) == ("v1", "finance")
     captured = f"curl -s {AS_HOST} localhost:8500/v1/agent/workloads | jq -r '{_CAPTURED_BY_BILLING}'"
     ports = sorted(fields["Port"] for fields in REGISTRATIONS.values())

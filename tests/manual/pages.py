@@ -14,7 +14,8 @@ DEFAULT_HOST = "local"
 PACKAGE_SETUP = "package"  # a host with real systemd, in tests/packages/test_guides.py
 COMPOSE_SETUP = "compose_hosts"  # such hosts with Compose 2 and no cluster, in tests/packages/test_compose_tutorial.py
 SAMPLE_SETUP = "compose_sample"  # one with the sample's Compose project, in tests/packages/test_sample_guides.py
-PACKAGED_SETUPS = (PACKAGE_SETUP, COMPOSE_SETUP, SAMPLE_SETUP)
+READERS_SETUP = "catalog_readers"  # one with Traefik and Prometheus, in tests/packages/test_catalog_readers.py
+PACKAGED_SETUPS = (PACKAGE_SETUP, COMPOSE_SETUP, SAMPLE_SETUP, READERS_SETUP)
 
 _TOKENS = re.compile(
     r"^(?P<indent> *)(?:"

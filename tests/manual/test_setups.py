@@ -8,6 +8,7 @@ from tests.manual.pages import (
     COMPOSE_SETUP,
     PACKAGE_SETUP,
     PACKAGED_SETUPS,
+    READERS_SETUP,
     SAMPLE_SETUP,
     Command,
     Example,
@@ -17,7 +18,8 @@ from tests.manual.pages import (
 from tests.manual.setups import SETUPS
 
 # The other setups start no agent, or start agents from hand-written files.
-INITIALIZED = {"sample", "sample_with_provider", "joined", "cluster", "federated", PACKAGE_SETUP, SAMPLE_SETUP}
+INITIALIZED = {"sample", "sample_with_provider", "joined", "cluster", "federated"}
+INITIALIZED |= {PACKAGE_SETUP, READERS_SETUP, SAMPLE_SETUP}
 WITHOUT_AGENT = {"empty", "installed", "behind_nat", COMPOSE_SETUP}
 # The examples that run an open or a hand-written agent, or none, by their page's name and their setup.
 EXCEPTIONS = {

@@ -8,6 +8,7 @@ from agent.cli.common.installation import CONFIG_DIR, DATA_DIR
 from mesh.gateways import sites
 from mesh.model.check import DEFAULT_CHECK_SUFFIX
 from mesh.model.destinations import split_label
+from mesh.proxy_settings import ProxySettings
 
 Settings = dict[str, Any]
 
@@ -67,7 +68,8 @@ def service_definition(
 ) -> Settings:
     """Return the file of a service with a sidecar. Without a `port`, the service only calls others."""
     upstreams = [_upstream(callee, local_port) for callee, local_port in calls]
-    sidecar: Settings = {"proxy": {"upstreams": upstreams}} if upstreams else {}
+    proxy: Settings = {"upstreams": upstreams} if upstreams else {}
+    sidecar: Settings = {"proxy": proxy | {"config": {ProxySettings.hide_from_discovery.key: True}}}
     service: Settings = {"name": name, "token": token}
     if service_id not in ("", name):
         service["id"] = service_id

@@ -30,13 +30,17 @@ LEAVING_S: Final = 5.0  # for the callers' rules, once the setting no longer nam
 
 
 def parse_auto_sidecars(items: Iterable[str]) -> dict[str, int | None]:
-    """Return the user ID of each service, or None if it has none. Raises ConfigError."""
+    """Return the user ID of each folded service name, or None if it has none. Raises ConfigError."""
     users: dict[str, int | None] = {}
     for name, has_user, user in (item.partition("=") for item in items):
-        if not is_service_label(name):
-            raise ConfigError(f"connect.auto_sidecars: {name!r} is not a service name; use NAME or NAME=USER")
+        if not is_service_label(fold(name)):
+            raise ConfigError(
+                f"connect.auto_sidecars: {name!r} is not a service name that callers can use as a host name; write "
+                "NAME or NAME=USER, where NAME has 1 to 63 letters, digits, - and _, no dot, and a letter or digit at "
+                "each end. A service with another name needs a Connect block in its registration"
+            )
         try:
-            users[name] = None if not has_user else int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid
+            users[fold(name)] = None if not has_user else int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid
         except (KeyError, ValueError):
             raise ConfigError(f"connect.auto_sidecars: this host has no user {user!r}; create it first") from None
     return users

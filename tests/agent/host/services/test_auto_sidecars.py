@@ -2,14 +2,17 @@
 
 import os
 
+import pytest
 import trio
 
 from agent.common.definitions import service_definition
-from agent.host.services.auto_sidecars import SCAN_INTERVAL_S, AutoSidecars
+from agent.host.services.auto_sidecars import SCAN_INTERVAL_S, AutoSidecars, parse_auto_sidecars
 from agent.host.services.local_state import LocalState
 from agent.system.runtime import Runtime
+from mesh.errors import ConfigError
 from mesh.model.catalog import Node
 from mesh.model.discovered import APPLICATION_LABELS_KEY
+from mesh.model.owners import is_pinned_by_nomad_job, registered_owner, socket_namespace
 from tests.support.host.loopback import free_ports
 
 
@@ -25,3 +28,27 @@ async def test_a_sidecar_records_a_tag_that_its_application_gets_through_the_cat
         await trio.sleep(2 * SCAN_INTERVAL_S)
         sidecar = state.service("db-sidecar-proxy")
         assert (sidecar.tags, APPLICATION_LABELS_KEY in sidecar.meta) == (("replica",), differs)
+
+
+def sidecar_for(body, listed):
+    sidecars = AutoSidecars(LocalState("node-1", Runtime(seed=1)), lambda: Node("node-1", "127.0.0.1"))
+    sidecars.configure(parse_auto_sidecars(listed))
+    return sidecars.completed(service_definition(body)).sidecar.service
+
+
+@pytest.mark.parametrize("registered", ["OrderService", "orderservice"])
+async def test_a_listed_name_matches_in_any_case(registered):
+    assert sidecar_for({"Name": registered, "Port": 80}, ["OrderService"]).service == f"{registered}-sidecar-proxy"
+
+
+@pytest.mark.parametrize("item", ["shop.cart", "cart-", "=app", "c" * 64])
+def test_a_rejected_name_is_explained(item):
+    with pytest.raises(ConfigError, match=r"1 to 63 letters, digits, - and _, no dot.*Connect block"):
+        parse_auto_sidecars([item])
+
+
+async def test_the_workers_run_the_sidecar_of_a_nomad_job_in_the_hosts_network():
+    body = {"Name": "job", "ID": "_nomad-task-1-job-http", "Port": 80, "Meta": {"external-source": "nomad"}}
+    sidecar = sidecar_for(body, ["job"])
+    assert (registered_owner(sidecar), socket_namespace(sidecar)) == ("worker", "")
+    assert not is_pinned_by_nomad_job(sidecar)
