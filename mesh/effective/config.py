@@ -1,13 +1,15 @@
 """The effective configuration of a datacenter, and the difference between two of them."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import NamedTuple
 
 from mesh.effective.workload import MESH_ENTRY, WorkloadConfig, workload_config
 from mesh.errors import ConfigError
 from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.resources.document import Document
+from mesh.resources.istio.service_entry import ExternalPort
 from mesh.resources.mesh_wide import WorkloadPolicies
 from mesh.resources.names import Namespaces
 from mesh.resources.translate import Translation
@@ -28,6 +30,11 @@ class EffectiveConfig(TrafficConfig):
     translations: Mapping[str, Translation] = field(default_factory=dict)
     documents: Mapping[str, Document] = field(default_factory=dict)
     homes: Namespaces = field(default_factory=dict)
+
+    @cached_property
+    def entry_orders(self) -> dict[str, Sequence[ExternalPort]]:
+        """The cache of `mesh.effective.entry_order`, by the callers' namespace."""
+        return {}
 
     def workload(self, service: str, labels: Mapping[str, str], proxy_kind: str = "") -> WorkloadConfig:
         """Return the configuration of a service's instances that have these labels, and of their proxies."""

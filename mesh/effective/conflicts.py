@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 from mesh.effective.config import EffectiveConfig
-from mesh.effective.external import public_first
 from mesh.effective.telemetry_conflicts import telemetry_conflicts
 from mesh.errors import ConfigError
 from mesh.model.match import RouteMatch
@@ -12,8 +11,9 @@ from mesh.names import ServiceRef, fold, is_service_wildcard
 from mesh.resources.gateway_api.http_route import hides
 from mesh.resources.names import DEFAULT_NAMESPACE, ROOT_NAMESPACE
 from mesh.resources.translate import Translation
-from mesh.traffic.effective import may_carry_http
+from mesh.traffic.effective import ANY_NAMESPACE, may_carry_http
 from mesh.traffic.external_hosts import display_name, is_external
+from mesh.traffic.host_precedence import defining_namespace
 from mesh.traffic.neutral import SERVICE_TRAFFIC, stored_routes
 from mesh.traffic.service_resources import DestinationSet, ExportTo, RouteSet, service_label
 
@@ -145,7 +145,7 @@ def undefined_hosts(mine: Translation, config: EffectiveConfig) -> Iterator[str]
 
 def scope_notes(mine: Translation, config: EffectiveConfig) -> Iterator[str]:
     """Yield a note for each host that no ServiceEntry has, and if a DestinationRule misses some of the callers."""
-    namespace, known = mine.source.namespace, config.policies.outside
+    namespace = mine.source.namespace
     yield from undefined_hosts(mine, config)
     for service in mine.subsets if not mine.selector else ():
         own_namespace = service.namespace or config.homes.get(fold(service.name), DEFAULT_NAMESPACE)
@@ -154,11 +154,16 @@ def scope_notes(mine: Translation, config: EffectiveConfig) -> Iterator[str]:
                 yield f"for the services of other namespaces, this resource applies only to callers in {namespace}"
             continue
         if is_external(service.name):
-            own_namespace = next(
-                (one.namespace for one in public_first(known) if one.is_named_by(service.name)), namespace
-            )
+            definitions = config.service(service_label(service)).resources.definitions
+            own_namespace = defining_namespace(definitions, ANY_NAMESPACE) or _entry_namespace(mine, service, config)
         if namespace not in (own_namespace, ROOT_NAMESPACE):
             yield (
                 f"this resource applies only to callers in {namespace}: {display_name(service.name)} is in another "
                 f"namespace"
             )
+
+
+def _entry_namespace(rule: Translation, host: ServiceRef, config: EffectiveConfig) -> str:
+    """Return the namespace of an entry that overlaps with a rule's host, preferring the rule's own."""
+    found = {entry.namespace for entry in config.policies.outside if entry.is_named_by(host.name)}
+    return rule.source.namespace if rule.source.namespace in found else min(found, default=rule.source.namespace)

@@ -1,4 +1,7 @@
-"""The resources that apply to a ServiceEntry's host without naming it: those for its entry, and for wildcards."""
+"""The ServiceEntries that define each external host, and the resources that apply to a host without naming it.
+
+Those are the resources for its entry, and for wildcards. `mesh.traffic.host_precedence` orders the definitions.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -6,6 +9,8 @@ from msgspec.structs import replace
 
 from mesh.names import fold
 from mesh.resources.istio.service_entry import ExternalPort, label_of
+from mesh.resources.names import OPERATOR_NAMESPACES, ROOT_NAMESPACE
+from mesh.traffic.effective import ANY_NAMESPACE
 from mesh.traffic.external_hosts import (
     ANY_HOST,
     canonical_host,
@@ -15,53 +20,89 @@ from mesh.traffic.external_hosts import (
     is_external,
     wildcards_over,
 )
-from mesh.traffic.service_resources import ServiceResources, parse_service
+from mesh.traffic.host_precedence import definition_rank
+from mesh.traffic.ports import tls_of
+from mesh.traffic.service_resources import HostDefinition, ServiceResources, parse_service
 
 ByName = Mapping[str, tuple[ServiceResources, ...]]
 
 
 def with_external_hosts(services: ByName, known: Sequence[ExternalPort]) -> ByName:
-    """Return the resources by name, with what each external host inherits. The oldest entry for a host counts."""
-    entries, owners = _first_by_label(known), _first_by_label(public_first(known))
+    """Return the resources by name, with each external host's definitions and what it inherits."""
+    entries = entries_by_label(known)
     found = dict(services)
     for label in dict.fromkeys((*entries, *filter(is_external, services))):
-        wildcards = [host_label(one) for one in wildcards_over(canonical_host(display_name(label)))]
+        wildcards = wildcard_labels(label)
         defined = min(
-            (name for name in (label, *wildcards) if name in entries),
-            key=lambda name: bool(entries[name].caller),
-            default="",
+            (entries[name] for name in (label, *wildcards) if name in entries),
+            key=lambda same_host: bool(same_host[0].caller),
+            default=[],
         )
-        entry = entries.get(defined)
-        wider = (entry_label(entry.entry, entry.namespace), *wildcards) if entry else wildcards
-        wider = (*wider, ANY_HOST) if is_external(label) else wider
-        inherited = tuple(one for name in wider for one in services.get(name, ()))
+        wider = (*wildcards, ANY_HOST) if is_external(label) else wildcards
+        layers = [layer for name in (label, *wider) for layer in services.get(name, ())]
+        definitions = host_definitions(label, entries, layers)
+        # The routes and the BackendTLSPolicy of the oldest entry still apply, because they may be what encrypts a call.
+        first = sorted(definitions, key=lambda pair: definition_rank(pair[0], ANY_NAMESPACE))
+        parents = [entry for _definition, entry in first if entry.export_to is None][:1] + defined[:1]
+        of_entries = dict.fromkeys(entry_label(entry.entry, entry.namespace) for entry in parents)
+        inherited = tuple(layer for name in (*of_entries, *wider) for layer in services.get(name, ()))
         service = parse_service(label)
         same_name = found.get(fold(service.name), ())
         own = next((one for one in same_name if fold(one.service.namespace) == service.namespace), None)
         if own is None and not inherited:
             continue
-        changed = _with_inherited(
-            own or ServiceResources(service), inherited, owners[defined].namespace if entry else ""
-        )
+        oldest = min(defined, key=lambda entry: entry.export_to is not None, default=None)
+        changed = _with_inherited(own or ServiceResources(service), inherited, oldest.namespace if oldest else "")
+        if is_external(label):
+            changed = replace(changed, definitions=tuple(dict.fromkeys(pair[0] for pair in definitions)))
         found[fold(service.name)] = (*(one for one in same_name if one is not own), changed)
     return found
 
 
-def public_first(known: Iterable[ExternalPort]) -> list[ExternalPort]:
-    """Sort the entries so that the first for a host is the one whose namespace has the host's DestinationRules."""
-    return sorted(known, key=lambda one: one.export_to is not None)
+def wildcard_labels(label: str) -> list[str]:
+    """Return the labels of the wildcards that match a host's label, the most specific first."""
+    return [host_label(wildcard) for wildcard in wildcards_over(canonical_host(display_name(label)))]
 
 
-def _first_by_label(known: Iterable[ExternalPort]) -> dict[str, ExternalPort]:
-    found: dict[str, ExternalPort] = {}
-    for outside in known:
-        for name in outside.names:
-            found.setdefault(label_of(name, outside.namespace), outside)
+def entries_by_label(known: Iterable[ExternalPort]) -> dict[str, list[ExternalPort]]:
+    """Group the ports of ServiceEntries by the label of each of their hosts, keeping their order."""
+    found: dict[str, list[ExternalPort]] = {}
+    for entry in known:
+        for name in entry.names:
+            found.setdefault(label_of(name, entry.namespace), []).append(entry)
     return found
 
 
+def host_definitions(
+    label: str, entries: Mapping[str, Sequence[ExternalPort]], layers: Iterable[ServiceResources]
+) -> list[tuple[HostDefinition, ExternalPort]]:
+    """Return the ports of the entries that have a host or a wildcard over it. `layers` have the host's rules."""
+    with_tls = {
+        rule.source.namespace
+        for layer in layers
+        for rule in layer.destinations
+        if any(tls.originates for policy in rule.policies.values() for tls in tls_of(policy))
+    }
+    return [
+        (
+            HostDefinition(
+                namespace=entry.namespace,
+                export_to=None if entry.export_to is None else frozenset(entry.export_to),
+                wildcard_level=level,
+                is_root=entry.namespace == ROOT_NAMESPACE,
+                is_operators=entry.namespace in OPERATOR_NAMESPACES,
+                is_suggested=bool(entry.caller),
+                has_tls=entry.namespace in with_tls or entry.identities is not None,
+            ),
+            entry,
+        )
+        for level, name in enumerate((label, *wildcard_labels(label)))
+        for entry in entries.get(name, ())
+    ]
+
+
 def _with_inherited(own: ServiceResources, inherited: tuple[ServiceResources, ...], namespace: str) -> ServiceResources:
-    """Add inherited resources. A DestinationRule in the entry's namespace `namespace` applies to all callers."""
+    """Add inherited resources, and mark the DestinationRules in `namespace`, which has the oldest entry."""
 
     def placed(resources: ServiceResources) -> ServiceResources:
         if not namespace or not (is_external(resources.service.name) or resources.service.name == ANY_HOST):

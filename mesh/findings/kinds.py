@@ -748,6 +748,18 @@ NO_HASH = _CONFIGURATION.kind("no-hash", "A TCP port is hashed by an HTTP attrib
 DOES_NOT_COUNT = _CONFIGURATION.kind(
     "does-not-count", "Another resource takes precedence, or no `ServiceEntry` has the host.", "warning"
 )
+HOST_DEFINED_TWICE = _CONFIGURATION.kind(
+    "host-defined-twice", "Several namespaces have a `ServiceEntry` for one external host.", "warning"
+)
+HOST_RULE_OVERRIDDEN = _CONFIGURATION.kind(
+    "host-rule-overridden", "Another namespace overrides a `DestinationRule` for an external host.", "warning"
+)
+HOST_TLS_KEPT = _CONFIGURATION.kind(
+    "host-tls-kept", "An overridden `DestinationRule` still decides the TLS to an external host.", "warning"
+)
+HOST_UNVERIFIED = _CONFIGURATION.kind(
+    "host-unverified", "A namespace turns off certificate verification for other namespaces' calls.", "warning"
+)
 HIDDEN_INTENTION = _CONFIGURATION.kind("hidden-intention", "Another intention always takes precedence.", "warning")
 UNKNOWN_CLUSTER = _CONFIGURATION.kind("unknown-cluster", "A named datacenter or peer is not known.", "warning")
 NOT_IMPORTED = _CONFIGURATION.kind("not-imported", "The peer does not export the service.", "warning")

@@ -27,7 +27,7 @@ from mesh.proxyconfig.validation import check_target
 from mesh.resources.istio.collectors import is_address
 from mesh.resources.istio.service_entry import ExternalPort
 from mesh.resources.names import (
-    DEFAULT_NAMESPACE,
+    OPERATOR_NAMESPACES,
     ROOT_NAMESPACE,
     is_external_host,
     provider_reference,
@@ -46,7 +46,7 @@ def collector_labels(workload: WorkloadConfig) -> tuple[str, ...]:
 
 def trusted_entries(collector: Collector, entries: Sequence[ExternalPort]) -> list[ExternalPort]:
     """Return the ServiceEntries that may locate a collector. Those of other namespaces would let a team divert it."""
-    for namespace in (collector.namespace,) if collector.namespace else (ROOT_NAMESPACE, DEFAULT_NAMESPACE):
+    for namespace in (collector.namespace,) if collector.namespace else OPERATOR_NAMESPACES:
         own = (entry for entry in entries if entry.namespace == namespace and not entry.caller)
         if found := [entry for entry in own if entry.port == collector.port and _names(entry, collector.host)]:
             return found
@@ -74,7 +74,7 @@ def with_exports(proxy: SidecarConfig, facts: SidecarInputs, warnings: list[str]
 
 
 def _with_operators_tls(chain: Chain, entry: ExternalPort, facts: SidecarInputs) -> Chain:
-    """Prefer a rule of the entry's or the root namespace that originates TLS, so that no team can expose exports."""
+    """Prefer the operator's TLS even to a rule of the proxy's own namespace, which must not expose the exports."""
     own, namespaces = facts.config.service(chain.service).resources, (entry.namespace, ROOT_NAMESPACE)
     rules = [rule for layer in (own, *own.inherited) for rule in layer.destinations if "" in rule.policies]
     policy = next((rule.policies[""] for name in namespaces for rule in rules if rule.source.namespace == name), None)

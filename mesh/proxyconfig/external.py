@@ -8,6 +8,7 @@ from ipaddress import ip_network
 from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
+from mesh.effective.entry_order import entries_seen_from
 from mesh.effective.workload import WorkloadConfig
 from mesh.gateways.hostnames import covers
 from mesh.model.catalog import EDGE_KINDS, Service
@@ -70,7 +71,7 @@ class ExternalHost:
 class Egress:
     """A proxy as the caller of destinations that have no sidecar. `calls` are the intentions whose source it is.
 
-    `workload` limits the hosts that it can see. Intentions deny hidden hosts too.
+    `known` is in order of precedence. `workload` limits the hosts that it can see. Intentions deny hidden hosts too.
     """
 
     known: Sequence[ExternalPort]
@@ -96,8 +97,7 @@ class Egress:
     @cached_property
     def _by_label(self) -> dict[str, list[ExternalHost]]:
         found: dict[str, list[ExternalHost]] = {}
-        # As in Istio, an entry in the caller's namespace comes before older ones, which other teams may control.
-        for outside in sorted(self.known, key=lambda one: (one.caller, one.namespace != self.workload.namespace)):
+        for outside in self.known:
             for name in outside.names if self.workload.imports(outside) else ():
                 host = ExternalHost(canonical_host(name), outside)
                 found.setdefault(fold(host.label), []).append(host)
@@ -221,7 +221,7 @@ def egress_of(
     if items := service.proxy_settings.egress_hosts:
         allowlist = tuple(host for item in items for host in hosts_in(item))
         workload = replace(workload, mesh_only=Sourced(value=True))
-    known = config.policies.outside
+    known = entries_seen_from(config, workload.namespace)
     if known and known[-1].caller:  # these are sorted last
         known = _entries_for(service, fold(caller), known, workload)
     return Egress(
@@ -251,4 +251,5 @@ def _entries_for(
         host = own.address or canonical_host(own.names[0])
         return not any(entry.covers(host, own.port) and workload.may_dial(entry) for entry in shared)
 
-    return *shared, *(entry for entry in known if caller and entry.caller == caller and is_needed(entry))
+    suggested = (entry for entry in known if caller and entry.caller == caller and is_needed(entry))
+    return *shared, *sorted(suggested, key=lambda entry: entry.namespace != workload.namespace)

@@ -26,6 +26,7 @@ from mesh.traffic.external_hosts import canonical_host, host_label, is_host_name
 
 DEFAULT_NAMESPACE = "default"
 ROOT_NAMESPACE = "istio-system"  # resources in this namespace apply to the whole mesh
+OPERATOR_NAMESPACES = (ROOT_NAMESPACE, DEFAULT_NAMESPACE)  # their ServiceEntries precede other namespaces'
 CLUSTER_DOMAIN = ("svc", "cluster", "local")
 
 

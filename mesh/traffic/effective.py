@@ -11,10 +11,11 @@
 The result depends on the caller's namespace, because a resource can be limited to some callers.
 An external host without routes or a DestinationRule of its own has those of its ServiceEntry, or of a wildcard.
 A DestinationRule is from the first namespace that has a matching one, and there for the most specific host.
+`mesh.traffic.host_precedence` orders the namespaces for an external host.
 `mesh.effective.workload` has the precedence for the settings of a workload.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Self, TypeVar
@@ -32,6 +33,7 @@ from mesh.traffic.entries.defaults import ClusterDefaults, ProxyDefaults, Servic
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.external_hosts import ANY_HOST, display_name, is_external
 from mesh.traffic.fields import Table
+from mesh.traffic.host_precedence import defining_namespace, keeping_tls
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTraffic, TargetPolicy, service_traffic
 from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import (
@@ -108,6 +110,7 @@ class TrafficConfig:
                     found.update(rule.export_to or ())
                     if rule.placement != "service":
                         found.add(rule.source.namespace)
+                found.update(_host_callers(one))
         return sorted(found)
 
     def distinct_views(self, names: Collection[str]) -> Iterator[Self]:
@@ -118,6 +121,7 @@ class TrafficConfig:
         sets += (item for one in named for item in one.destinations)
         special = {one.service.namespace for one in named}
         special.update(one.sources[0].namespace if isinstance(one, RouteSet) else one.source.namespace for one in sets)
+        special.update(namespace for one in named for namespace in _host_callers(one))
         groups: dict[object, str] = {}
         for namespace in self.caller_namespaces(names):
             group = namespace if namespace in special else tuple(_is_exported(one.export_to, namespace) for one in sets)
@@ -129,6 +133,17 @@ class TrafficConfig:
         """`ServiceResources.related_names` for each service that has resources, by its case-folded label."""
         named = (one for same_name in self.resources.values() for one in same_name)
         return {fold(service_label(one.service)): one.related_names for one in named}
+
+
+def _host_callers(host: ServiceResources) -> set[str]:
+    """Return the namespaces for which another one may define an external host, or have its DestinationRule."""
+    if not host.definitions:
+        return set()
+    rules = [rule for layer in (host, *host.inherited) for rule in layer.destinations]
+    namespaces = {*(entry.namespace for entry in host.definitions), *(rule.source.namespace for rule in rules)}
+    exported = [*(entry.export_to for entry in host.definitions), *(rule.export_to for rule in rules)]
+    others = {namespace for export_to in exported for namespace in export_to or ()}
+    return namespaces | others if len(namespaces | others) > 1 else set()
 
 
 def traffic_config(config: Entries | TrafficConfig) -> TrafficConfig:
@@ -271,25 +286,23 @@ class ServiceConfig:
         if resolver := self.entry("service-resolver"):
             for name, one in self.resolver.subsets.items():
                 found[name] = Sourced(Subset(one.checked().filter, one.only_passing), entry_source(resolver))
-        for rule in reversed(self._destinations):
+        for rule in reversed((*self.destination_rules, *self.displaced_rules)):  # routes may name the latter's subsets
             found.update((name, Sourced(subset, rule.source)) for name, subset in rule.subsets.items())
         return found
 
     @cached_property
     def policies(self) -> dict[str, Sourced[TargetPolicy]]:
         """The policies for calls to the service on any route, by subset. "" is for the whole service."""
-        found: dict[str, Sourced[TargetPolicy]] = {}
-        for rule in reversed(self._destinations):
-            for name in rule.subsets:
-                found.pop(name, None)  # a newer rule's subset of the same name is ignored, and so is its policy
-            found.update((name, Sourced(policy, rule.source)) for name, policy in rule.policies.items())
-        return found
+        found = _policies_of(self.destination_rules)
+        if self._placed_rules == self.destination_rules:
+            return found
+        return keeping_tls(found, _policies_of(self._placed_rules))
 
     @property
     def inherits_policies(self) -> bool:
         """True if `policies` come from a rule that does not name the service, such as a wildcard's."""
         return bool(self.resources.inherited) and any(
-            rule not in self.resources.destinations for rule in self._destinations
+            rule not in self.resources.destinations for rule in self.destination_rules
         )
 
     def target_policy(
@@ -373,18 +386,79 @@ class ServiceConfig:
             yield RouteSet(prepend_rules(RouteTable(), (forward_all(label),), label), ())
 
     @cached_property
-    def _destinations(self) -> list[DestinationSet]:
-        """The DestinationRules of the first namespace that has any: the caller's, the service's, the root namespace."""
+    def destination_rules(self) -> list[DestinationSet]:
+        """The DestinationRules of the first namespace that has any: the caller's, the service's, the root namespace.
+
+        For an external host, the root namespace precedes a team's that defines it, except with its rule for `*`.
+        """
+        if not self.resources.definitions:
+            return self._placed_rules
+        is_operators = any(
+            entry.is_operators for entry in self.resources.definitions if entry.namespace == self._definer
+        )
+        specific = [layer for layer in self._layers if layer.service.name != ANY_HOST]
+        return (
+            self._first_rules(self._is_callers_rule, self._layers)
+            or (self._definers_rules if is_operators else [])
+            or self._first_rules(self._is_root_rule, specific)
+            or self._definers_rules
+            or self._first_rules(self._is_root_rule, self._layers)
+        )
+
+    @cached_property
+    def displaced_rules(self) -> list[DestinationSet]:
+        """The rules beside an external host's entries over which another namespace takes precedence."""
+        if not self.resources.definitions or self._first_rules(self._is_callers_rule, self._layers):
+            return []
+        found = {rule.source: rule for rule in (*self._definers_rules, *self._placed_rules)}
+        return [rule for rule in found.values() if rule not in self.destination_rules]
+
+    @cached_property
+    def _definer(self) -> str:
+        return defining_namespace(self.resources.definitions, self._config.caller_namespace)
+
+    @property
+    def _definers_rules(self) -> list[DestinationSet]:
+        return self._first_rules(lambda rule: rule.source.namespace == self._definer, self._layers)
+
+    @cached_property
+    def _placed_rules(self) -> list[DestinationSet]:
+        """The rules by `placement`. They apply to a mesh service, and until 0.8.0 they applied to an external host."""
+        return (
+            self._first_rules(self._is_callers_rule, self._layers)
+            or self._first_rules(lambda rule: rule.placement == "service", self._layers)
+            or self._first_rules(lambda rule: rule.placement == "root", self._layers)
+        )
+
+    def _first_rules(
+        self, test: Callable[[DestinationSet], bool], layers: Iterable[ServiceResources]
+    ) -> list[DestinationSet]:
+        """Return the visible rules that pass a test, from the first layer that has any."""
         caller = self._config.caller_namespace
-        layers = [[one for one in layer.destinations if _is_exported(one.export_to, caller)] for layer in self._layers]
+        for layer in layers:
+            if found := [rule for rule in layer.destinations if _is_exported(rule.export_to, caller) and test(rule)]:
+                return found
+        return []
 
-        def is_own(rule: DestinationSet) -> bool:
-            # A caller in the root namespace does not prefer the rules that are there for the whole mesh.
-            is_private = rule.placement != "root" or rule.export_to == frozenset((caller,))
-            return rule.source.namespace == caller and is_private
+    def _is_callers_rule(self, rule: DestinationSet) -> bool:
+        # A caller in the root namespace does not prefer the rules that are there for the whole mesh.
+        caller = self._config.caller_namespace
+        return rule.source.namespace == caller and (rule.placement != "root" or rule.export_to == frozenset((caller,)))
 
-        tests = (is_own, lambda rule: rule.placement == "service", lambda rule: rule.placement == "root")
-        return next(filter(None, (list(filter(test, visible)) for test in tests for visible in layers)), [])
+    def _is_root_rule(self, rule: DestinationSet) -> bool:
+        namespace = rule.source.namespace
+        return rule.placement == "root" or any(
+            entry.is_root and entry.namespace == namespace for entry in self.resources.definitions
+        )
+
+
+def _policies_of(rules: list[DestinationSet]) -> dict[str, Sourced[TargetPolicy]]:
+    found: dict[str, Sourced[TargetPolicy]] = {}
+    for rule in reversed(rules):
+        for name in rule.subsets:
+            found.pop(name, None)  # a newer rule's subset of the same name is ignored, and so is its policy
+        found.update((name, Sourced(policy, rule.source)) for name, policy in rule.policies.items())
+    return found
 
 
 def forward_all(target: str) -> Rule:

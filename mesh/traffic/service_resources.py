@@ -55,7 +55,8 @@ class DestinationSet(msgspec.Struct, frozen=True):
     """The subsets and policies of one DestinationRule.
 
     `policies` is by subset, with "" for the whole service. `placement` is the namespace that the rule is in: the
-    service's, the root namespace, or another one. `problem` is set if the subsets cannot inherit another rule's policy.
+    service's, the root namespace, or another one. For an external host, the first is that of its oldest entry.
+    `problem` is set if the subsets cannot inherit another rule's policy.
     """
 
     source: Source
@@ -64,6 +65,18 @@ class DestinationSet(msgspec.Struct, frozen=True):
     placement: Literal["service", "root", "other"] = "service"
     export_to: ExportTo = None
     problem: str = ""
+
+
+class HostDefinition(msgspec.Struct, frozen=True, kw_only=True):
+    """A ServiceEntry for an external host, as far as it decides the precedence. See `mesh.traffic.host_precedence`."""
+
+    namespace: str
+    export_to: ExportTo
+    wildcard_level: int  # 0 if the entry names the host, and higher for each wider wildcard
+    is_root: bool
+    is_operators: bool
+    is_suggested: bool  # it exists for one service only
+    has_tls: bool  # its namespace has calls to the host encrypted
 
 
 class _PolicyOrigin(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,6 +111,7 @@ class ServiceResources(msgspec.Struct, frozen=True, dict=True):
     backend_tls: tuple[BackendTls, ...] = ()
     inherited: tuple["ServiceResources", ...] = ()  # from wildcards and a ServiceEntry, the most specific first
     names_subsets: bool = False  # a resource other than a Canary routes to a subset
+    definitions: tuple[HostDefinition, ...] = ()  # of an external host
 
     @property
     def route_sets(self) -> tuple[RouteSet, ...]:

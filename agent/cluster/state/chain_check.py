@@ -17,6 +17,7 @@ from mesh.authz import rule_problems, source_rules
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig, changes, require_permissive_allowed
 from mesh.effective.conflicts import conflicts, scope_notes
+from mesh.effective.host_conflicts import host_notes
 from mesh.errors import ConfigError, MeshError, Refused, concerning
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Proxy, Service, Upstream
@@ -64,6 +65,7 @@ _turn = trio.CapacityLimiter(1)
 # rules.
 _ROUTING = ("service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC)
 _SERVED = (*_ROUTING, "service-defaults", *GENERAL_KINDS)
+_HOST_KINDS = ("ServiceEntry", "DestinationRule")
 _KINDS = (*CHAIN_KINDS, INGRESS, TERMINATING, EXPORTED)
 
 
@@ -210,9 +212,10 @@ async def check_apply(
         require_permissive_allowed(before, after)
         applied = {entry.name: after.translations[entry.name] for entry in new.values() if entry.kind == RESOURCE}
         notes = {}
+        of_hosts = host_notes(after) if any(one.source.kind in _HOST_KINDS for one in applied.values()) else {}
         for name, one in applied.items():
             with concerning(fold(name)):
-                notes[name] = (*conflicts(one, after), *scope_notes(one, after))
+                notes[name] = (*conflicts(one, after), *scope_notes(one, after), *of_hosts.get(one.source, ()))
         http_rules = _needing_http(rules, after)
         for key in entries:
             with concerning(key[1]):

@@ -7,6 +7,7 @@ from itertools import product
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
 from agent.interfaces.analysis.checks.dialed_calls import waiting_rules
+from agent.interfaces.analysis.checks.external_hosts import check_external_hosts
 from agent.interfaces.analysis.checks.finding import OBJECTS_MAX, Finding
 from agent.interfaces.analysis.checks.ports import check_ports
 from agent.interfaces.analysis.checks.remote_references import remote_problems
@@ -91,6 +92,7 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
         lambda: (
             *remote,
             *_check_resources(config),
+            *check_external_hosts(config),
             *_check_invalid_chains(invalid, config),
             *_check_permissive(config),
             *_shadowed_intentions(intentions),

@@ -195,7 +195,7 @@ def test_an_older_private_entry_does_not_hide_the_tls_rule_of_a_public_one():
 
 def test_a_caller_prefers_the_entry_in_its_own_namespace_to_an_older_one():
     older = service_entry(HOST, namespace="team", endpoints=[{"address": "192.0.2.1"}])
-    found = [listeners(older, ENTRY, namespace=one)[HOST].target.endpoints[0].address for one in ("default", "shop")]
+    found = [listeners(older, ENTRY, namespace=one)[HOST].target.endpoints[0].address for one in ("default", "team")]
     assert found == [HOST, "192.0.2.1"]
 
 

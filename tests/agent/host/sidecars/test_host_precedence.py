@@ -1,0 +1,171 @@
+"""An external host that several namespaces define: who decides its endpoints and its TLS, and what is reported."""
+
+import json
+import random
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+
+from agent.interfaces.analysis.checks.external_hosts import check_external_hosts
+from mesh.effective.host_conflicts import host_notes
+from tests.agent.host.sidecars import external_calls
+from tests.agent.host.sidecars.external_calls import HOST, PORTS, calls, listener_for, sidecar
+from tests.support.gateways.istio_gateways import Stored
+from tests.support.resources.egress_manifests import destination_rule, service_entry, tls_rule, virtual_service
+from tests.tools.record_release import run_in_release
+
+ROOT, WILDCARD = "istio-system", "*.pay.example"
+ADDRESSES = {ROOT: "192.0.2.1", "default": "192.0.2.2", "team-a": "192.0.2.3", "team-b": "192.0.2.4"}
+LIMIT = {"connectionPool": {"tcp": {"maxConnections": 50}}}
+
+
+def entry(namespace, host=HOST, **spec):
+    spec = {"endpoints": [{"address": ADDRESSES[namespace]}], "resolution": "STATIC", **spec}
+    return service_entry(host, namespace=namespace, **spec)
+
+
+def limit(namespace, host=HOST):
+    return destination_rule(host, namespace=namespace, trafficPolicy=LIMIT)
+
+
+def tls(namespace, host=HOST, **settings):
+    return tls_rule(host, namespace=namespace, sni=f"{namespace}.test", **settings)
+
+
+def outcome(manifests, caller="shop"):
+    """Return the namespaces whose endpoints and whose TLS settings a call uses."""
+    target = listener_for(sidecar(Stored(*manifests).config, caller), 80).target
+    (definer,) = (namespace for namespace, address in ADDRESSES.items() if address == target.endpoints[0].address)
+    return definer, target.tls and target.tls.server_name.removesuffix(".test")
+
+
+@pytest.mark.parametrize(
+    ("manifests", "caller", "expected"),
+    [
+        ([entry(ROOT), tls(ROOT), entry("team-a"), limit("team-a")], "shop", (ROOT, ROOT)),
+        ([entry(ROOT), tls(ROOT), entry("team-a"), tls("team-a")], "shop", (ROOT, ROOT)),
+        ([entry(ROOT), tls(ROOT), entry("team-a"), limit("team-a")], "team-a", ("team-a", None)),
+        ([entry(ROOT, exportTo=["shop"]), tls(ROOT), entry("team-a"), limit("team-a")], "shop", (ROOT, ROOT)),
+        ([entry("default"), tls("default"), entry("team-a"), limit("team-a")], "shop", ("default", "default")),
+        ([entry(ROOT, WILDCARD), tls(ROOT, WILDCARD), entry("team-a"), limit("team-a")], "shop", (ROOT, ROOT)),
+        ([tls(ROOT), entry("team-a"), tls("team-a", insecureSkipVerify=True)], "shop", ("team-a", ROOT)),
+        ([limit(ROOT), entry("team-a"), tls("team-a")], "shop", ("team-a", "team-a")),
+        ([tls(ROOT, "*"), entry("team-a"), limit("team-a")], "shop", ("team-a", None)),
+        ([entry("team-a"), entry("team-b"), tls("team-b")], "shop", ("team-b", "team-b")),
+        ([entry("team-a"), entry("team-b")], "shop", ("team-a", None)),
+    ],
+)
+def test_the_order_of_creation_decides_nothing(manifests, caller, expected):
+    entries = [manifest for manifest in manifests if manifest["kind"] == "ServiceEntry"]
+    rules = [manifest for manifest in manifests if manifest not in entries]
+    assert {outcome([*ordered, *rules], caller) for ordered in permutations(entries)} == {expected}
+
+
+def test_a_displaced_rule_keeps_only_the_tls_that_calls_already_had():
+    teams = entry("team-a"), tls("team-a")
+    assert outcome([*teams, entry(ROOT)]) == (ROOT, "team-a")
+    assert outcome([entry(ROOT), *teams]) == (ROOT, None)
+
+
+def test_a_displaced_entry_keeps_its_port_from_becoming_a_passthrough():
+    config = Stored(entry("team-a"), tls("team-a"), entry(ROOT, protocol="TLS")).config
+    assert listener_for(sidecar(config, "shop"), 80).protocol == "http"
+
+
+def findings(*manifests):
+    return {finding.code: finding.text for finding in check_external_hosts(Stored(*manifests).config)}
+
+
+@pytest.mark.parametrize(
+    ("manifests", "codes"),
+    [
+        ([entry("team-a"), tls("team-a")], []),
+        ([entry(ROOT), tls(ROOT), entry("team-a", exportTo=["."])], []),
+        ([entry("team-a", exportTo=["shop"]), entry("team-b", exportTo=["blog"])], []),
+        ([entry("default"), tls("default", insecureSkipVerify=True)], []),
+        ([entry("team-a", exportTo=["."]), tls("team-a", insecureSkipVerify=True)], []),
+        ([entry("team-a"), entry("team-b")], ["host-defined-twice"]),
+        ([entry(ROOT, WILDCARD), entry("team-a")], ["host-defined-twice"]),
+        ([entry("team-a"), tls("team-a", insecureSkipVerify=True)], ["host-unverified"]),
+        ([entry("team-a"), tls("team-a", insecureSkipVerify=True), tls(ROOT)], ["host-rule-overridden"]),
+        ([entry("team-a"), tls("team-a"), entry(ROOT)], ["host-defined-twice", "host-tls-kept"]),
+    ],
+)
+def test_a_check_reports_what_one_namespace_does_to_another(manifests, codes):
+    assert sorted(findings(*manifests)) == codes
+
+
+def notes(*manifests):
+    found = host_notes(Stored(*manifests).config).items()
+    return {f"{source.kind} {source.namespace}": " ".join(texts) for source, texts in found}
+
+
+def test_only_the_operator_is_told_the_names_of_other_namespaces():
+    found = notes(entry("team-a"), tls("team-a", insecureSkipVerify=True), entry("team-b"), entry(ROOT))
+    assert "team-a/" in found[f"ServiceEntry {ROOT}"]
+    assert f"another namespace defines {HOST}" in found["ServiceEntry team-b"]
+    assert "turns off the verification" in found["DestinationRule team-a"]
+    assert not [text for subject, text in found.items() if ROOT not in subject and "team-" in text]
+
+
+def test_a_team_is_not_told_of_an_entry_that_it_cannot_see():
+    assert list(notes(entry("team-a"), entry("team-b", exportTo=["shop"]))) == ["ServiceEntry team-b"]
+
+
+def random_policy(rng):
+    settings = {"tls": {"mode": mode}} if (mode := rng.choice(["SIMPLE", "SIMPLE", "DISABLE", None, None])) else {}
+    return LIMIT | settings
+
+
+def random_manifests(rng):
+    """Return entries and rules of several namespaces, in a random order of creation."""
+    found = []
+    for namespace in ADDRESSES:
+        for host in (HOST, WILDCARD, "*"):
+            scope = rng.choice([{}, {}, {}, {"exportTo": ["."]}, {"exportTo": ["shop", ROOT]}])
+            if host != "*" and rng.random() < (0.6 if host == HOST else 0.25):
+                numbers = rng.sample(PORTS, rng.choice([1, 2, 2]))
+                ports = [{"number": number, "name": f"http-{number}", "protocol": "HTTP"} for number in numbers]
+                endpoint = {"address": ADDRESSES[namespace], "serviceAccount": "bank"}
+                internal = {"location": "MESH_INTERNAL", "endpoints": [endpoint]} if rng.random() < 0.15 else {}
+                found.append(entry(namespace, host, ports=ports, **scope, **internal))
+            if rng.random() < (0.5 if host == HOST else 0.15):
+                policy = random_policy(rng)
+                if rng.random() < 0.3:
+                    policy["portLevelSettings"] = [{"port": {"number": rng.choice(PORTS)}, **random_policy(rng)}]
+                has_subset = host == HOST and rng.random() < 0.3
+                subsets = {"subsets": [{"name": "v1", "trafficPolicy": random_policy(rng)}]} if has_subset else {}
+                scope = scope if rng.random() < 0.5 else {}
+                found.append(destination_rule(host, namespace=namespace, trafficPolicy=policy, **scope, **subsets))
+    if rng.random() < 0.2:
+        found.append(virtual_service(HOST, subset="v1"))
+    rng.shuffle(found)
+    return found
+
+
+@pytest.mark.slow
+def test_no_call_that_0_8_0_encrypted_becomes_plaintext():
+    rng = random.Random(random.getrandbits(32))
+    cases = [random_manifests(rng) for _ in range(150)]
+    script = Path(external_calls.__file__).read_text()
+    released = json.loads(run_in_release("174bd849", script, json.dumps(cases).encode()))
+    encrypted = set()
+    for manifests, before in zip(cases, released, strict=True):
+        after = calls(manifests)
+        for call in (call for call in before if before[call]["transport"] == "tls"):
+            assert after[call]["transport"] != "plaintext", (call, manifests)
+            encrypted.add("gateway" if "gateway" in call else "envoy" if "envoy" in call else "sidecar")
+    assert encrypted == {"sidecar", "gateway", "envoy"}
+
+
+@pytest.mark.slow
+def test_age_never_decides_the_endpoints():
+    rng = random.Random(random.getrandbits(32))
+    for _ in range(60):
+        manifests = random_manifests(rng)
+        first, second = calls(manifests), calls(manifests[::-1])
+        assert first.keys() == second.keys()
+        for call in first:
+            endpoints = [found[call].get("endpoints") for found in (first, second)]
+            assert endpoints[0] == endpoints[1] or not all(endpoints), (call, manifests)
