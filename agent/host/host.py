@@ -75,6 +75,7 @@ from mesh.acl.owners import name_of
 from mesh.errors import ConfigError, MeshError, PermissionDenied
 from mesh.gateways.key_access import require_file_key
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
+from mesh.model.authors import Author, Grant
 from mesh.model.catalog import GATEWAY_KINDS, SIDECAR_KIND, Node, Service
 from mesh.model.owners import socket_namespace
 from mesh.names import fold
@@ -466,7 +467,13 @@ class Host:
         self._certificate_dirs = self._config.certificate_dirs
         authorize = partial(authorize_file, self.state, requests, self.owners.is_external)
         context = ResolverContext(
-            backend, node, self.state.token_of, lambda: self._certificate_dirs, rng, authorize_file=authorize
+            backend,
+            node,
+            self.state.token_of,
+            lambda: self._certificate_dirs,
+            rng,
+            authorize_file=authorize,
+            label_author_of=self.state.label_author_of,
         )
         return Credentials(context, time.unix_time_s, self.stored, self._service_of)
 
@@ -643,14 +650,15 @@ class Host:
 async def authorize_file(
     state: LocalState, requests: OpenRequests | None, is_external: Callable[[str], bool], use: Use
 ) -> None:
-    """Raise a MeshError unless the proxy's token has what the key's rule requires.
+    """Raise a MeshError unless the token that has chosen a key has what the key's rule requires.
 
     An external proxy gets no key that its stream would be denied, so its other traffic is not affected.
     """
     needed = use.rule.to_receive if is_external(use.proxy_id) else use.rule.to_use
     tenant = state.tenants.get(fold(use.proxy_id))
-    if needed and not (tenant is not None and tenant.grant.writes_all):
+    author = use.author or Author(token=state.token_of(use.proxy_id), grant=tenant.grant if tenant else Grant())
+    if needed and not author.grant.writes_all:
         if requests is None:
             raise PermissionDenied("Permission denied: this host cannot look up ACL tokens")
-        grant = await requests.grant(state.token_of(use.proxy_id) or None)
+        grant = await requests.grant(author.token or None)
         require_file_key(grant.require(), use.ref, needed)

@@ -13,6 +13,7 @@ from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.host_addresses import changes_claims, require_host_entry, require_host_instance, require_host_node
 from mesh.acl.transaction_reads import unseen_rows
 from mesh.errors import PermissionDenied
+from mesh.model.authors import authorized_name
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check
 from mesh.model.command import (
@@ -170,7 +171,7 @@ def _require_service(store: Store, authorizer: AclAuthorizer, node: str, service
     known = () if old is None or not is_agent_of(authorizer, node) or moves_pod(service, old) else _names_of(old)
     if old is not None and known and store.agent_tls.host_tokens and changes_claims(store, node, service, old):
         known = ()
-    for name in {*_names_of(service), *(() if old is None else (old.service,))}:
+    for name in {*_names_of(service), *(() if old is None else (authorized_name(old),))}:
         if name not in known:
             authorizer.require("service", "write", name)
             if is_server_service(name):  # clients find servers by this service, so a wildcard rule is not enough
@@ -183,7 +184,7 @@ def _require_service(store: Store, authorizer: AclAuthorizer, node: str, service
 
 def _names_of(service: Service) -> tuple[str, ...]:
     before = service.proxy.destination_service_name if service.proxy is not None else ""
-    return (service.service, before) if before else (service.service,)
+    return (authorized_name(service), before) if before else (service.service,)
 
 
 def _require_check(
@@ -197,13 +198,15 @@ def _require_check(
         authorizer.require("mesh", "write")
     old = store.catalog.checks.get((fold(node), fold(check.check_id)))
     if old is not None:
-        _require_owner(authorizer, node, old.service_name if old.service_id else None)
+        owner = store.catalog.services.get((fold(node), fold(old.service_id)))
+        name = authorized_name(owner) if owner else old.service_name
+        _require_owner(authorizer, node, name if old.service_id else None)
     if not check.service_id:
         _require_owner(authorizer, node, None)
         return
     service = registered or store.catalog.services.get((fold(node), fold(check.service_id)))
     if service is not None and registered is None:
-        _require_owner(authorizer, node, service.service)
+        _require_owner(authorizer, node, authorized_name(service))
     elif service is None:
         # Unknown service: the state machine rejects the check.
         _require_owner(authorizer, node, check.service_name or check.service_id)

@@ -28,6 +28,8 @@ from mesh.acl.ports import (
     service_uses,
 )
 from mesh.errors import PermissionDenied
+from mesh.model.authors import Author, authorized_name
+from mesh.model.authors import Grant as Grant
 from mesh.model.catalog import MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.model.check import CheckDefinition
 from mesh.model.owners import registered_owner
@@ -38,21 +40,6 @@ from mesh.names import fold
 AGENT: Final = ""  # the key and the owner of the agent's own ports; no service has an empty ID or name
 _NO_OWNER: Final = "\0"  # finds the conflicts with every service, including one's own
 _GENERATED_CHECK_ID: Final = re.compile(r"service:(.+?)(:[0-9]+)?")
-
-
-class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A stored summary of the permissions of the ACL token that registered a service or check.
-
-    `writes_all` is true if the token may write all services. `owners` is the set of other services (case-folded names)
-    whose ports the registration may use; the empty name stands for the agent. `reads_all` is true if the token may read
-    all services and nodes. `late_ports` are its ports that a service outside `owners` had registered before.
-    """
-
-    writes_all: bool = False
-    owners: frozenset[str] = frozenset()
-    reads_all: bool = False
-    late_ports: frozenset[int] = frozenset()
-
 
 UNLIMITED: Final = Grant(writes_all=True, owners=frozenset((AGENT,)), reads_all=True)
 """The grant for registrations from configuration files, and for all registrations when ACLs are off."""
@@ -84,6 +71,10 @@ class Tenant(msgspec.Struct, frozen=True):
     def owner(self) -> str:
         """The case-folded name of the service that this registration belongs to. For a sidecar, its destination."""
         return name_of(self.service)
+
+    @property
+    def author(self) -> Author:
+        return Author(token=self.token, grant=self.grant)
 
     @property
     def has_namespace(self) -> bool:
@@ -148,6 +139,11 @@ class Tenants:
     def is_used(self, port: int) -> bool:
         """Return whether the agent, a registration or a config entry uses the port at any address."""
         return port in self._index or port in self._inherited_index
+
+    def uses_of_port(self, port: int) -> Iterator[HeldPort]:
+        """Yield the uses of a port in the agent's network namespace, with the listeners that config entries add."""
+        yield from self._index.at(port, "")
+        yield from (held for held in self._inherited_index.at(port, "") if held.use.use == "listen")
 
     def ports_in(self, namespace: str) -> set[int]:
         """Return the ports that the agent, registrations and config entries use in a network namespace."""
@@ -254,7 +250,7 @@ class Tenants:
         """
         tenant = self._tenants.get(fold(service_id))
         if tenant is not None:
-            rights.require("service", "write", tenant.service.service)
+            rights.require("service", "write", authorized_name(tenant.service))
         elif not service_id:
             rights.require("node", "write", self._node)
 
@@ -264,8 +260,9 @@ class Tenants:
         If the registration replaces one with the same ID, the same permissions are required for the old one.
         """
         former = self._tenants.get(fold(service.service_id))
-        for one in (service,) if former is None else (service, former.service):
-            for name in filter(None, (one.service, one.proxy.destination_service_name if one.proxy else "")):
+        for written in (service,) if former is None else (service, former.service):
+            destination = written.proxy.destination_service_name if written.proxy else ""
+            for name in filter(None, (authorized_name(written), destination)):
                 rights.require("service", "write", name)
         if is_server_service(name_of(service)):  # as in the catalog
             rights.require("operator", "write")
@@ -459,9 +456,11 @@ class Tenants:
 
         Also return True if `other`, a second registration, is given and was made with the same token.
         """
-        if owner == tenant.owner or owner in tenant.grant.owners or (tenant.grant.writes_all and owner != AGENT):
-            return True
-        return other is not None and bool(tenant.token) and tenant.token == other.token
+        return owner == tenant.owner or _may_write(tenant, owner, other)
+
+    def may_use(self, author: Author, held: HeldPort) -> bool:
+        """Return whether an author's stored permissions cover the service that uses a port."""
+        return _may_write(author, held.owner, self._tenants.get(held.key))
 
     def foreign_destination(self, key: str) -> str:
         """Return the name of a sidecar's destination service if the sidecar is not authorized to serve it, or else "".
@@ -595,6 +594,12 @@ class Tenants:
             other = self._tenants.get(held.key)
             if other is not None and not self._covers(tenant, held.owner, other):
                 yield held, other
+
+
+def _may_write(author: Author | Tenant, owner: str, other: Tenant | None) -> bool:
+    if owner in author.grant.owners or (author.grant.writes_all and owner != AGENT):
+        return True
+    return other is not None and bool(author.token) and author.token == other.token
 
 
 def _serves_own(use: PortUse) -> bool:

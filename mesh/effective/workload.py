@@ -46,7 +46,8 @@ _LOG_PATHS = {"": "/dev/stdout", "stdout": "/dev/stdout", "stderr": "/dev/stderr
 class WorkloadConfig(msgspec.Struct, frozen=True):
     """The settings of one workload. A value of None is not specified. `warnings` name the settings that are ignored.
 
-    If its namespace is unverified, `undeclared` has the settings without that namespace, which limit its egress too.
+    `undeclared` has the settings without the labels that prove nothing, which limit its egress too. Those are an
+    unverified namespace, and the labels that a unit's application has registered.
     """
 
     mtls: Sourced[MtlsMode]
@@ -80,7 +81,9 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
         return tuple(dict.fromkeys(filter(None, (self.trace_collector, *of_logs))))
 
     def limited_by(self, undeclared: "WorkloadConfig") -> "WorkloadConfig":
-        """Return these settings for an unverified namespace, which must allow no more egress than `undeclared`."""
+        """Return these settings with no more egress than `undeclared` allows."""
+        if self.undeclared is not None:
+            undeclared = self.undeclared.limited_by(undeclared)
         mesh_only = self.mesh_only if self.mesh_only.value else undeclared.mesh_only
         return msgspec.structs.replace(self, mesh_only=mesh_only, undeclared=undeclared)
 
@@ -128,7 +131,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
 
     def imports(self, external: ExternalPort) -> bool:
         """Return whether a ServiceEntry is exported to the workload."""
-        return all(external.is_exported_to(one.namespace) for one in (self, self.undeclared or self))
+        return external.is_exported_to(self.namespace) and (not self.undeclared or self.undeclared.imports(external))
 
     def may_dial(self, external: ExternalPort) -> bool:
         """Return whether a ServiceEntry is exported to the workload and in its egress scope."""

@@ -10,6 +10,9 @@ name any login provider, so it covers a provider's Secret only in its own namesp
 
 A key in a file of a DestinationRule needs a permission if the rule reaches the proxy only through labels that it chose.
 A listener's files need none here, because `entitlement` decides which listeners an instance serves.
+
+Root registers a unit's sidecar. A key that the labels of the unit's application select is requested with the
+application's token instead (`mesh.model.authors`).
 """
 
 import posixpath
@@ -17,11 +20,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from mesh.acl.authorizer import AclAuthorizer
+from mesh.effective.authored import operator_labels
 from mesh.effective.config import EffectiveConfig
 from mesh.filters.login.render import used_logins
 from mesh.gateways.compiler import gateway_labels, served_by
 from mesh.gateways.gateway_api.references import references_of
 from mesh.gateways.model import Gateway, GatewaySet
+from mesh.model.authors import authorized_name
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.private_keys import INLINE_CERTIFICATE
 from mesh.model.workload_identity import ACL_PREFIX, FILE_ACL_PREFIX, acl_name, declared_identity
@@ -39,7 +44,7 @@ KeyUse = Literal["any", "gateway"]
 
 def require_key_permission(rights: AclAuthorizer, proxy: Service, ref: CredentialRef) -> KeyUse:
     """Return the use for which the token that registered the proxy may have the key, or raise PermissionDenied."""
-    rights.require("service", "write", proxy.service)
+    rights.require("service", "write", authorized_name(proxy))
     if ref.kind == INLINE_CERTIFICATE:
         return "any"
     secret, namespace = f"{ACL_PREFIX}{ref.namespace}/secret/{ref.name}", meta_namespace((proxy.meta,))
@@ -48,6 +53,18 @@ def require_key_permission(rights: AclAuthorizer, proxy: Service, ref: Credentia
         return "gateway"
     rights.require("service", "write", secret)
     return "any"
+
+
+def keys_of_application(config: EffectiveConfig, proxy: Service) -> set[CredentialRef]:
+    """Return the client certificates that a unit presents to some host only because of its application's labels."""
+    granted = operator_labels(proxy)
+    if granted is None:
+        return set()
+    chosen, of_operator = (
+        {(host, ref) for host, ref, _selector in _origination_credentials(config, labels, is_sidecar=True)}
+        for labels in (labels_of(_service_of(proxy), proxy.meta, proxy.tags), granted)
+    )
+    return {ref for _host, ref in chosen - of_operator}
 
 
 class FileKeyRule(NamedTuple):
@@ -76,7 +93,7 @@ def file_key_rules(
     proofs = {namespace: acl_name(declared_identity(name, proxy.meta)), DEFAULT_NAMESPACE: ""}  # the latter prevails
     for inside, needed in sorted(proofs.items(), key=lambda proof: not proof[1]):
         labels = labels_of(name, {**proxy.meta, "namespace": inside}, proxy.tags)
-        for ref, selector in _origination_credentials(config, labels, is_sidecar=False):
+        for _host, ref, selector in _origination_credentials(config, labels, is_sidecar=False):
             if selector.get("app") in (name, short_name(name, inside)):
                 to_use[ref] = to_receive[ref] = needed
             elif not selector:
@@ -106,10 +123,8 @@ def refers_to(
     if use == "gateway":
         return ref in _listener_credentials(served)
     labels = labels_of(_service_of(proxy), proxy.meta, proxy.tags)
-    originating = (
-        one for one, _selector in _origination_credentials(config, labels, is_sidecar=proxy.kind == SIDECAR_KIND)
-    )
-    return ref in _listener_credentials(served) or ref in originating
+    originating = _origination_credentials(config, labels, is_sidecar=proxy.kind == SIDECAR_KIND)
+    return ref in _listener_credentials(served) or any(ref == used for _host, used, _selector in originating)
 
 
 def _login_secrets(
@@ -139,17 +154,17 @@ def _listener_credentials(gateways: Iterable[Gateway]) -> Iterator[CredentialRef
 
 def _origination_credentials(
     config: EffectiveConfig, labels: Mapping[str, str], *, is_sidecar: bool
-) -> Iterator[tuple[CredentialRef, Mapping[str, str]]]:
-    """Yield the client certificate and the selector of each DestinationRule for the calls of a proxy."""
+) -> Iterator[tuple[str, CredentialRef, Mapping[str, str]]]:
+    """Yield the host, the client certificate and the selector of each DestinationRule for the calls of a proxy."""
     seen = config.seen_from(labels["namespace"])
     for resources in (one for same_name in config.resources.values() for one in same_name):
         if not (resources.selected or resources.destinations or resources.inherited):
             continue
-        service = seen.service(service_label(resources.service))
+        service = seen.service(host := service_label(resources.service))
         policies = [(one.policy, one.selector) for one in service.selected_policies if selects(one.selector, labels)]
         policies += ((one.value, {}) for one in service.policies.values())
         for tls, selector in ((tls, selector) for policy, selector in policies for tls in tls_of(policy)):
             if tls.client is not None:
-                yield tls.client, selector
+                yield host, tls.client, selector
             elif tls.mode == "mutual" and tls.secret and not (is_sidecar and tls.is_for_gateways):
-                yield CredentialRef("Secret", tls.secret, labels["namespace"]), selector
+                yield host, CredentialRef("Secret", tls.secret, labels["namespace"]), selector

@@ -204,6 +204,9 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         Meta(description="The instances' addresses and ports that its rules redirect; null if not known yet"),
     ] = None
     registered_ports: Annotated[tuple[_Port, ...], Meta(description="The candidates for a unit's `-port auto`")] = ()
+    contested_ports: Annotated[
+        tuple[_Port, ...], Meta(description="Its automatic port, if another service has registered that too")
+    ] = ()
 
 
 class WorkloadList(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

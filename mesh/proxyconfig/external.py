@@ -7,6 +7,7 @@ from ipaddress import ip_network
 
 from msgspec.structs import replace
 
+from mesh.effective.authored import within_operators_egress
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.entry_order import entries_seen_from
 from mesh.effective.workload import WorkloadConfig
@@ -212,10 +213,11 @@ def egress_of(
     """
     caller = "" if service.proxy is None else service.proxy.destination_service_name
     labels = labels_of(caller, service.meta, service.tags)
-    workload = config.workload(caller, labels)
+    workload = within_operators_egress(config.workload(caller, labels), config, service)
     if is_unverified:
-        undeclared = labels_of(caller, {**service.meta, NAMESPACE_KEY: ""}, service.tags)
-        workload = workload.limited_by(config.workload(caller, undeclared))
+        undeclared = replace(service, meta={**service.meta, NAMESPACE_KEY: ""})
+        limit = config.workload(caller, labels_of(caller, undeclared.meta, service.tags))
+        workload = workload.limited_by(within_operators_egress(limit, config, undeclared))
     origination = Origination(workload.namespace, service.kind in EDGE_KINDS, credentials or {})
     allowlist, is_open = None, not workload.mesh_only.value
     if items := service.proxy_settings.egress_hosts:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from mesh.errors import ConfigError
+from mesh.model.authors import OPERATOR_LABELS_KEY
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.discovered import APPLICATION_LABELS_KEY, DISCOVERED_KEY
@@ -41,7 +42,7 @@ def subsets_of(service: str, node: Node, filters: Collection[str] | None, labels
     While the filters are unknown, all of the operator's labels together count as one subset.
     """
     if filters is None:
-        of_mesh = "mesh-", DISCOVERED_KEY, APPLICATION_LABELS_KEY
+        of_mesh = "mesh-", DISCOVERED_KEY, APPLICATION_LABELS_KEY, OPERATOR_LABELS_KEY
         return {labels and frozenset(item for item in labels.items() if not item[0].startswith(of_mesh))}
     name, meta = service + SIDECAR_SUFFIX, labels or {}
     tags = tuple(meta.get(TAGS_KEY, "").splitlines())

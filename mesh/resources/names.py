@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Mapping
 import msgspec
 
 from mesh.errors import InvalidField
+from mesh.model.authors import OPERATOR_LABELS_KEY
 from mesh.model.destinations import remote_label, split_label
 from mesh.model.discovered import APPLICATION_LABELS_KEY, DISCOVERED_KEY
 from mesh.model.host_workloads import NAME_KEY, OPEN_PORTS_KEY, PROJECT_KEY
@@ -164,6 +165,7 @@ def labels_of(service: str, metadata: Mapping[str, str], tags: Iterable[str] = (
     labels.pop(PROJECT_KEY, None)
     labels.pop(DISCOVERED_KEY, None)
     labels.pop(APPLICATION_LABELS_KEY, None)
+    labels.pop(OPERATOR_LABELS_KEY, None)
     labels.pop(OPEN_PORTS_KEY, None)
     labels.pop(ENVOY_RULES_KEY, None)
     split = (tag.partition("=") for tag in (tags if labels["app"] == service else (*tags, f"app={service}")))

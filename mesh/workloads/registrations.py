@@ -2,18 +2,20 @@
 
 The agent keeps both entries. The application's stays as it was sent, with its token's permissions, and is the one that
 the catalog lists. The unit's entry is then unlisted, and only carries Mesh's own checks. The unit's sidecar gets the
-application's tags, metadata and weights, and mirrors the checks of both.
+application's tags, metadata and weights, and mirrors the checks of both. Those values keep their author
+(`mesh.model.authors`).
 
 Applications deregister when they stop. The instance's record keeps the last `Description`, so that the unit stays
 unlisted and in its subsets until it registers again.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from mesh.model.authors import Author
 from mesh.model.catalog import Service, Weights
 from mesh.model.host_workloads import HOLD_KEY, REGISTRATION_HINT, TAGS_KEY, WorkloadSpec
 from mesh.model.summary import EXTERNAL_SOURCE
@@ -21,9 +23,10 @@ from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.workloads.bypasses import TRUSTED
 
 META_PAIRS_MAX: Final = 56  # of the operator and the application; the rest of a registration's 64 are for Mesh
-# The sidecar is registered with root's permissions, so an application must not choose its identity or its privileges.
-_RESERVED_KEYS: Final = (NAMESPACE_KEY, SERVICE_ACCOUNT_KEY, "app", EXTERNAL_SOURCE, HOLD_KEY, TRUSTED)
-_RESERVED_PREFIXES: Final = ("mesh-", "kubernetes-")
+# These are a unit's identity and settings, not labels. Servers and older agents read them without knowing an author.
+_SETTING_KEYS: Final = (NAMESPACE_KEY, SERVICE_ACCOUNT_KEY, "app", EXTERNAL_SOURCE, HOLD_KEY, TRUSTED)
+_SETTING_PREFIXES: Final = ("mesh-", "kubernetes-")
+_ANONYMOUS: Final = Author()
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,15 +35,16 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...] = ()
     meta: dict[str, str] = {}
     weights: Weights = Weights()
+    author: Author = _ANONYMOUS  # 0.8.0 stored none
 
     @property
     def selectable_tags(self) -> tuple[str, ...]:
         """The tags for the sidecar. Selectors read a tag `name=value` like metadata."""
-        return tuple(tag for tag in self.tags if "=" not in tag or not _is_reserved(tag.partition("=")[0]))
+        return tuple(tag for tag in self.tags if "=" not in tag or not _is_setting(tag.partition("=")[0]))
 
 
-def _is_reserved(key: str) -> bool:
-    return key in _RESERVED_KEYS or key.startswith(_RESERVED_PREFIXES)
+def _is_setting(key: str) -> bool:
+    return key in _SETTING_KEYS or key.startswith(_SETTING_PREFIXES)
 
 
 class Link(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,14 +55,15 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     is_unlisted: bool = False
     claim: str = ""  # see `mesh.model.discovered`
     hint: tuple[str, str] | None = None  # about a registration whose callers bypass the sidecar
+    operator_keys: tuple[str, ...] = ()  # of the labels that do not come from `description`
 
     @property
     def awaits_registration(self) -> bool:
         return self.description is not None and not self.service_id
 
 
-def description_of(service: Service) -> Description:
-    return Description(tags=service.tags, meta=service.meta, weights=service.weights)
+def description_of(service: Service, author: Author = _ANONYMOUS) -> Description:
+    return Description(tags=service.tags, meta=service.meta, weights=service.weights, author=author)
 
 
 def own_registration(spec: WorkloadSpec, candidates: Sequence[Service], preferred: Sequence[str]) -> Service | None:
@@ -72,7 +77,7 @@ def linked_spec(spec: WorkloadSpec, link: Link) -> WorkloadSpec:
     """Return a workload with its application's labels. The operator's take precedence."""
     own, meta = link.description or Description(), dict(spec.meta)
     for key, value in sorted(own.meta.items()):
-        if len(meta) < META_PAIRS_MAX and not _is_reserved(key):
+        if len(meta) < META_PAIRS_MAX and not _is_setting(key):
             meta.setdefault(key, value)
     effective = {"app": spec.service} | meta
     pairs = *own.meta.items(), *(tag.partition("=")[::2] for tag in {*own.tags} - {*own.selectable_tags})
@@ -89,11 +94,16 @@ def linked_spec(spec: WorkloadSpec, link: Link) -> WorkloadSpec:
     )
 
 
-def registered_port(current: int, registered: Sequence[int], own: set[int], foreign: set[int]) -> int:
+def registered_port(
+    current: int, registered: Sequence[int], own: set[int], foreign: set[int], contested: Container[int] = ()
+) -> int:
     """Return the port of a unit with `-port auto`, given the ports of its own listeners and of other programs.
 
-    A port stays through a restart, so that calls can be held, unless another program takes it.
+    A port stays through a restart, so that calls can be held, unless another program takes it. While the unit listens,
+    only the listener of a `contested` port takes it (`mesh.acl.automatic_ports`).
     """
+    if current in foreign and current in contested:
+        current = 0
     if current in own and current in registered:
         return current
     return min(own.intersection(registered) - foreign, default=0 if current in foreign - own else current)

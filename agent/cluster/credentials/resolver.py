@@ -16,6 +16,7 @@ from mesh.ca.key_pairs import matching_key_pem
 from mesh.errors import ConfigError, MeshError, NotFound, PermissionDenied, Refused, UnknownToken
 from mesh.gateways.certificates import entry_key, material_in, missing_problem, unusable_ca, unusable_certificate
 from mesh.gateways.key_access import FileKeyRule
+from mesh.model.authors import Author
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import GetConfigEntry, IndexedResult
 from mesh.model.tuples import unpacks_as
@@ -27,6 +28,10 @@ FILE_READ_S_MAX: Final = 10.0  # a network file system may hang
 KEY_RETRY_S_MIN: Final = 0.05
 KEY_RETRY_S_MAX: Final = 5.0
 CATALOG_DELAY_S: Final = 3.0  # a new proxy is not in the catalog yet, so its first rejections are not reported
+_SELECTED_BY_APPLICATION: Final = (
+    "; the labels that the application has registered select it, so grant that to the application's token, "
+    "or set the labels with `mesh service add -meta`"
+)
 
 _FILE_THREADS: Final = trio.CapacityLimiter(4)
 
@@ -36,6 +41,7 @@ class ResolverContext:
     """The parts of the agent that resolvers use. `token_of` returns the token that registered a proxy.
 
     `authorize_file` raises a MeshError unless a proxy may have the key in a file. None allows every key.
+    `label_author_of` returns the author of the labels that a unit's sidecar has from its application.
     """
 
     backend: Datacenter
@@ -44,16 +50,26 @@ class ResolverContext:
     folders: Callable[[], Sequence[str]]
     rng: random.Random
     authorize_file: Callable[["Use"], Awaitable[None]] | None = field(default=None, kw_only=True)
+    label_author_of: Callable[[str], Author] = field(default=lambda _proxy_id: Author(), kw_only=True)
 
 
 @unpacks_as(3)
 class Use(NamedTuple):
-    """A proxy's use of a reference: as a certificate with its key, or as a CA bundle."""
+    """A proxy's use of a reference: as a certificate with its key, or as a CA bundle.
+
+    `author` has chosen the key, and is None if the token that registered the proxy has.
+    """
 
     proxy_id: str
     ref: CredentialRef
     with_key: bool
     rule: FileKeyRule = FileKeyRule()
+    author: Author | None = None
+
+    @property
+    def reason(self) -> str:
+        """The explanation that a denial needs, because the operator has not chosen this key."""
+        return _SELECTED_BY_APPLICATION if self.author else ""
 
 
 class Resolver:
@@ -71,6 +87,11 @@ class Resolver:
         self.credential: Credential | None = None
         self.warning = ""
         self.is_loading = True  # the first contents, or those of a changed entry
+        self._is_provisional = False
+
+    def continue_from(self, former: "Resolver") -> None:
+        """Use the key that the operator's token has obtained until the first decision about the author's."""
+        self.credential, self._is_provisional = former.credential, True
 
     async def run(self) -> None:
         """Follow the reference until cancelled."""
@@ -118,10 +139,10 @@ class Resolver:
 
     async def _fetch_key(self) -> None:
         """Request the certificate with its key until the servers grant it."""
-        (proxy_id, ref, *_), context = self._use, self._context
+        (proxy_id, ref, *_), author, context = self._use, self._use.author, self._context
         started, backoff = trio.current_time(), Backoff(KEY_RETRY_S_MIN, KEY_RETRY_S_MAX, context.rng)
         while True:
-            backend = context.backend.on_behalf(context.token_of(proxy_id))
+            backend = context.backend.on_behalf(author.token if author else context.token_of(proxy_id))
             try:
                 material = material_in(await backend.ask(PrivateKeyCall(ref, context.node, proxy_id)))
                 key = "" if ref.part else matching_key_pem(material.certificate, material.key)
@@ -130,6 +151,7 @@ class Resolver:
                     problem = (
                         f"{ref}: this agent cannot obtain {'its contents' if ref.part else 'the private key'}: {error}"
                     )
+                    problem += self._use.reason if isinstance(error, PermissionDenied | UnknownToken) else ""
                     if ref.part:  # the former contents may admit a user who has been removed
                         self._set(Credential(problem=problem))
                     else:
@@ -164,7 +186,8 @@ class Resolver:
             try:
                 return await authorize(self._use)
             except (PermissionDenied, UnknownToken) as error:
-                self._set(Credential(problem=f"{self._use.ref}: this proxy may not have the private key: {error}"))
+                problem = f"{self._use.ref}: this proxy may not have the private key: {error}{self._use.reason}"
+                self._set(Credential(problem=problem))
             except MeshError:  # the servers are unreachable, so the last decision stays
                 if self.credential is not None and not self.credential.problem:
                     return None
@@ -172,13 +195,13 @@ class Resolver:
         return None
 
     def _fail(self, problem: str) -> None:
-        if self.credential is None or self.credential.problem:
+        if self.credential is None or self.credential.problem or self._is_provisional:
             self._set(Credential(problem=problem))
         else:
             self._set(self.credential, f"{problem}; the previous contents stay in use")
 
     def _set(self, credential: Credential, warning: str = "") -> None:
-        self.is_loading = self._entry_changed.is_set()
+        self.is_loading, self._is_provisional = self._entry_changed.is_set(), False
         if (credential, warning) != (self.credential, self.warning):
             self.credential, self.warning = credential, warning
             self._on_change()

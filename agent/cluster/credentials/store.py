@@ -2,7 +2,7 @@
 
 import hashlib
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -35,7 +35,7 @@ class _Proxy:
 
     def stored_key(self, use: Use) -> bytes:
         """Return the key of a stored credential. It lacks the proxy ID, which changes when a container is recreated."""
-        parts = self.service, self.token, use.ref, use.with_key, use.rule
+        parts = self.service, self.token, use.ref, use.with_key, use.rule, *([use.author.token] if use.author else ())
         return b"credential " + hashlib.sha256(encode(parts)).digest()
 
 
@@ -67,13 +67,17 @@ class Credentials:
         certificates: Iterable[CredentialRef] = (),
         authorities: Iterable[CredentialRef] = (),
         rules: Mapping[CredentialRef, FileKeyRule] | None = None,
+        of_application: Container[CredentialRef] = (),
     ) -> None:
         """Replace the references of a proxy. `certificates` are used with their keys, `authorities` as CA bundles.
 
-        `rules` are for the keys in files that need a permission.
+        `rules` are for the keys in files that need a permission. The keys `of_application` need the permissions of
+        a unit's application.
         """
         keyed = (Use(proxy_id, ref, with_key=True) for ref in certificates if ref.kind != "mesh")
         uses = {use._replace(rule=rules.get(use.ref, use.rule)) if rules else use for use in keyed}
+        author = self._context.label_author_of(proxy_id)
+        uses = {use._replace(author=author) if use.ref in of_application else use for use in uses}
         uses |= {Use(proxy_id, ref, with_key=False) for ref in authorities if ref.kind != "mesh"}
         proxy, token = self._proxies.get(proxy_id, _NO_PROXY), self._context.token_of(proxy_id)
         if uses and (proxy is _NO_PROXY or proxy.token != token):
@@ -81,16 +85,19 @@ class Credentials:
             proxy = _Proxy(token, service=self._service_of(proxy_id))
         if uses == proxy.resolvers.keys():
             return
-        on_change = partial(self._notify, proxy_id)
-        proxy.resolvers = {
-            use: proxy.resolvers.get(use) or Resolver(use, self._context, on_change) for use in sorted(uses)
-        }
+        proxy.resolvers = {use: proxy.resolvers.get(use) or self._new_resolver(proxy, use) for use in sorted(uses)}
         self._proxies[proxy_id] = proxy
         self._refresh(proxy_id)
         if not uses:
             del self._proxies[proxy_id]
             self._subscribers.tell({proxy_id})  # a draining proxy's ID may have passed to another
         self._uses_changed.set()
+
+    def _new_resolver(self, proxy: _Proxy, use: Use) -> Resolver:
+        resolver = Resolver(use, self._context, partial(self._notify, use.proxy_id))
+        if former := proxy.resolvers.get(use._replace(author=None)):  # as after an upgrade from 0.8.0
+            resolver.continue_from(former)
+        return resolver
 
     def of(self, proxy_id: str) -> Mapping[CredentialRef, Credential]:
         """Return the contents of a proxy's references, without those that are still loading."""

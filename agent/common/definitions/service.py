@@ -10,6 +10,7 @@ from agent.common.definitions.fields import locality, ports, reject_tenancy, req
 from agent.common.definitions.proxy import gateway_problems, proxy_definition, proxy_problems
 from agent.common.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
+from mesh.model.authors import Author
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service, ServiceAddress, ServiceKind, Weights
 from mesh.model.check import CheckDefinition
 from mesh.names import SERVICE_NAME_BYTES_MAX
@@ -25,12 +26,14 @@ class ServiceDefinition(msgspec.Struct, frozen=True):
     """A service with its checks and sidecar, with IDs assigned.
 
     `sidecar` has no port yet unless one was specified. `token` is the ACL token in the definition, if any.
+    `label_author` has chosen those labels of a unit's sidecar that are not the operator's.
     """
 
     service: Service
     checks: tuple[CheckDefinition, ...] = ()
     sidecar: "ServiceDefinition | None" = None
     token: str = ""
+    label_author: Author | None = None
 
     def __repr__(self) -> str:
         return f"ServiceDefinition({self.service!r})"

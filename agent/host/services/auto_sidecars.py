@@ -20,6 +20,7 @@ from agent.host.services.own_addresses import is_this_host
 from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import has_listener, listeners
 from mesh.errors import ConfigError, InvalidRequest
+from mesh.model.authors import operator_mark
 from mesh.model.catalog import SIDECAR_KIND, Node
 from mesh.model.discovered import APPLICATION_LABELS_KEY, AUTO_SIDECAR_KEY, DISCOVERED_KEY, LEAVING, application_labels
 from mesh.names import fold, is_service_label
@@ -75,7 +76,8 @@ class AutoSidecars:
             )
         settings = {"Proxy": {"LocalServiceAddress": service.address if is_ip_address(service.address) else ""}}
         sidecar = sidecar_definition(settings, replace(service, address="", tagged_addresses={}))
-        proxy = replace(sidecar.service, weights=service.weights, meta={**sidecar.service.meta, AUTO_SIDECAR_KEY: "1"})
+        added = {AUTO_SIDECAR_KEY: "1"} | operator_mark([AUTO_SIDECAR_KEY])
+        proxy = replace(sidecar.service, weights=service.weights, meta=sidecar.service.meta | added)
         return replace(definition, sidecar=replace(sidecar, service=proxy))
 
     async def follow_listeners(self) -> None:

@@ -21,6 +21,7 @@ from agent.system.files import replace_file, sync_folder
 from agent.system.logs.repeats import RepeatedLog
 from mesh.acl.tenants import Grant
 from mesh.errors import StorageFailed
+from mesh.model.authors import Author
 from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition, CheckStatus
 
@@ -42,6 +43,7 @@ class StoredService(msgspec.Struct, frozen=True):
     grant: Grant | None = None  # None: stored by a release before 0.3
     runs_mesh_gateways: bool = False  # False: stored by a release that ran none
     registrant: str = ""  # if `token` is a gateway's own: the hex digest of the registering token's secret
+    label_author: Author | None = None  # see `ServiceDefinition`
 
     def __repr__(self) -> str:
         return f"StoredService({self.service!r})"

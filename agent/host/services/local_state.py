@@ -38,6 +38,7 @@ from mesh.acl.tenants import AGENT, UNLIMITED, Tenant, Tenants, separate_key
 from mesh.errors import Code, InvalidRequest, LimitExceeded, NotFound, Refused
 from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK
 from mesh.model.acl import secret_digest
+from mesh.model.authors import Author
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.check import Check, CheckDefinition, CheckStatus, GatewayReport
 from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY, LISTED_AS_KEY
@@ -149,6 +150,11 @@ class LocalState:
         """
         entry = self._services.get(fold(service_id))
         return "" if entry is None else self._token(entry)
+
+    def label_author_of(self, service_id: str) -> Author:
+        """Return the author of the labels that a unit's sidecar has from its application."""
+        entry = self._services.get(fold(service_id))
+        return (entry.stored.label_author if entry else None) or Author()
 
     def gateway_token_of(self, service_id: str) -> str:
         """Return the secret of a gateway's own token, or "" if the service has none."""
@@ -445,7 +451,7 @@ class LocalState:
             stored = StoredService(
                 part.service, (*kept, *part.checks), sidecar_of, token, runs_mesh_gateways=True, registrant=registrant
             )
-            services[key] = ServiceEntry(stored, source)
+            services[key] = ServiceEntry(replace(stored, label_author=part.label_author), source)
         if len(self._services) + sum(key not in self._services for key in services) > SERVICES_MAX:
             raise LimitExceeded(f"this agent has reached its limit of {SERVICES_MAX} services; deregister some first")
         if len(self._checks) + sum(key not in self._checks for key in checks) > CHECKS_MAX:
@@ -483,7 +489,7 @@ class LocalState:
         known = self.service(key)
         port = sidecar.service.port or (known.port if known else 0) or self._sidecar_ports.lowest_free(key)
         placed = with_sidecar_port(sidecar, definition.service, port, loopback=self._loopback)
-        return [(definition, ""), (placed, definition.service.service_id)]
+        return [(definition, ""), (replace(placed, label_author=sidecar.label_author), definition.service.service_id)]
 
     def _sidecar_that_starts_listening(self, parent: Service) -> ServiceDefinition | None:
         """Return the sidecar that remains from a registration without a port, and now needs both default checks."""

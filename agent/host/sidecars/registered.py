@@ -15,6 +15,7 @@ from agent.host.sidecars.remote_reads import MESH_GATEWAYS, NEAREST_DATACENTERS,
 from agent.host.sidecars.scopes import sidecar_scopes
 from mesh.authz import callable_services as allowed_services
 from mesh.authz.rules import admits_users
+from mesh.effective.authored import within_operators_egress
 from mesh.filters.ext_authz.render import provider_upstreams
 from mesh.model.catalog import SIDECAR_KIND, VIRTUAL_NETWORK, Proxy, Service, VirtualIp
 from mesh.model.config_entry import CLUSTER_DEFAULTS
@@ -270,6 +271,7 @@ def registered_sidecar(
     named = callable_services
     labels = labels_of(proxy.destination_service_name, service.meta, service.tags)
     workload = cluster.chains.config.workload(proxy.destination_service_name, labels, service.kind)
+    workload = within_operators_egress(workload, cluster.chains.config, service)
     listed = cluster.mesh_services().listed if proxy.mode == "transparent" else {}
     if proxy.is_host_workload:
         own = {row.service for row in named}
@@ -342,6 +344,7 @@ def _virtual_ips(
         return ()
     source = proxy.destination_service_name
     workload = cluster.chains.config.workload(source, labels_of(source, service.meta, service.tags))
+    workload = within_operators_egress(workload, cluster.chains.config, service)
     rows: Sequence[VirtualIp] = cluster.mesh_services().others
     if proxy.is_host_workload:
         rows = cluster.value(MESH_SERVICES, ())

@@ -17,7 +17,7 @@ from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from mesh.ca.leaf import stated_in
 from mesh.effective.config import MESH_WIDE_KEYS
 from mesh.errors import ConfigError
-from mesh.gateways.key_access import file_key_rules
+from mesh.gateways.key_access import file_key_rules, keys_of_application
 from mesh.jwt.rules import KeySource
 from mesh.model.ca import CaRoots
 from mesh.model.neighbours import neighbour_intentions
@@ -189,7 +189,10 @@ class CachedRenderer:
         self._originating.add(proxy_id)
         needs = Origination(sidecar.namespace, is_gateway=False, contents=store.of(proxy_id)).needs(settings)
         rules = file_key_rules(self._cluster.chains.config, sidecar.service, needs.certificates)
-        store.follow(proxy_id, certificates=needs.certificates, authorities=needs.authorities, rules=rules)
+        chosen = keys_of_application(self._cluster.chains.config, sidecar.service) if needs.certificates else set()
+        store.follow(
+            proxy_id, certificates=needs.certificates, authorities=needs.authorities, rules=rules, of_application=chosen
+        )
         return store.of(proxy_id), store.of(proxy_id).keys() >= {*needs.certificates, *needs.authorities}
 
     def _keys(self, rendered: Rendered) -> Iterator[object]:

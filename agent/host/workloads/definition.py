@@ -9,6 +9,7 @@ from agent.common.definitions import ServiceDefinition, service_definition
 from agent.system.net.addresses import join_address
 from mesh.acl.owners import is_ownable
 from mesh.errors import InvalidRequest
+from mesh.model.authors import operator_mark
 from mesh.model.destinations import split_label
 from mesh.model.discovered import DISCOVERED_KEY
 from mesh.model.egress import HOST_FORM, is_allowlist_item
@@ -95,15 +96,17 @@ def with_link(definition: ServiceDefinition, link: Link) -> ServiceDefinition:
     entry, part, own = definition.service, definition.sidecar, link.description or Description()
     assert part is not None
     assert part.service.proxy is not None
+    mark = operator_mark(link.operator_keys) if link.description else {}
     sidecar = replace(
         part.service,
         tags=own.selectable_tags,
         weights=own.weights,
-        meta=part.service.meta | ({DISCOVERED_KEY: link.claim} if link.claim else {}),
+        meta=part.service.meta | mark | ({DISCOVERED_KEY: link.claim} if link.claim else {}),
         proxy=replace(part.service.proxy, destination_service_id=link.service_id or entry.service_id),
     )
     entry = replace(entry, meta=entry.meta | ({LISTED_AS_KEY: link.service_id} if link.is_unlisted else {}))
-    return replace(definition, service=entry, sidecar=replace(part, service=sidecar))
+    author = own.author if link.description else None
+    return replace(definition, service=entry, sidecar=replace(part, service=sidecar, label_author=author))
 
 
 def _validate(spec: WorkloadSpec) -> None:

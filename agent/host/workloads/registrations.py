@@ -10,6 +10,9 @@ import trio
 from agent.host.services.local_state import LocalState
 from agent.host.services.own_addresses import is_this_host
 from agent.system.net.addresses import LOOPBACK
+from mesh.acl.automatic_ports import is_contested, port_objection
+from mesh.acl.ports import HeldPort
+from mesh.model.authors import Author
 from mesh.model.catalog import Node, Service
 from mesh.model.discovered import LEAVING
 from mesh.model.host_workloads import KIND_KEY, LISTED_AS_KEY, WorkloadSpec
@@ -53,11 +56,26 @@ class UnitRegistrations:
             self._expected.remove(service)
 
     def ports(self, name: str) -> tuple[int, ...]:
-        """Return the ports that a service has registered on this host."""
-        # Only storing a registration authorizes it to use another's port.
-        expected = (service for service in self._expected if not self._state.tenants.is_used(service.port))
-        named = (service for service in (*self._of_service(name), *expected) if fold(service.service) == name)
-        return tuple(sorted({service.port for service in named if 0 < service.port < 65536 and self._is_here(service)}))
+        """Return the ports that a service has registered on this host, and that its units may take."""
+        named = (service for service in (*self._of_service(name), *self._expected) if fold(service.service) == name)
+        here = (service for service in named if 0 < service.port < 65536 and self._is_here(service))
+        return tuple(sorted({service.port for service in here if self._objection(service) is None}))
+
+    def contested_ports(self, spec: WorkloadSpec) -> tuple[int, ...]:
+        """Return a unit's automatic port if it must release it to another program's listener."""
+        ports = spec.ports if spec.registers_port else ()
+        return tuple(port for port in ports if is_contested(self._state.tenants, spec.service, port, self._is_host))
+
+    def _author(self, service: Service) -> Author:
+        """Return the author of a registration. One that is not stored yet has no permissions."""
+        tenant = self._state.tenants.get(fold(service.service_id))
+        return tenant.author if tenant and self._state.service(service.service_id) is service else Author()
+
+    def _objection(self, service: Service) -> HeldPort | None:
+        name = fold(service.service)
+        if any(instance.spec and service.port in instance.spec.ports for instance in self._instances.of_service(name)):
+            return None
+        return port_objection(self._state.tenants, name, self._author(service), service.port, self._is_host)
 
     async def resolve(self, name: str) -> None:
         """Look up a service's new host names. Spring registers that of the first interface, whichever Mesh uses."""
@@ -70,8 +88,11 @@ class UnitRegistrations:
                 self._resolved[host] = {address for address in found if not _loopbacks(address)}
 
     def _is_here(self, service: Service) -> bool:
+        return self._is_host(service.address)
+
+    def _is_host(self, address: str) -> bool:
         node = self._node()
-        return node.address in self._resolved.get(service.address, ()) or is_this_host(service.address, node)
+        return node.address in self._resolved.get(address, ()) or is_this_host(address, node)
 
     def link(self, workload_id: str, spec: WorkloadSpec, *, claims_port: bool) -> Link:
         candidates = self._of_service(spec.service)
@@ -86,7 +107,8 @@ class UnitRegistrations:
         preferred.append(entry.meta.get(LISTED_AS_KEY, "") if entry else "")
         at_port = [service for service in candidates if service.port in (*spec.ports, 0)]
         own = own_registration(spec, list(filter(self._is_here, at_port)), preferred)
-        description = description_of(own) if own else self._instances.description(spec.service, spec.name)
+        stored = self._instances.description(spec.service, spec.name)
+        description = description_of(own, self._author(own)) if own else stored
         description = description or (Description() if spec.registers_port else None)
         return Link(
             service_id=own.service_id if own else "",
@@ -94,6 +116,7 @@ class UnitRegistrations:
             is_unlisted=bool(description or (candidates and not spec.ports)),
             claim=_claim(spec, own.address if own else "") if claims_port else "",
             hint=next(self._hints(spec, [own] if own else candidates), None),
+            operator_keys=tuple(sorted(spec.labels)) if description else (),
         )
 
     def _separate(self, spec: WorkloadSpec, registrations: list[Service]) -> Iterator[tuple[str, str]]:
@@ -110,7 +133,9 @@ class UnitRegistrations:
         for service in (service for service in registrations if service.port):
             dialed = self._resolved.get(service.address) or {canonical_address(service.address) or address}
             is_other = address not in dialed and not all(map(_loopbacks, dialed))
-            if service.port in spec.ports or (spec.registers_port and not spec.ports):
+            if spec.registers_port and not spec.ports and self._is_here(service) and (held := self._objection(service)):
+                yield _port_denial(service, held)
+            elif service.port in spec.ports or (spec.registers_port and not spec.ports):
                 if is_other or not self._is_here(service):
                     text = f"{service.service_id} registers {service.address}, but only calls to {address} use the mesh"
                     yield f"{text}, and others fail at a closed port", "register that address, or none"
@@ -120,6 +145,13 @@ class UnitRegistrations:
 
     def _has_sidecar(self, service: Service) -> bool:
         return bool(self._state.tenants.sidecars_of(fold(service.service_id)))
+
+
+def _port_denial(service: Service, held: HeldPort) -> tuple[str, str]:
+    user, fix = "Mesh itself", "give the application another port"
+    if held.use.use != "listen":  # a reader of the unit's status may not be allowed to know that service's name
+        user, fix = "another service", f"{fix}, deregister the other service, or add the unit again with that -port"
+    return f"{service.service_id} registers port {service.port}, which {user} uses, so it stays outside the mesh", fix
 
 
 def _claim(spec: WorkloadSpec, address: str) -> str:

@@ -303,6 +303,7 @@ class Workloads:
             ready=is_serving and not self._restarts.failing_checks(workload_id),
             captured=captured_addresses(config) if config and hosts is not None else None,
             registered_ports=self._registrations.ports(service.service) if spec and spec.registers_port else (),
+            contested_ports=self._registrations.contested_ports(spec) if spec else (),
             problems=(
                 *(spec.warnings if spec else ()),
                 *map(str, self._sidecars.problems_of(proxy_id)),

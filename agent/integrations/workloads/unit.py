@@ -83,6 +83,7 @@ class Unit:
         self.captured: tuple[Address, ...] = ()
         self.captured_digest = 0  # of its rules
         self.registered_ports: tuple[int, ...] = ()
+        self._contested_ports: tuple[int, ...] = ()
         self._shares_port = False
         self.is_released = self.is_leaving = False  # its removal opens the port, and then notifies its callers
         self._clean_port = 0  # a closed port that has no connection from before
@@ -104,8 +105,9 @@ class Unit:
     def follow_discovery(self, status: WorkloadStatus) -> bool:
         """Take over the agent's report, and return whether the ports of its service's registrations have changed."""
         self._set_discovery(self.port, self.captured if status.captured is None else status.captured)
-        former, self.registered_ports = self.registered_ports, status.registered_ports
-        return former != self.registered_ports
+        former = self.registered_ports, self._contested_ports
+        self.registered_ports, self._contested_ports = status.registered_ports, status.contested_ports
+        return former != (self.registered_ports, self._contested_ports)
 
     def adopt_port(self, tcp: Sequence[Listener], taken: Iterable[int]) -> None:
         """Follow the port that it has registered, if its own processes listen there. `taken` are other units' ports."""
@@ -114,7 +116,8 @@ class Unit:
         for listener in (listener for listener in tcp if listener.port in (self.port, *self.registered_ports)):
             is_own = listener.cgroup not in shared_cgroups and self._owns(listener.cgroup)
             (own if is_own else foreign).add(listener.port)
-        self._set_discovery(registered_port(self.port, self.registered_ports, own, foreign), self.captured)
+        port = registered_port(self.port, self.registered_ports, own, foreign, self._contested_ports)
+        self._set_discovery(port, self.captured)
 
     def follow_result(self, state: UnitState) -> None:
         """Take over systemd's result of its latest run."""
