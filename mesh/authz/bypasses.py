@@ -15,6 +15,7 @@ from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.reserved import is_server_service
 from mesh.names import fold
 
+UNKNOWN_PORT: Final = "auto"  # among the open ports: the one that a unit with `-port auto` has not registered
 _PORTS_MAX: Final = 16  # in the metadata, whose values have a size limit
 _TRANSLATED_TAGS: Final = ("wan", "wan_ipv4", "wan_ipv6", VIRTUAL_TAG, *DECLARED_TAGS)
 _ADD_SIDECAR: Final = "register each instance with `connect { sidecar_service {} }`, or use `mesh service add -unit`"
@@ -65,7 +66,12 @@ def _bypass(name: str, services: Sequence[Service], linked: Container[str]) -> B
         text = f"{name} has no sidecar at {missing} of its instances, so nothing enforces its rules there"
         return Bypass(cause="missing-sidecar", text=text, advice=_ADD_SIDECAR)
     advertised = _advertised_ports(plain, services)
-    if ports := {port for service in services for port in service.meta.get(OPEN_PORTS_KEY, "").split(",") if port}:
+    ports = {port for service in services for port in service.meta.get(OPEN_PORTS_KEY, "").split(",") if port}
+    if UNKNOWN_PORT in ports:
+        text = f"the automatic port of a unit of {name} is unknown, so it is open, and callers bypass its rules there"
+        advice = "have the application register its port; `mesh check` on its host shows why Mesh has not taken one"
+        return Bypass(cause="open-port", text=text, advice=advice)
+    if ports:
         listed = ", ".join(sorted(ports | advertised))
         text = f"{name} has a published or open port ({listed}), where callers bypass its rules"
         advice = "unless the port is meant for everyone, remove it from `ports:` and from the label mesh.open-ports"

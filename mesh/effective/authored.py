@@ -4,7 +4,9 @@ from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import WorkloadConfig
 from mesh.model.authors import operator_meta
 from mesh.model.catalog import Service
+from mesh.resources.istio.sidecar import is_within
 from mesh.resources.names import Labels, labels_of
+from mesh.traffic.sources import Source
 
 
 def operator_labels(sidecar: Service) -> Labels | None:
@@ -21,3 +23,16 @@ def within_operators_egress(workload: WorkloadConfig, config: EffectiveConfig, s
     if labels is None or sidecar.proxy is None:
         return workload
     return workload.limited_by(config.workload(sidecar.proxy.destination_service_name, labels))
+
+
+def withheld_egress(config: EffectiveConfig, sidecar: Service) -> Source | None:
+    """Return the `Sidecar` that only an application's labels select, if it allows more than the unit may call."""
+    labels = operator_labels(sidecar)
+    if labels is None or sidecar.proxy is None:
+        return None
+    name = sidecar.proxy.destination_service_name
+    chosen, limit = config.workload(name, labels_of(name, sidecar.meta, sidecar.tags)), config.workload(name, labels)
+    if limit.mesh_only.value and not chosen.mesh_only.value:
+        return chosen.mesh_only.source
+    scope, allowed = chosen.egress.value, limit.egress.value
+    return None if scope is None or allowed is None or is_within(scope, allowed) else chosen.egress.source

@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.causes import Cause, Caused
+from mesh.effective.authored import withheld_egress
 from mesh.gateways.hostnames import covers
 from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.model.egress import WEB_PROTOCOLS, RoutedPorts
@@ -35,6 +36,11 @@ def with_egress_mode(config: SidecarConfig, inputs: SidecarInputs, warnings: lis
     settings, egress = inputs.service.proxy_settings, inputs.egress
     if not settings.host_workload:
         return config
+    if source := withheld_egress(inputs.config, inputs.service):
+        warnings.append(
+            f"{source} cannot widen its egress, because only the labels that its application has registered select "
+            "that resource; to allow the calls, set those labels with `mesh service add -meta`"
+        )
     config = replace(config, routed_ports=_routed_ports(redirected_hosts(inputs)))
     learning = egress_scopes(inputs.config.entries.get(CLUSTER_DEFAULTS))
     is_learning = not learning.isdisjoint(scopes_for(egress.caller, inputs.service.meta))

@@ -26,6 +26,10 @@ META_PAIRS_MAX: Final = 56  # of the operator and the application; the rest of a
 # These are a unit's identity and settings, not labels. Servers and older agents read them without knowing an author.
 _SETTING_KEYS: Final = (NAMESPACE_KEY, SERVICE_ACCOUNT_KEY, "app", EXTERNAL_SOURCE, HOLD_KEY, TRUSTED)
 _SETTING_PREFIXES: Final = ("mesh-", "kubernetes-")
+_PORT_UNKNOWN: Final = (
+    "its automatic port is unknown, so that is open to callers without mTLS or intentions",
+    "have the application register the port on which it listens, or add the unit again with a fixed -port",
+)
 _ANONYMOUS: Final = Author()
 
 
@@ -55,6 +59,7 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     is_unlisted: bool = False
     claim: str = ""  # see `mesh.model.discovered`
     hint: tuple[str, str] | None = None  # about a registration whose callers bypass the sidecar
+    is_port_unknown: bool = False  # it runs with `-port auto`, and does not listen on a port that Mesh has taken
     operator_keys: tuple[str, ...] = ()  # of the labels that do not come from `description`
 
     @property
@@ -64,6 +69,11 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
 
 def description_of(service: Service, author: Author = _ANONYMOUS) -> Description:
     return Description(tags=service.tags, meta=service.meta, weights=service.weights, author=author)
+
+
+def is_port_unknown(spec: WorkloadSpec) -> bool:
+    """Return whether a running unit with `-port auto` can listen on a port that its rules do not close."""
+    return spec.registers_port and bool(spec.process) and spec.closed_ports == spec.ports
 
 
 def own_registration(spec: WorkloadSpec, candidates: Sequence[Service], preferred: Sequence[str]) -> Service | None:
@@ -83,6 +93,8 @@ def linked_spec(spec: WorkloadSpec, link: Link) -> WorkloadSpec:
     pairs = *own.meta.items(), *(tag.partition("=")[::2] for tag in {*own.tags} - {*own.selectable_tags})
     ignored = ", ".join(sorted({key for key, value in pairs if effective.get(key) != value}))
     hints = {REGISTRATION_HINT: link.hint} if link.hint else {}
+    if link.is_port_unknown:
+        hints["port"] = _PORT_UNKNOWN
     if ignored:
         hints["metadata"] = f"routes and policies ignore its registration's labels {ignored}", "set those with -meta"
     return replace(

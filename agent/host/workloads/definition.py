@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from agent.common.definitions import ServiceDefinition, service_definition
 from agent.system.net.addresses import join_address
 from mesh.acl.owners import is_ownable
+from mesh.authz.bypasses import UNKNOWN_PORT
 from mesh.errors import InvalidRequest
 from mesh.model.authors import operator_mark
 from mesh.model.destinations import split_label
@@ -18,6 +19,7 @@ from mesh.model.host_workloads import (
     HOLD_KEY,
     LISTED_AS_KEY,
     LISTENING_PORTS_KEY,
+    OPEN_PORTS_KEY,
     OTHER_PORTS_KEY,
     TAGS_KEY,
     WorkloadSpec,
@@ -96,12 +98,13 @@ def with_link(definition: ServiceDefinition, link: Link) -> ServiceDefinition:
     entry, part, own = definition.service, definition.sidecar, link.description or Description()
     assert part is not None
     assert part.service.proxy is not None
-    mark = operator_mark(link.operator_keys) if link.description else {}
+    added = operator_mark(link.operator_keys) if link.description else {}
+    added |= {OPEN_PORTS_KEY: UNKNOWN_PORT} if link.is_port_unknown else {}
     sidecar = replace(
         part.service,
         tags=own.selectable_tags,
         weights=own.weights,
-        meta=part.service.meta | mark | ({DISCOVERED_KEY: link.claim} if link.claim else {}),
+        meta=part.service.meta | added | ({DISCOVERED_KEY: link.claim} if link.claim else {}),
         proxy=replace(part.service.proxy, destination_service_id=link.service_id or entry.service_id),
     )
     entry = replace(entry, meta=entry.meta | ({LISTED_AS_KEY: link.service_id} if link.is_unlisted else {}))

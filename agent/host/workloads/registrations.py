@@ -20,7 +20,7 @@ from mesh.model.networks import canonical_address
 from mesh.names import fold
 from mesh.proxy.external_match import is_ip_address
 from mesh.workloads.instances import HostInstances
-from mesh.workloads.registrations import Description, Link, description_of, own_registration
+from mesh.workloads.registrations import Description, Link, description_of, is_port_unknown, own_registration
 
 RESOLVE_S: Final = 1.0  # a registration waits for it
 _HOST_NAME_LOOPBACKS: Final = LOOPBACK, "127.0.1.1"  # at which /etc/hosts usually has the host's own name
@@ -116,6 +116,7 @@ class UnitRegistrations:
             is_unlisted=bool(description or (candidates and not spec.ports)),
             claim=_claim(spec, own.address if own else "") if claims_port else "",
             hint=next(self._hints(spec, [own] if own else candidates), None),
+            is_port_unknown=is_port_unknown(spec) and not claims_port,  # a held restart keeps its claim
             operator_keys=tuple(sorted(spec.labels)) if description else (),
         )
 

@@ -84,6 +84,12 @@ def includes_external(scope: EgressScope, host: str, namespace: str) -> bool:
     return matches(included) and not matches(excluded)
 
 
+def is_within(scope: EgressScope, other: EgressScope) -> bool:
+    """Return whether `other` includes each host or pattern that `scope` includes."""
+    included, _excluded = _split_included_excluded(scope)
+    return scope == other or all(includes_external(other, host, namespace) for namespace, host in included)
+
+
 def _split_included_excluded(scope: EgressScope) -> tuple[Iterator[tuple[str, str]], Iterator[tuple[str, str]]]:
     """Return the included and the excluded entries."""
     return (
