@@ -90,7 +90,7 @@ class Resolver:
         self._is_provisional = False
 
     def continue_from(self, former: "Resolver") -> None:
-        """Use the key that the operator's token has obtained until the first decision about the author's."""
+        """Keep the key that this proxy has from another author, until the first decision about the new one."""
         self.credential, self._is_provisional = former.credential, True
 
     async def run(self) -> None:

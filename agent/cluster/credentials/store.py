@@ -95,8 +95,9 @@ class Credentials:
 
     def _new_resolver(self, proxy: _Proxy, use: Use) -> Resolver:
         resolver = Resolver(use, self._context, partial(self._notify, use.proxy_id))
-        if former := proxy.resolvers.get(use._replace(author=None)):  # as after an upgrade from 0.8.0
-            resolver.continue_from(former)
+        for other, former in proxy.resolvers.items():
+            if other._replace(author=use.author) == use:  # as after a new token, or an upgrade from 0.8.0
+                resolver.continue_from(former)
         return resolver
 
     def of(self, proxy_id: str) -> Mapping[CredentialRef, Credential]:

@@ -1,0 +1,151 @@
+"""What an application registers acts with its own token's permissions, on a real server and client."""
+
+import json
+import os
+import socket
+
+import pytest
+from click.testing import CliRunner
+
+from agent.cli.main import cli
+from tests.e2e.route_samples import ROOT, SETTINGS
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.agents.workloads import Root
+from tests.support.peers.external_servers import ExternalCa
+from tests.support.resources.egress_manifests import manifest, service_entry, tls_rule
+
+pytestmark = pytest.mark.extended
+
+AUTOMATIC = {"JoinsRegistration": True, "RegistersPort": True, "PortAccess": "closed", "Process": "1"}
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    """The operator, at a client whose own token may register nothing."""
+    folder = tmp_path_factory.mktemp("authors")
+    server = AgentProcess("server", folder, "-server", "-bootstrap-expect=1", settings=SETTINGS)
+    settings = {"connect": {"auto_sidecars": ["cart"], "certificate_dirs": [str(folder)]}}
+    client = AgentProcess("client", folder, f"-retry-join={server.gossip_address}", settings=settings)
+    try:
+        server.start()
+        client.start("-proxy-workers=1", "-retry-interval=1s")
+        wait_until(lambda: client.get(f"/v1/acl/token/self?token={ROOT}"), why=client.log.read_text)
+        yield Root(client, ROOT)
+    finally:
+        for agent in (server, client):
+            agent.kill()
+            agent.kill_workers()
+
+
+def application(root, *names):
+    """Return a caller that may write exactly these names."""
+    rules = "\n".join(f'service "{name}" {{ policy = "write" }}' for name in names)
+    policy = root.call("PUT", "/v1/acl/policy", {"Name": os.urandom(8).hex(), "Rules": rules})
+    return Root(root.agent, root.call("PUT", "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"])
+
+
+def register(caller, name, port, **fields):
+    caller.call("PUT", "/v1/agent/service/register", {"Name": name, "ID": f"{name}-1", "Port": port, **fields})
+
+
+def command(root, *words, stdin=None):
+    options = f"-http-addr={root.agent.address}:{root.agent.http}", f"-token={ROOT}"
+    result = CliRunner().invoke(cli, [*words, *options], input=stdin)
+    return result.exit_code, " ".join(result.output.split())
+
+
+def apply(root, *manifests):
+    status, output = command(root, "apply", "-f", "-", stdin="\n---\n".join(map(json.dumps, manifests)))
+    assert status == 0, output
+
+
+def problems(root, unit):
+    return " ".join(root.workloads()[unit]["Problems"])
+
+
+@pytest.mark.parametrize("kind", ["secret", "file"])
+def test_a_key_that_an_applications_label_selects_needs_its_own_token(root, kind):
+    name, host, folder = f"blog-{kind}", f"{kind}.bank.example", root.agent.log.parent
+    port, ca = 7100 + len(kind), ExternalCa()
+    pair, files = ca.issue("payments"), [folder / f"{kind}.{ending}" for ending in ("crt", "key", "ca")]
+    for path, text in zip(files, (pair.chain_pem, pair.key_pem, ca.bundle.ca_pem), strict=True):
+        path.write_text(text)
+    permission, key = f"/file{files[1]}", {"clientCertificate": str(files[0]), "privateKey": str(files[1])}
+    if kind == "secret":
+        flags = (f"-{flag}={path}" for flag, path in zip(("cert", "key", "cacert"), files, strict=True))
+        assert command(root, "create", "secret", "tls", "bank", *flags)[0] == 0
+        permission, key = "/ns/default/secret/bank", {"credentialName": "bank"}
+    apply(root, service_entry(host, target_port=443), tls_rule(host, "MUTUAL", selector={"team": kind}, **key))
+    root.enroll(name, name, Ports=[port], JoinsRegistration=True)
+
+    def is_denied():
+        return "grant that to the application's token" in problems(root, name)
+
+    register(application(root, name), name, port, Meta={"team": kind})
+    wait_until(is_denied, why=lambda: problems(root, name))
+    assert permission in problems(root, name)
+    register(application(root, name, permission), name, port, Meta={"team": kind})
+    wait_until(lambda: not problems(root, name), why=lambda: problems(root, name))
+    limited = application(root, name)
+    register(limited, name, port, Tags=[f"team={kind}"])
+    wait_until(is_denied, why=lambda: problems(root, name))
+    limited.call("PUT", f"/v1/agent/service/deregister/{name}-1")  # the labels stay, and so does their author
+    root.enroll(name, name, Ports=[port], JoinsRegistration=True, Run="2")
+    assert is_denied()
+    root.enroll(name, name, Ports=[port], JoinsRegistration=True, Run="2", Meta={"team": kind})
+    wait_until(lambda: not problems(root, name), why=lambda: problems(root, name))
+
+
+def test_an_applications_label_cannot_lift_an_egress_restriction(root):
+    def sidecar(name, labels, mode):
+        spec = {"workloadSelector": {"labels": labels}, "outboundTrafficPolicy": {"mode": mode}}
+        return manifest("Sidecar", name, spec) | {"apiVersion": "networking.istio.io/v1"}
+
+    root.call("PUT", "/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"workload_egress": True}})
+    apply(root, sidecar("free", {"tier": "free"}, "ALLOW_ANY"))
+    apply(root, sidecar("wiki", {"app": "wiki"}, "REGISTRY_ONLY"))
+    root.enroll("wiki", "wiki", Ports=[7200], JoinsRegistration=True)
+    register(application(root, "wiki"), "wiki", 7200, Meta={"tier": "free"})
+    wait_until(lambda: "cannot widen its egress" in problems(root, "wiki"), why=lambda: problems(root, "wiki"))
+    assert root.workloads()["wiki"]["EgressMode"] == "enforce"
+    root.enroll("wiki", "wiki", Ports=[7200], JoinsRegistration=True, Meta={"tier": "free"})
+    wait_until(lambda: root.workloads()["wiki"]["EgressMode"] != "enforce" and not problems(root, "wiki"))
+
+
+def test_an_automatic_port_is_not_another_services_and_is_reported_as_open_until_it_is_known(root):
+    db, taxes = application(root, "db"), application(root, "taxes")
+    register(db, "db", 7300)
+    root.enroll("taxes", "taxes", **AUTOMATIC)
+    for port, user in (7300, "another service"), (root.agent.http, "Mesh itself"):
+        register(taxes, "taxes", port)
+        assert root.workloads()["taxes"]["RegisteredPorts"] == []
+        assert f"port {port}, which {user} uses" in problems(root, "taxes")
+    wait_until(lambda: "is unknown, so it is open" in command(root, "explain", "-from=db", "-to=taxes")[1])
+    assert "is unknown, so that is open" in command(root, "check")[1]
+
+    register(taxes, "taxes", 7301)
+    assert root.workloads()["taxes"]["RegisteredPorts"] == [7301]
+    assert root.enroll("taxes", "taxes", Ports=[7301], **AUTOMATIC)["ContestedPorts"] == []
+    wait_until(lambda: "is unknown" not in command(root, "explain", "-from=db", "-to=taxes")[1])
+    register(db, "db", 7301)  # a registration alone opens no port
+    status = root.workloads()["taxes"]
+    assert (status["RegisteredPorts"], status["ContestedPorts"]) == ([7301], [7301])
+
+
+def test_auto_sidecars_waives_only_the_permission_for_the_sidecars_name(root):
+    cart = application(root, "cart")
+    register(application(root, "ledger"), "ledger", 7401)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        for _ in range(2):
+            register(cart, "cart", listener.getsockname()[1])
+        wait_until(lambda: root.call("GET", "/v1/health/connect/cart?passing"), why=root.agent.log.read_text)
+    denied = (
+        {"Name": "cart", "Port": 7401},
+        {"Name": "cart", "Port": root.agent.http},
+        {"Name": "cart", "Port": 7402, "Connect": {"SidecarService": {}}},
+    )
+    assert [cart.send("PUT", "/v1/agent/service/register", body)[0] for body in denied] == [403] * 3
+    marked = {"Name": "cart", "Meta": {"consul-operator-labels": ""}, "Connect": {"SidecarService": {}}}
+    assert cart.send("PUT", "/v1/agent/service/register", marked)[0] == 400
+    cart.call("PUT", "/v1/agent/service/deregister/cart-1")
+    wait_until(lambda: not root.call("GET", "/v1/health/connect/cart"))
