@@ -73,8 +73,9 @@ class UnitRegistrations:
 
     def _objection(self, service: Service) -> HeldPort | None:
         name = fold(service.service)
-        if any(instance.spec and service.port in instance.spec.ports for instance in self._instances.of_service(name)):
-            return None
+        specs = (instance.spec for instance in self._instances.of_service(name))
+        if any(spec and spec.registers_port and service.port in spec.ports for spec in specs):
+            return None  # the unit already has it
         return port_objection(self._state.tenants, name, self._author(service), service.port, self._is_host)
 
     async def resolve(self, name: str) -> None:

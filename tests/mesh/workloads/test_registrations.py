@@ -5,7 +5,14 @@ import pytest
 from mesh.model.catalog import Node, Service
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.proxyconfig.subsets import subsets_of
-from mesh.workloads.registrations import Description, Link, linked_spec, own_registration, registered_port
+from mesh.workloads.registrations import (
+    Description,
+    Link,
+    is_port_unknown,
+    linked_spec,
+    own_registration,
+    registered_port,
+)
 from mesh.workloads.unit_rules import UnitPorts, unit_rules
 
 UNIT = WorkloadSpec(service="api", kind="unit", ports=(80,), meta={"team": "shop"})
@@ -54,6 +61,24 @@ def test_a_new_registration_precedes_one_that_a_killed_run_has_left():
 )
 def test_a_registered_port_needs_the_units_own_listener(current, registered, own, foreign, port):
     assert registered_port(current, registered, own, foreign) == port
+
+
+@pytest.mark.parametrize(("foreign", "port"), [(set(), 5), ({5}, 0)])
+def test_a_port_is_released_only_once_the_other_service_that_has_registered_it_listens(foreign, port):
+    assert registered_port(5, (5,), {5}, foreign, contested=(5,)) == port
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_unknown"),
+    [
+        pytest.param({"process": "1"}, True, id="not registered"),
+        pytest.param({"process": "1", "ports": (5,), "closed_ports": (5,)}, True, id="only the former run's"),
+        pytest.param({"process": "1", "ports": (5,)}, False, id="listening"),
+        pytest.param({}, False, id="stopped"),
+    ],
+)
+def test_an_automatic_port_is_unknown_while_the_unit_runs_without_listening_there(fields, is_unknown):
+    assert is_port_unknown(WorkloadSpec(service="api", kind="unit", registers_port=True, **fields)) is is_unknown
 
 
 def test_a_registered_port_leaves_another_programs_udp_open():

@@ -11,7 +11,8 @@ from agent.cluster.credentials import resolver
 from agent.cluster.credentials.files import FILE_BYTES_MAX, read_confined
 from agent.cluster.credentials.resolver import ResolverContext
 from agent.cluster.credentials.store import Credentials
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, PermissionDenied
+from mesh.model.authors import Author
 from mesh.traffic.credentials import Credential, CredentialRef
 from tests.support.credentials.certificates import NOW_S
 from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, OTHER_KEY_PEM
@@ -86,3 +87,29 @@ async def test_the_last_good_pair_stays_while_files_are_replaced_and_expiry_is_r
     assert "expired at" in store.problems("gw")[0]
     store.follow("gw")
     assert (store.of("gw"), store.problems("gw")) == ({}, ())
+
+
+async def test_a_key_stays_until_the_decision_about_its_new_author(folder, nursery):
+    (folder / "tls.key").write_text(KEY_PEM)
+    ref = CredentialRef("files", certificate_file=f"{folder}/tls.crt", key_file=f"{folder}/tls.key")
+    may_decide, (changed, changes) = trio.Event(), trio.open_memory_channel(math.inf)
+
+    async def authorize(use):
+        if use.author:
+            await may_decide.wait()
+            raise PermissionDenied(f"{use.author.token} is denied")
+
+    callbacks = {"authorize_file": authorize, "label_author_of": lambda _: Author(token="blog")}
+    context = ResolverContext(None, "n1", str, lambda: [str(folder)], random.Random(1), **callbacks)
+    store = Credentials(context, lambda: NOW_S)
+    store.follow("unit", certificates=[ref])
+    store.subscribe(changed.send_nowait)
+    nursery.start_soon(store.run)
+    await changes.receive()
+    store.follow("unit", certificates=[ref], of_application={ref})
+    await trio.testing.wait_all_tasks_blocked()
+    assert store.of("unit")[ref].key_pem
+    may_decide.set()
+    await changes.receive()
+    assert not store.of("unit")[ref].key_pem
+    assert "blog is denied" in store.of("unit")[ref].problem
