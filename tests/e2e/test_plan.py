@@ -181,6 +181,51 @@ def test_every_way_of_writing_gets_the_warning_once(mesh, command, service, sour
     assert ("recent calls:" in printed) == ("recent calls:" in note)
 
 
+CLOSED = "outboundTrafficPolicy: {mode: REGISTRY_ONLY}\n"
+METRICS = "defaultProviders: {metrics: [prometheus]}\n"
+
+
+@pytest.mark.parametrize("flags", [(), ("-dry-run",)])
+def test_replacing_the_settings_names_the_restriction_that_they_had(mesh, flags):
+    assert "restriction" not in mesh("apply", "-f", "-", stdin=CLOSED).stderr
+    printed = mesh("apply", *flags, "-f", "-", stdin=METRICS).stderr
+    deleted = mesh("delete", "-f", "-", stdin=METRICS).stderr
+    assert (printed.count("REGISTRY_ONLY"), deleted.count("REGISTRY_ONLY")) == (1, len(flags))
+
+
+def test_appending_to_the_stored_settings_keeps_them_or_is_rejected(mesh):
+    def appended(text):
+        return mesh("get", "-f", "-", "-o", "yaml", stdin=text).stdout + text
+
+    mesh("apply", "-f", "-", stdin=appended(CLOSED))
+    assert "restriction" not in mesh("apply", "-f", "-", stdin=appended(METRICS)).stderr
+    assert CLOSED in appended("accessLogFile: /dev/stdout\n")
+    mesh("apply", "-f", "-", stdin=appended(METRICS), status=1)
+    mesh("apply", "-f", "-", stdin=f"meshConfig:\n  {CLOSED}")
+    mesh("apply", "-f", "-", stdin=appended(METRICS), status=1)
+    mesh("delete", "-f", "-", stdin=METRICS)
+
+
+def test_a_config_entry_names_the_restriction_that_it_had(mesh):
+    closed = {"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": True}}
+    mesh("config", "write", "-", stdin=json.dumps(closed))
+    printed = mesh("config", "write", "-", stdin=json.dumps({"Kind": "mesh"})).stderr
+    mesh("config", "delete", "-kind", "mesh", "-name", "mesh")
+    assert "MeshDestinationsOnly: true" in printed
+
+
+def test_apply_and_diff_name_the_calls_that_a_removed_provider_denies(agent, mesh):
+    provider = "extensionProviders: [{name: login, envoyExtAuthzHttp: {service: cart, port: 2, failOpen: true}}]"
+    custom = policy("api", "/")
+    custom["spec"] |= {"action": "CUSTOM", "provider": {"name": "login"}}
+    assert call(agent) == 200
+    mesh("apply", "-f", "-", stdin=f"{provider}\n---\n{json.dumps(custom)}")
+    shown = mesh("diff", "-f", "-", stdin=METRICS, status=2).stdout
+    printed, status = mesh("apply", "-f", "-", stdin=METRICS).stderr, call(agent)
+    mesh("delete", "-f", "-", stdin=f"{METRICS}---\n{json.dumps(custom)}")
+    assert (status, "would be cut" in shown, "recent calls: web => api" in printed) == (403, True, True), shown
+
+
 def test_a_deny_that_stays_in_audit_mode_is_not_reported_as_a_cut(agent, mesh):
     mesh("intention", "create", "-audit", "web", "api")
     printed, status = mesh("apply", "-f", "-", stdin=json.dumps(intentions("api", DENY))).stderr, call(agent)

@@ -286,7 +286,7 @@ class _Reader:
         if not isinstance(value, dict):
             hint = "; use `mesh apply` for HCL" if piece.file.endswith(".hcl") else ""
             self._reject_at(piece, (), "", f"a resource must be an object{hint}")
-        elif (path := settings_path(value)) == IN_CONFIG_MAP and defers:
+        elif (path := settings_path(value, self._namespace)) == IN_CONFIG_MAP and defers:
             self._config_maps.append(piece)
         elif path is None and not self._is_credential(value) and (reason := skip_reason(value)):
             line, column = _position_of(piece.source, ("kind",))
@@ -330,7 +330,7 @@ class _Reader:
             self._config_entry(piece, value)
         elif str(value.get("apiVersion")).startswith(f"{consul_crds.GROUP}/"):
             self._consul_resource(piece, value)
-        elif (path := settings_path(value)) is not None:
+        elif (path := settings_path(value, self._namespace)) is not None:
             self._settings(piece, value, path)
         elif "apiVersion" not in value and "kind" not in value:
             text = "the document has no kind, so it is neither a resource nor a config entry"

@@ -1,6 +1,7 @@
 """The admission webhooks: one adds Mesh's containers to new pods, and one validates custom resources."""
 
 import secrets
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -11,7 +12,7 @@ from agent.common.http.request import ApiRequest, ApiResponse, Route, json_respo
 from agent.integrations.kubernetes.client import ApiError
 from agent.integrations.kubernetes.context import Context
 from agent.integrations.kubernetes.resources.custom import CustomResources
-from agent.integrations.kubernetes.resources.mesh_settings import validate_settings
+from agent.integrations.kubernetes.resources.mesh_settings import read_entry, validate_settings
 from mesh.errors import ConfigError, InvalidRequest, Overloaded, Unreachable
 from mesh.kubernetes.injection.admission import Request, Review, admit_response, reject_response
 from mesh.kubernetes.injection.pod import Injection, Injector
@@ -98,7 +99,8 @@ class Validator:
                     verdict = await trio.to_thread.run_sync(validate_settings, write, config.namespace, _read)
                 else:
                     pods = list(self._context.pods.objects.values())
-                    verdict = await trio.to_thread.run_sync(validate, write, cluster, config, _read, pods)
+                    check = partial(validate, write, cluster, config, _read, pods, read_entry=read_entry)
+                    verdict = await trio.to_thread.run_sync(check)
             if verdict.rejection:
                 return json_response(reject_response(request, verdict.rejection))
             return json_response(admit_response(request, Injection(None, verdict.warnings)))

@@ -1,18 +1,21 @@
-"""The warnings about recent calls that a write denies."""
+"""The warnings about what a write opens and cuts: mesh-wide restrictions, and recent calls."""
 
 from collections.abc import Callable, Sized
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
 
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.cluster.state.chain_check import offload, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.http.request import ApiRequest
 from agent.common.rpc.calls import EdgesGatherCall, ListPairsCall
 from agent.interfaces.analysis.checks.finding import list_names
-from agent.interfaces.analysis.dry_run import Proposal, dry_run
+from agent.interfaces.analysis.dry_run import Proposal, dry_run, entries_after
 from agent.interfaces.analysis.stored_pairs import read_pairs
+from mesh.effective.lifted_restrictions import is_mesh_wide, lifted_restrictions
 from mesh.errors import MeshError
 from mesh.model.intention import WILDCARD
 from mesh.model.query import ListIntentions, ReadOptions
@@ -25,16 +28,29 @@ _CHECK_S_MAX: Final = 5.0
 _AGENTS_MAX: Final = 100  # in a larger cluster, a write does not query every agent
 _DEPENDS: Final = "; that depends on unrecorded details, such as their headers, HTTP version or instance"
 _INCOMPLETE: Final = "not all recent calls were tested against the change; `mesh traffic` shows denied calls"
+_NOT_COMPARED: Final = "the stored settings could not be read, so the change may remove a mesh-wide restriction"
 
 
 class CutCalls:
-    """A dry run before a write. It never fails the write, and needs `service:read` on all services."""
+    """A dry run before a write. It never fails the write. Naming calls needs `service:read` on all services."""
 
     def __init__(self, backend: Datacenter, default_allow: DefaultAllow, members: Callable[[], Sized]) -> None:
         self._backend, self._default_allow, self._members = backend, default_allow, members
 
     async def warnings(self, request: ApiRequest, proposal: Proposal) -> list[str]:
         """Return the warnings for a proposal that is not stored yet."""
+        return [*await self._lifted(proposal), *await self._denied(request, proposal)]
+
+    async def _lifted(self, proposal: Proposal) -> list[str]:
+        if not any(map(is_mesh_wide, (*proposal.written, *proposal.deleted))):
+            return []
+        with trio.move_on_after(_CHECK_S_MAX), suppress(MeshError):
+            stored = await stored_entries(self._backend)
+            _, wanted = await entries_after(self._backend, proposal, stored)
+            return await offload(stored, partial(lifted_restrictions, stored, wanted))
+        return [_NOT_COMPARED]
+
+    async def _denied(self, request: ApiRequest, proposal: Proposal) -> list[str]:
         if not proposal.may_deny or not request.rights.actual.allows_all("service", "read"):
             return []
         with trio.move_on_after(_CHECK_S_MAX), suppress(MeshError):

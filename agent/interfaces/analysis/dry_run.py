@@ -23,6 +23,7 @@ from mesh.authz.dry_run import (
 from mesh.authz.observed import Edge, ObservedListener
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
+from mesh.effective.workload import MESH_ENTRY
 from mesh.model.catalog import Service
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention, is_audit, split_source
@@ -31,6 +32,8 @@ from mesh.model.query import GetConfigEntry, ReadOptions
 from mesh.model.workload_identity import declared_identity
 from mesh.model.workload_ports import workload_ports
 from mesh.names import ServiceRef, fold
+from mesh.resources.document import MESH_CONFIG
+from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.state.intentions import pair_key
 from mesh.state.validation import intentions_of
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries
@@ -44,6 +47,8 @@ _EVALUATED_KINDS = (
     "PeerAuthentication",
     "RequestAuthentication",
 )
+# The others define providers and the rules for paths, and have further effects that a dry run does not evaluate.
+_DECIDING_KINDS = (*_EVALUATED_KINDS, MESH_CONFIG, JWT_PROVIDER, MESH_ENTRY[0])
 
 
 class Proposal(NamedTuple):
@@ -85,7 +90,7 @@ class Proposal(NamedTuple):
         """False if a dry run cannot find a call that the proposal denies."""
         if self.single:
             return self.single.action != "allow"
-        return any(_kind(entry) in _EVALUATED_KINDS for entry in (*self.written, *self.deleted))
+        return any(_kind(entry) in _DECIDING_KINDS for entry in (*self.written, *self.deleted))
 
     def gaps(self) -> Iterator[str]:
         """Yield a message if the proposal has effects that a dry run does not evaluate."""
@@ -172,14 +177,22 @@ def _audited_intentions(intentions: Iterable[Intention]) -> set[tuple[str, str]]
     return {(fold(one.source), fold(one.destination)) for one in intentions if one.audit}
 
 
-async def state_after(
-    backend: Backend, proposal: Proposal, stored: Entries, current: Sequence[Intention]
-) -> tuple[Proposal, dict[tuple[str, str], ConfigEntry], Sequence[Intention]]:
-    """Return a proposal with the entries that it uncovers, and all entries and intentions after it."""
+async def entries_after(
+    backend: Backend, proposal: Proposal, stored: Entries
+) -> tuple[Proposal, dict[tuple[str, str], ConfigEntry]]:
+    """Return a proposal with the entries that it uncovers, and all entries after it."""
     deleted = {one.key for one in proposal.deleted}
     proposal = proposal._replace(written=(*proposal.written, *(await uncovered_entries(backend, deleted)).values()))
     wanted = {key: one for key, one in stored.items() if key not in deleted}
     wanted |= proposed_entries((one for one in proposal.written if one.kind != SERVICE_INTENTIONS), stored)
+    return proposal, wanted
+
+
+async def state_after(
+    backend: Backend, proposal: Proposal, stored: Entries, current: Sequence[Intention]
+) -> tuple[Proposal, dict[tuple[str, str], ConfigEntry], Sequence[Intention]]:
+    """Return a proposal with the entries that it uncovers, and all entries and intentions after it."""
+    proposal, wanted = await entries_after(backend, proposal, stored)
     if not proposal.keeps_labels:
         current = [replace(rule, label_hosts=()) for rule in current]
     entries = (*(replace(entry, body={}) for entry in proposal.deleted), *proposal.written)

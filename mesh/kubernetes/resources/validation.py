@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from mesh.effective.lifted_restrictions import is_mesh_wide, lifted_by
 from mesh.errors import InvalidRequest, MeshError
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.kinds import Json, Key
@@ -21,8 +22,9 @@ from mesh.kubernetes.resources.kinds import WATCHED, CustomKind, Resource
 from mesh.kubernetes.resources.pod_findings import pod_findings, unmatched_names
 from mesh.kubernetes.resources.selection import wanted_for
 from mesh.kubernetes.resources.unsupported import UNSUPPORTED, unsupported_message
-from mesh.kubernetes.resources.wanted import EntryKey
+from mesh.kubernetes.resources.wanted import EntryKey, Wanted
 from mesh.kubernetes.settings import MODE_LABEL
+from mesh.model.config_entry import ConfigEntry
 from mesh.resources.annotations import configures_mesh
 from mesh.resources.gateway_api.gateway_schemas import GATEWAY_CLASS
 from mesh.resources.gateway_api.parents import ROUTE_KINDS
@@ -31,6 +33,7 @@ from mesh.resources.ingress.schemas import CLASS_ANNOTATION, INGRESS
 from mesh.resources.ingress.settings import settings_of
 
 Reader = Callable[[Json, EntryKey], tuple[str, ...]]  # returns a manifest's notes, or raises MeshError
+EntryReader = Callable[[Json, EntryKey], ConfigEntry]  # returns what Mesh would store, or raises MeshError
 
 _BY_TYPE: Final = {(kind.group, kind.latest.name): kind for kind in WATCHED.values()}
 _ISTIO_LABELS: Final = (keys.ISTIO_NAMESPACE, keys.ISTIO_REVISION, keys.ISTIO_DATAPLANE)
@@ -58,7 +61,13 @@ class Verdict(NamedTuple):
 
 
 def validate(
-    request: Write, cluster: Cluster, config: ControllerConfig, read: Reader, pods: Sequence[Pod] = ()
+    request: Write,
+    cluster: Cluster,
+    config: ControllerConfig,
+    read: Reader,
+    pods: Sequence[Pod] = (),
+    *,
+    read_entry: EntryReader | None = None,
 ) -> Verdict:
     """Return the verdict on a new or changed object. Raises InvalidRequest if it is no custom resource."""
     try:
@@ -79,7 +88,26 @@ def validate(
     verdict = _verdict(kind, resource, cluster, own, config, read, pods)
     if verdict.rejection and _is_shared(kind, resource, cluster, own, config):
         return Verdict(warnings=(f"this object is invalid: {verdict.rejection}",))
+    if old is not None and read_entry is not None and not verdict.rejection:
+        before, after = (wanted_for(kind, version, cluster, own) for version in (old, resource))
+        return Verdict(warnings=(*lifted_warnings(before, after, read_entry), *verdict.warnings))
     return verdict
+
+
+def lifted_warnings(before: Wanted | None, after: Wanted | None, read_entry: EntryReader) -> list[str]:
+    """Return a warning for each mesh-wide restriction that an object's new version lacks."""
+    if not (before and before.entry and before.candidates and is_mesh_wide(ConfigEntry(*before.entry))):
+        return []
+    try:
+        old = read_entry(before.candidates[0].manifest, before.entry)
+        new = (
+            read_entry(after.candidates[0].manifest, after.entry)
+            if after and after.entry and after.candidates
+            else None
+        )
+    except MeshError:  # an invalid version is never in effect
+        return []
+    return lifted_by(old, new)
 
 
 def _content(resource: Resource) -> object:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from mesh.resources.istio.mesh_config import MESH_CONFIG
+from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.resources.schema import Keys, Remark
 from mesh.traffic.fields import LenientTable
 
@@ -12,12 +13,15 @@ IN_CONFIG_MAP: Final = ("data", "mesh")  # the value is YAML in a string
 WRAPPER: Final = "meshConfig"
 # Settings replace the stored ones, so the file of another tool must not be mistaken for them.
 _DISTINCTIVE: Final = MESH_CONFIG.fields.keys() - {"ca", "certificates", "connectTimeout", "ingressClass"}
-_CONFIG_MAP: Final = re.compile(r"(?:.*istio-system)?/istio(?:-.+)?|(?:mesh-system)?/mesh-config")
+_CONFIG_MAP: Final = re.compile(r"(?:istio-system)?/istio(?:-.+)?|(?:mesh-system)?/mesh-config")
 _RESTRICTING: Final = ("outboundTrafficPolicy", "COMPLIANCE_POLICY")
 
 
-def settings_path(manifest: Mapping[str, object]) -> tuple[str, ...] | None:
-    """Return the path of the mesh-wide settings in a document, or None if it has none."""
+def settings_path(manifest: Mapping[str, object], namespace: str = "") -> tuple[str, ...] | None:
+    """Return the path of the mesh-wide settings in a document, or None if it has none.
+
+    `namespace` is that of a ConfigMap that specifies none.
+    """
     given = LenientTable(manifest)
     if {"kind", "apiversion"}.isdisjoint(str(key).lower() for key in manifest):
         return (WRAPPER,) if WRAPPER in manifest else None if _DISTINCTIVE.isdisjoint(manifest) else ()
@@ -26,7 +30,8 @@ def settings_path(manifest: Mapping[str, object]) -> tuple[str, ...] | None:
             return "spec", WRAPPER
         return ("spec", "values", WRAPPER) if WRAPPER in given.table("spec").table("values") else None
     if given.text("kind") == "ConfigMap" and given.table("data").text("mesh"):
-        key = "/".join(map(given.table("metadata").text, ("namespace", "name")))
+        metadata, implied = given.table("metadata"), "" if namespace == DEFAULT_NAMESPACE else namespace
+        key = f"{metadata.text('namespace') or implied}/{metadata.text('name')}"
         return IN_CONFIG_MAP if _CONFIG_MAP.fullmatch(key) else None
     return None
 

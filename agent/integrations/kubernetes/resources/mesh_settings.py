@@ -1,7 +1,10 @@
 """The cache and the validation of the ConfigMap with the mesh-wide settings."""
 
+from contextlib import suppress
+
 import msgspec
 
+from agent.common.definitions.owned import read_owned
 from agent.common.definitions.resources import parsed_documents
 from agent.integrations.kubernetes.client import KubeClient
 from agent.integrations.kubernetes.informer import Informer
@@ -10,8 +13,9 @@ from mesh.errors import ConfigError, MeshError, Refused
 from mesh.kubernetes.kinds import CONFIG_MAP, Json, Key
 from mesh.kubernetes.resources.cluster import Origin
 from mesh.kubernetes.resources.mesh_settings import KEY, NAME, wanted_settings
-from mesh.kubernetes.resources.validation import Reader, Verdict, Write
-from mesh.kubernetes.resources.wanted import Candidate, Rejection, Wanted
+from mesh.kubernetes.resources.validation import Reader, Verdict, Write, lifted_warnings
+from mesh.kubernetes.resources.wanted import Candidate, EntryKey, Rejection, Wanted
+from mesh.model.config_entry import ConfigEntry
 from mesh.resources.document import MESH_CONFIG
 from mesh.resources.istio.mesh_config_forms import IN_CONFIG_MAP, WRAPPER, settings_path
 from mesh.state.validation import require_json
@@ -48,9 +52,24 @@ def validate_settings(write: Write, namespace: str, read: Reader) -> Verdict:
             return Verdict(warnings=(f"Mesh reads its mesh-wide settings only from the ConfigMap {namespace}/{NAME}",))
         wanted = wanted_settings(found, _parsed(found))
         assert wanted.entry is not None
-        return Verdict(warnings=read(wanted.candidates[0].manifest, wanted.entry))
+        notes = read(wanted.candidates[0].manifest, wanted.entry)
+        return Verdict(warnings=(*lifted_warnings(_replaced(write), wanted, read_entry), *notes))
     except (ValueError, msgspec.ValidationError, MeshError) as error:
         return Verdict(str(error))
+
+
+def read_entry(manifest: Json, key: EntryKey) -> ConfigEntry:
+    """Return the entry that the controller would store for a manifest. Raises MeshError."""
+    return read_owned(manifest, ConfigEntry(*key))[0]
+
+
+def _replaced(write: Write) -> Wanted | None:
+    """Return the settings that a write replaces, unless there are none or they are unreadable."""
+    with suppress(ValueError, msgspec.ValidationError, MeshError):
+        if write.old_object is not None:
+            old = msgspec.convert(write.old_object, ConfigMap)
+            return wanted_settings(old, _parsed(old))
+    return None
 
 
 def _parsed(found: ConfigMap) -> Json:

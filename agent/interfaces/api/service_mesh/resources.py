@@ -128,7 +128,9 @@ class AppliedResources(TypedDict):
     Skipped: Annotated[list[str], "A note for each document of a built-in Kubernetes kind, which is not applied"]
     Folder: NotRequired[Annotated[str, "The query parameter `folder`, which agents before 0.4.0 ignore"]]
     UnservedRoutes: NotRequired[Annotated[int, "With `check-routes`, the number of resources that have `Unserved`"]]
-    Warnings: NotRequired[Annotated[list[str], "The recent calls that the change denies"]]
+    Warnings: NotRequired[
+        Annotated[list[str], "The mesh-wide restrictions that the change removes, and the recent calls that it denies"]
+    ]
 
 
 class StoredResource(TypedDict):

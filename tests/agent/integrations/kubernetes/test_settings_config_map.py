@@ -11,10 +11,10 @@ from mesh.kubernetes.resources.validation import Verdict, Write
 from mesh.model.config_entry import ConfigEntry
 
 
-def verdict(text, namespace="mesh-system", *, is_new=True):
+def verdict(text, namespace="mesh-system", *, is_new=True, old=None):
     data = {"mesh": text, "meshNetworks": "networks: {}"}
     given = {"metadata": {"name": "mesh-config", "namespace": namespace}, "data": data}
-    write = Write(uid="1", object=given, old_object=None if is_new else given)
+    write = Write(uid="1", object=given, old_object=old and given | {"data": {"mesh": old}} if is_new else given)
     return validate_settings(write, "mesh-system", lambda manifest, key: read_owned(manifest, ConfigEntry(*key))[1])
 
 
@@ -35,3 +35,12 @@ def test_a_login_in_helm_values_has_its_secret_in_meshs_namespace():
     values = {"meshConfig": {"extensionProviders": [{"name": "a", "basicAuth": {"credentialName": "users"}}]}}
     wanted = wanted_settings(Object(metadata=Metadata(name="mesh-config", namespace="mesh-system")), values)
     assert [secret.key for secret in provider_secrets(wanted)] == [Key("mesh-system", "users")]
+
+
+@pytest.mark.parametrize("form", ["%s", "meshConfig: {%s}"])
+def test_the_webhook_names_a_restriction_that_an_update_removes(form):
+    closed = "outboundTrafficPolicy: {mode: REGISTRY_ONLY}"
+    lifting = verdict("accessLogFile: /dev/stdout", old=form % closed)
+    assert (lifting.rejection, ["REGISTRY_ONLY" in warning for warning in lifting.warnings]) == ("", [True])
+    assert verdict(f"accessLogFile: /dev/stdout\n{closed}", old=form % closed) == Verdict()
+    assert verdict("accessLogFile: /dev/stdout", old="[") == Verdict()

@@ -4,6 +4,7 @@ import pytest
 import yaml
 
 from agent.common.definitions.owned import read_owned
+from agent.integrations.kubernetes.resources.mesh_settings import read_entry
 from mesh.errors import InvalidRequest
 from mesh.kubernetes.controller_config import ControllerConfig, InjectionConfig
 from mesh.kubernetes.objects import Metadata, Object
@@ -31,7 +32,22 @@ def verdict(new, old=None, cluster=CLUSTER, **settings):
     def read(given, entry):
         return read_owned(given, ConfigEntry(*entry))[1]
 
-    return validate(Write(uid="1", object=new, old_object=old), cluster, ControllerConfig(**settings), read)
+    write = Write(uid="1", object=new, old_object=old)
+    return validate(write, cluster, ControllerConfig(**settings), read, read_entry=read_entry)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "spec", "named"),
+    [
+        ("Sidecar", "istio-system/default", "{outboundTrafficPolicy: {mode: REGISTRY_ONLY}}", "REGISTRY_ONLY"),
+        ("Sidecar", "shop/default", "{outboundTrafficPolicy: {mode: REGISTRY_ONLY}}", ""),
+        ("Mesh", "mesh-system/mesh", "{transparentProxy: {meshDestinationsOnly: true}}", "MeshDestinationsOnly"),
+    ],
+)
+def test_an_update_is_warned_of_a_mesh_wide_restriction_that_it_removes(kind, name, spec, named):
+    found = verdict(manifest(kind, name, "{}"), manifest(kind, name, spec))
+    lifted = [named in warning for warning in found.warnings if "mesh-wide restriction" in warning]
+    assert (found.rejection, lifted) == ("", [True] * bool(named))
 
 
 @pytest.mark.parametrize(
