@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from agent.dataplane.io.sockets import bind_for_source_ip
-from agent.integrations.workloads.unit_addresses import UnitRoutes
+from agent.integrations.workloads.units.addresses import UnitRoutes
 from agent.system.net.nft import run_nft
 from mesh.model.host_workloads import UNIT_ADDRESS
 from mesh.redirection import Redirection, nftables_script

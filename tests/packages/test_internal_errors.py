@@ -16,7 +16,7 @@ pytestmark = pytest.mark.skipif(not WORKLOADS_ROOT.exists(), reason="run `.ci/ru
 FOLDER = "/srv/injected"
 ROOTS = "agent.integrations.workloads."
 UNIT_SCAN, UNIT_SPEC, UNIT_RULES, UNIT_NAMES, UNIT_CREATION = (
-    f"{ROOTS}unit:Unit.{method}" for method in ("scan", "spec", "ports", "write_names", "__init__")
+    f"{ROOTS}units.unit:Unit.{method}" for method in ("scan", "spec", "ports", "write_names", "__init__")
 )
 CONTAINER_SCAN, CONTAINER_SPEC, CONTAINER_RULES = (
     f"{ROOTS}container:Container.{method}" for method in ("scan", "spec", "set_rules")

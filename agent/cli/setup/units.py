@@ -20,7 +20,6 @@ from agent.cli.setup.changes import Changes
 from agent.cli.setup.local_agent import systemctl
 from agent.cli.setup.own_units import ROOT_UNIT, root_process_responds, unit_state
 from agent.cli.setup.root_process import REQUEST_S, SETTINGS_FILE, start_root_process
-from agent.integrations.workloads.confinement import apparmor_problem
 from agent.integrations.workloads.systemd import (
     UnitState,
     drop_in_path,
@@ -31,6 +30,7 @@ from agent.integrations.workloads.systemd import (
     units_by_port,
     wanted_drop_in,
 )
+from agent.integrations.workloads.units.confinement import apparmor_problem
 from mesh.errors import MeshError, Refused
 from mesh.model.host_workloads import KIND_KEY, REGISTRATION_HINT
 from mesh.workloads.units import (

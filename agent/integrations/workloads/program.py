@@ -14,7 +14,7 @@ from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.label_effects import LabelEffects
 from agent.integrations.workloads.self_test import check_containers, check_units
 from agent.integrations.workloads.source import BROKER_SOCKET, CONTROL_SOCKET, PROCESS, TICK_S, Source
-from agent.integrations.workloads.units import Units
+from agent.integrations.workloads.units.source import Units
 from agent.system.error_isolation import forward_errors, retry_on_error
 from agent.system.logs.repeats import OutageLog
 from agent.system.netns.broker import Broker

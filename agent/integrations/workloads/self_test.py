@@ -4,7 +4,7 @@ import os
 import re
 from pathlib import Path
 
-from agent.integrations.workloads.unit import open_cgroup
+from agent.integrations.workloads.units.unit import open_cgroup
 from agent.system.netns.requests import Request
 from agent.system.netns.self_test import TEST_NETWORK, require_redirection
 from mesh.errors import ConfigError

@@ -5,8 +5,8 @@ import os
 import pytest
 from msgspec.structs import replace
 
-from agent.integrations.workloads.confinement import apparmor_problem, copy_selinux_label
 from agent.integrations.workloads.systemd import UnitState
+from agent.integrations.workloads.units.confinement import apparmor_problem, copy_selinux_label
 from tests.support.host.needs import needs
 
 

@@ -20,11 +20,9 @@ import trio
 from msgspec.structs import replace
 
 from agent.integrations.workloads.agent_link import AgentLink, is_outage
-from agent.integrations.workloads.confinement import apparmor_problem
 from agent.integrations.workloads.connectivity import scan_interval_s
 from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.hosts_file import write_hosts
-from agent.integrations.workloads.missed_starts import note_missed_start, repeat_missed_starts
 from agent.integrations.workloads.resolvers import host_resolvers
 from agent.integrations.workloads.source import NO_UNIT_RULES, PROCESS, TICK_S
 from agent.integrations.workloads.systemd import (
@@ -36,8 +34,10 @@ from agent.integrations.workloads.systemd import (
     show_with_sockets,
     update_drop_in,
 )
-from agent.integrations.workloads.unit import EGRESS_FOLDER, HOSTS, PORTS_FOLDER, Unit
-from agent.integrations.workloads.unit_addresses import UnitRoutes
+from agent.integrations.workloads.units.addresses import UnitRoutes
+from agent.integrations.workloads.units.confinement import apparmor_problem
+from agent.integrations.workloads.units.missed_starts import note_missed_start, repeat_missed_starts
+from agent.integrations.workloads.units.unit import EGRESS_FOLDER, HOSTS, PORTS_FOLDER, Unit
 from agent.system.error_isolation import (
     InternalFailure,
     Tasks,

@@ -10,12 +10,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from agent.integrations.workloads.confinement import copy_selinux_label
 from agent.integrations.workloads.egress import WorkloadEgress
 from agent.integrations.workloads.hosts_file import write_hosts
 from agent.integrations.workloads.source import RUN_DIR
 from agent.integrations.workloads.systemd import UnitState, mounts_hosts_file
-from agent.integrations.workloads.unit_addresses import accepting_addresses
+from agent.integrations.workloads.units.addresses import accepting_addresses
+from agent.integrations.workloads.units.confinement import copy_selinux_label
 from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import Listener, other_callers
 from mesh.errors import ConfigError, Refused
