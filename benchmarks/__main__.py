@@ -18,7 +18,7 @@ BENCHMARKS = (
     "many_sidecars", "footprint", "gossip_scale", "gossip_pool", "worker_soak", "policy_oracle", "abuse",
     "costly_requests", "large_reads", "fleet", "gateway", "gateway_routes", "mesh_gateway", "network_namespaces",
     "login", "datacenters", "xds", "consul_import", "detection", "distant_transfers", "open_websockets",
-    "shared_gateway", "ingress_hosts", "workloads", "forwarding", "idle_pods", "small_hosts",
+    "shared_gateway", "ingress_hosts", "workloads", "forwarding", "idle_pods", "small_hosts", "unit_restarts",
 )  # fmt: skip
 
 

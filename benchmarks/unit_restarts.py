@@ -87,7 +87,9 @@ def main(arguments=()) -> int:
         sides = {"with Mesh": RestartingUnits(host, has_mesh=True), "alone": RestartingUnits(plain, has_mesh=False)}
         results = [_compare(sides, count, given.rounds) for count in sorted(given.counts)]
     (delay_s, first_s), (_, last_s) = results[0], results[-1]
-    print(f"{max(given.counts)} units cost {last_s / first_s * max(given.counts) / min(given.counts):.1f} times as much")
+    print(
+        f"{max(given.counts)} units cost {last_s / first_s * max(given.counts) / min(given.counts):.1f} times as much"
+    )
     met = {"time": delay_s <= DELAY_S_MAX, "CPU time": first_s <= CPU_S_MAX, "growth": last_s <= first_s * GROWTH_MAX}
     missed = [name for name, is_met in met.items() if not is_met]
     print(f"NOT met: {', '.join(missed)}" if missed else "all met")

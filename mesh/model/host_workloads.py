@@ -28,6 +28,7 @@ REGISTRATION_HINT: Final = "registration"  # likewise
 # See `mesh.workloads.unit_address`. A host drops packets from its own addresses, so this must never be a source on a
 # network. RFC 7050 reserves it for use inside DNS records. Routers send from 192.0.0.8, and CLATs take 192.0.0.0/29.
 UNIT_ADDRESS: Final = "192.0.0.171"
+BATCH_MAX: Final = 1024  # workloads
 
 WorkloadKind = Literal["container", "unit", "command"]
 Health = Literal["passing", "starting", "unhealthy", "critical"]
@@ -215,3 +216,20 @@ class WorkloadList(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     hash: Annotated[str, Meta(description="The value of `hash` for a blocking query")]
     workloads: Annotated[tuple[WorkloadStatus, ...], Meta(description="The workloads, sorted by ID")]
     addresses: Annotated[dict[str, str], Meta(description="The address of each service's name on this host")] = {}
+
+
+class WorkloadBatch(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True):
+    """The updates of several workloads."""
+
+    workloads: Annotated[dict[str, WorkloadSpec], Meta(max_length=BATCH_MAX)] = {}
+    successors: Annotated[tuple[str, ...], Meta(max_length=BATCH_MAX)] = ()
+
+
+class WorkloadBatchResult(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The results of a batch of updates."""
+
+    workloads: Annotated[
+        dict[str, WorkloadStatus], Meta(description="The status of each workload whose update has succeeded, by ID")
+    ] = {}
+    errors: Annotated[dict[str, str], Meta(description="The error of each other workload, by ID")] = {}
+    awaited: Annotated[tuple[str, ...], Meta(description="The IDs in `Successors` for which calls wait")] = ()

@@ -9,7 +9,14 @@ from mesh.workloads.labels import META
 TRUSTED: Final = "egress-trusted"  # in a workload's metadata: the operator accepts its privileges
 NET_RAW: Final = "CAP_NET_RAW"  # packet sockets skip the rules, and it can set the sidecar's mark
 HAS_NET_RAW: Final = "it has NET_RAW (restart it, and Mesh drops that capability)"
-_CAPABILITIES: Final = ("CAP_NET_ADMIN", NET_RAW, "CAP_SYS_ADMIN", "CAP_SYS_MODULE", "CAP_SYS_RAWIO")
+# With their numbers in capabilities(7).
+_CAPABILITIES: Final = {
+    "CAP_NET_ADMIN": 12,
+    NET_RAW: 13,
+    "CAP_SYS_ADMIN": 21,
+    "CAP_SYS_MODULE": 16,
+    "CAP_SYS_RAWIO": 17,
+}
 _SOCKETS: Final = ("/run/docker.sock", "/run/podman/podman.sock", "/run/containerd/containerd.sock")
 
 
@@ -44,6 +51,11 @@ def bypass_problem(bypasses: Sequence[str], meta: Mapping[str, str], *, is_conta
         return ""
     how = f"give it the label {META}" if is_container else "repeat its `mesh service add` with -meta "
     return f"it could bypass egress rules, because {', and '.join(bypasses)}; to accept that, {how}{TRUSTED}=true"
+
+
+def capability_names(mask: int) -> list[str]:
+    """Return the capabilities in a bit mask that can bypass egress rules."""
+    return [name for name, number in _CAPABILITIES.items() if mask >> number & 1]
 
 
 def _dangerous(capabilities: Collection[str]) -> str:

@@ -1,4 +1,8 @@
-"""The nftables rules of a host with units in the mesh. The kernel matches the cgroup that created a socket."""
+"""The nftables rules of a host with units in the mesh. The kernel matches the cgroup that created a socket.
+
+Each start of a unit creates another cgroup. The unit's rules therefore name a set, whose only element is the current
+cgroup. `mesh.workloads.unit_tables` changes that element, and leaves the rules as they are.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -27,6 +31,7 @@ from mesh.workloads.unit_address import LOOPBACK, UnitAddress
 
 TABLE: Final = "mesh-units"
 OWNED_TABLE: Final = "mesh-units-owned"
+REFUSALS: Final = "refusals"  # a chain of the owned table
 
 _REJECT: Final = "reject with tcp reset"
 
@@ -61,8 +66,13 @@ class Cgroup(msgspec.Struct, frozen=True, kw_only=True):
     inode: int
 
 
+def no_cgroup(level: int) -> Cgroup:
+    """Return the place of a stopped unit's next cgroup. That unit keeps its rules, which match nothing."""
+    return Cgroup(path="", level=level, inode=0)
+
+
 class UnitPorts(msgspec.Struct, frozen=True, kw_only=True):
-    """The ports of one unit, which has no cgroup while it is stopped. 0 means none.
+    """The ports of one unit, or 0 for none. Without `cgroup`, its rules only close those ports.
 
     `activators` are the cgroups in which systemd listens for a unit with socket activation.
     """
@@ -83,6 +93,11 @@ class UnitPorts(msgspec.Struct, frozen=True, kw_only=True):
     address: UnitAddress = UnitAddress(dialed=LOOPBACK, is_reachable=True)
     captured: tuple[tuple[str, int], ...] = ()  # see `mesh.model.discovered`
     closes_udp: bool = True  # not at a port that the application has chosen, which may be another program's
+    number: int = 0  # in the names of its sets, and unique on its host
+
+    @property
+    def cgroup_set(self) -> str:
+        return f"cgroup_{self.number}"
 
 
 def unit_rules(
@@ -113,14 +128,15 @@ def unit_rules(
             )
         if unit.cgroup is None:
             continue
-        redirects.append(f"oif lo {SYN} {_inside(unit.cgroup, SET_FOREIGN)}")
+        inside = _match(unit)
+        redirects.append(f"oif lo {SYN} {inside} {SET_FOREIGN}")
         if unit.outbound:
-            redirects.append(f"{virtual} {_inside(unit.cgroup, f'redirect to :{unit.outbound}')}")
-            redirects += capture_rules(unit.captured, _inside(unit.cgroup, f"redirect to :{unit.outbound}"))
+            redirects.append(f"{virtual} {inside} redirect to :{unit.outbound}")
+            redirects += capture_rules(unit.captured, f"{inside} redirect to :{unit.outbound}")
         if ports:
-            allowed.append(f"tcp dport {_set(ports)} {_inside(unit.cgroup)}")
+            allowed.append(f"tcp dport {_set(ports)} {inside} accept")
         if unit.application in ports:
-            udp.append(f"udp dport {unit.application} {_inside(unit.cgroup)}")
+            udp.append(f"udp dport {unit.application} {inside} accept")
     remote = [*_SKIP_LOCAL]
     if applications := {unit.application for unit in units if not unit.is_open} - {0}:
         allowed.append(f"tcp dport {_set(applications)} {IS_FOREIGN} {_REJECT}")
@@ -145,7 +161,8 @@ def unit_rules(
         local += (*allowed, f"tcp dport {_set(closed)} {_REJECT}")
         remote.append(f"tcp dport {_set(closed)} {SYN} {_REJECT}")
     body = (
-        chain("outbound", "type nat hook output priority -103", *redirects)  # before `mesh redirect-traffic`
+        "".join(_cgroup_sets(units))
+        + chain("outbound", "type nat hook output priority -103", *redirects)  # before `mesh redirect-traffic`
         + chain("local_guard", "type filter hook output priority -1", *local)
         + chain("remote_guard", "type filter hook input priority -1", *remote)
         + chain("listener_guard", "type filter hook input priority -1", *_listener_rules(units))
@@ -153,8 +170,7 @@ def unit_rules(
         + _egress_chains(units, resolvers, is_owned=is_owned)
     )
     if is_owned:  # a refusal must not outlive the process that would lift it
-        refusals = [_inside(one.cgroup, rule) for one in units if one.cgroup for rule in _refusals(one)]
-        body += chain("refusals", BEFORE_CONNTRACK, *refusals) if refusals else ""
+        body += chain(REFUSALS, BEFORE_CONNTRACK, *refusals) if (refusals := unit_refusals(units)) else ""
         return f"table inet {OWNED_TABLE} {{\nflags owner;\n{body}}}\n"
     return table_script(TABLE, body)
 
@@ -167,13 +183,27 @@ def _egress_chains(units: Sequence[UnitPorts], resolvers: Sequence[str], *, is_o
             routed_ports=one.routed_ports if is_owned else msgspec.structs.replace(one.routed_ports, others=()),
             port=one.outbound,
             only_ports=one.egress_ports,
-            match=_match(one.cgroup),
-            number=one.cgroup.inode,
+            match=_match(one),
+            number=one.number,
         )
         for one in units
         if one.cgroup
     ]
     return egress_chains(callers, resolvers, priority=-3 if is_owned else -2)
+
+
+def _cgroup_sets(units: Sequence[UnitPorts]) -> Iterator[str]:
+    cgroups = [(unit.cgroup_set, unit.cgroup) for unit in units if unit.cgroup]
+    assert len(dict(cgroups)) == len(cgroups), "units that share a set would share their identities"
+    for name, cgroup in cgroups:
+        elements = f'elements = {{ "{cgroup.path}" }}' if cgroup.inode else ""
+        yield f"    set {name} {{ type cgroupsv2; {elements} }} # {cgroup.inode}\n"
+
+
+def unit_refusals(units: Sequence[UnitPorts]) -> list[str]:
+    """Return the rules of the chain REFUSALS. Raises ConfigError."""
+    refusing = (unit for unit in units if unit.unavailable or unit.delayed or unit.logs_queries)
+    return [f"{_match(unit)} {rule}" for unit in refusing if unit.cgroup for rule in _refusals(unit)]
 
 
 def _refusals(unit: UnitPorts) -> Iterator[str]:
@@ -192,8 +222,10 @@ def _listener_rules(units: Sequence[UnitPorts]) -> Iterator[str]:
     if ports := {unit.application for unit in units} - {0}:
         yield f"tcp dport != {_set(ports)} return"
         for unit in (one for one in units if one.application):
-            for cgroup in filter(None, (unit.cgroup, *unit.activators)):
-                yield f"tcp dport {unit.application} {_inside(cgroup)}"
+            if unit.cgroup:
+                yield f"tcp dport {unit.application} {_match(unit)} accept"
+            for cgroup in unit.activators:
+                yield f'tcp dport {unit.application} socket cgroupv2 level {cgroup.level} "{cgroup.path}" accept'
         yield f"ip daddr 127.0.0.1 meta l4proto tcp socket wildcard <= 1 {_REJECT}"
         for unit in units:
             if unit.application and (dialed := unit.address.dialed) != LOOPBACK:
@@ -201,13 +233,9 @@ def _listener_rules(units: Sequence[UnitPorts]) -> Iterator[str]:
                 yield f"iif lo {destination} socket wildcard <= 1 {_REJECT}"
 
 
-def _inside(cgroup: Cgroup, action: str = "accept") -> str:
-    """Return the end of a rule for the sockets of a cgroup. The comment makes the script change with the cgroup."""
-    return f'{_match(cgroup)} {action} comment "cgroup {cgroup.inode}"'
-
-
-def _match(cgroup: Cgroup) -> str:
-    return f'socket cgroupv2 level {cgroup.level} "{cgroup.path}"'
+def _match(unit: UnitPorts) -> str:
+    assert unit.cgroup is not None
+    return f"socket cgroupv2 level {unit.cgroup.level} @{unit.cgroup_set}"
 
 
 def _set(ports: set[int]) -> str:

@@ -127,6 +127,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/agent/workloads/guest"): {"Service": NAME, "Kind": "container"},
     ("PUT", "/v1/agent/workloads/egress"): {"Service": NAME, "Kind": "unit"},
     ("PUT", "/v1/agent/workload/:id/failure"): {"Kind": "unit", "Reason": "a test"},
+    ("PUT", "/v1/agent/workloads/batch"): {"Successors": ["a"]},
     ("PUT", "/v1/agent/workloads/failed-calls"): {"Service": "a", "Destination": "b", "Count": 1},
     ("POST", "/v1/agent/connect/authorize"): {"Target": NAME, "ClientCertURI": "spiffe://a/ns/default/dc/dc1/svc/x"},
     ("PUT", "/v1/agent/internal-errors"): {"Errors": []},

@@ -92,7 +92,7 @@ class RestartingUnits:
 
     def record_work(self) -> None:
         """Prepare `work`, from the next start of root's process on."""
-        (site,) = self.host.path("/opt/mesh").glob("lib/*/site-packages")
+        (site,) = self.host.path(self.host.require("readlink -f /usr/bin/mesh")).parents[1].glob("lib/*/site-packages")
         (site / "recorder.py").write_text(_RECORDER)
         (site / "zz-recorder.pth").write_text("import recorder\n")
 

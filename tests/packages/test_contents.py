@@ -44,7 +44,7 @@ def test_binaries_look_for_libraries_only_in_the_tree_and_the_system(binaries):
 
 def test_the_libraries_work_without_the_parts_that_the_build_removes(root):
     script = """
-import acme.client, agent.app, agent.dataplane.worker, bcrypt, datetime, decimal, dns.update, httpx, jwt, re2
+import acme.client, agent.app, agent.dataplane.worker, bcrypt, datetime, decimal, dns.update, httpx, jeepney, jwt, re2
 import opentelemetry.proto.trace.v1.trace_pb2, rich.console, rich.live, rich.table
 from botocore.session import Session
 

@@ -142,7 +142,7 @@ class View:
             return True
         unit = UnitPorts(cgroup=Cgroup(path="unit", level=2, inode=self._world.unit_runs), application=PORT)
         rules = unit_rules([unit], 999).partition("chain listener_guard")[2].splitlines()
-        return "reject" in next((one for one in rules if re.search("accept|reject", one) and '"unit"' not in one), "")
+        return "reject" in next((one for one in rules if re.search("accept|reject", one) and "@cgroup" not in one), "")
 
     def _services(self):
         world = self._world

@@ -18,7 +18,8 @@ from agent.cli.setup.own_units import AGENT_UNIT, RESPONSE_S, ROOT_UNIT, root_pr
 from agent.cli.setup.removals import REMOVALS, pending_removals
 from agent.integrations.workloads.projects import PROJECTS, added_projects
 from agent.integrations.workloads.source import CONTROL_SOCKET
-from agent.integrations.workloads.systemd import UnitState, read_definitions, run_program
+from agent.integrations.workloads.systemd import UnitState, run_program
+from agent.integrations.workloads.units.drop_ins import read_definitions
 from agent.interfaces.analysis.checks.cluster import AgentSelf, list_names
 from agent.interfaces.analysis.checks.connection import check_own_host
 from agent.interfaces.analysis.checks.expiry import check_expiry

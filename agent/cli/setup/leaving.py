@@ -25,7 +25,8 @@ from agent.integrations.workloads.docker_runtimes import STOCK
 from agent.integrations.workloads.engine import decode
 from agent.integrations.workloads.hosts_file import OWN_BYTES_MAX
 from agent.integrations.workloads.projects import REMOVED_PROJECTS, added_projects
-from agent.integrations.workloads.systemd import drop_in_path, read_definitions, units_by_port
+from agent.integrations.workloads.systemd import units_by_port
+from agent.integrations.workloads.units.drop_ins import drop_in_path, read_definitions
 from mesh.errors import CodedError
 from mesh.workloads.departure import ending_calls, opening_ports
 from mesh.workloads.hosts import mesh_names

@@ -24,7 +24,7 @@ from agent.cli.setup.removals import Removal
 from agent.cli.setup.root_process import start_root_process
 from agent.cli.setup.unit_source_ip import choose_source_ip
 from agent.common.config.documents import read_file
-from agent.integrations.workloads.systemd import read_definitions
+from agent.integrations.workloads.units.drop_ins import read_definitions
 from mesh.errors import Refused
 from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.destinations import is_local, split_label

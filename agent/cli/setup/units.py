@@ -20,17 +20,14 @@ from agent.cli.setup.changes import Changes
 from agent.cli.setup.local_agent import systemctl
 from agent.cli.setup.own_units import ROOT_UNIT, root_process_responds, unit_state
 from agent.cli.setup.root_process import REQUEST_S, SETTINGS_FILE, start_root_process
-from agent.integrations.workloads.systemd import (
-    UnitState,
+from agent.integrations.workloads.systemd import UnitState, run_program, show_units, units_by_port
+from agent.integrations.workloads.units.confinement import apparmor_problem
+from agent.integrations.workloads.units.drop_ins import (
     drop_in_path,
     mounts_hosts_file,
     read_definitions,
-    run_program,
-    show_units,
-    units_by_port,
     wanted_drop_in,
 )
-from agent.integrations.workloads.units.confinement import apparmor_problem
 from mesh.errors import MeshError, Refused
 from mesh.model.host_workloads import KIND_KEY, REGISTRATION_HINT
 from mesh.workloads.units import (

@@ -14,6 +14,7 @@ from agent.common.http.api_client import AgentClient, ApiError, Params
 from agent.integrations.workloads.source import RANGE_FILE
 from agent.integrations.workloads.unused_names import UnusedNames
 from agent.system.backoff import Backoff
+from agent.system.batches import Batches
 from agent.system.error_isolation import isolate_request, retry_on_error
 from agent.system.files import replace_file
 from agent.system.logs.repeats import OutageLog
@@ -22,6 +23,8 @@ from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.host_workloads import (
     FailedCalls,
     GuestAccess,
+    WorkloadBatch,
+    WorkloadBatchResult,
     WorkloadFailure,
     WorkloadList,
     WorkloadSpec,
@@ -43,6 +46,7 @@ _RETRY_S: Final = 0.25
 _SUCCESSOR_POLL_S: Final = SUCCESSOR_S / 4
 _SYNC_RETRY_S: Final = 0.25, 10.0
 _PAIR_S: Final = 0.0003  # between two lists, for each pair of neighbours, because their cost grows with those
+_UNIT_S: Final = 0.003  # likewise for each unit, and also between two batches
 _LIST_WAIT: Final = "20s"  # less than the client's timeout
 
 
@@ -50,6 +54,9 @@ class AgentLink:
     """The connection to the agent. `statuses` has the latest known status of each enrolled workload, by ID.
 
     Each workload is either wanted, failed, retained or unwanted. `keep` and `remove` do not wait for the agent.
+
+    The updates of units whose sidecars already serve travel in batches, and so do the reports of successors. What a
+    batch has not achieved is repeated as a single request. That has the exact error, and an older agent accepts it.
     """
 
     def __init__(self, client: AgentClient, nursery: trio.Nursery) -> None:
@@ -70,6 +77,7 @@ class AgentLink:
         self._unsent: set[str] = set()
         self._syncing: set[str] = set()
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+        self._batches = Batches(self._send_batch, self._pause_s)
 
     async def enroll(self, workload_id: str, spec: WorkloadSpec) -> WorkloadStatus:
         """Return once the workload's listeners and names exist. After a MeshError it stays wanted until `remove`."""
@@ -139,7 +147,6 @@ class AgentLink:
         """Have the agent keep holding a stopped workload's calls while its successor waits to start."""
 
         async def report() -> None:
-            path = f"workload/{workload_id}/successor"
             with trio.move_on_after(SUCCESSOR_S) as waiting, suppress(MeshError, OSError):  # the agent logs the end
                 while True:
                     await trio.sleep(_SUCCESSOR_POLL_S)
@@ -148,10 +155,15 @@ class AgentLink:
                         is_expected = await is_pending()
                     if is_expected:
                         waiting.deadline = trio.current_time() + SUCCESSOR_S
-                        if not _decode(await self._call("PUT", path), bool):
+                        if not await self._report_successor(workload_id):
                             return
 
         self._nursery.start_soon(retry_on_error, f"workload {workload_id}", "waiting for its successor", report)
+
+    async def _report_successor(self, workload_id: str) -> bool:
+        if self._is_batched(workload_id) and (result := await self._batches.submit(("successor", workload_id))):
+            return workload_id in result.awaited
+        return _decode(await self._call("PUT", f"workload/{workload_id}/successor"), bool)
 
     async def run(self) -> NoReturn:
         """Follow the agent's list, and correct it. Start this after the sources have named their workloads."""
@@ -186,7 +198,11 @@ class AgentLink:
             self.is_connected = True
             self.changed.set()
             self.changed = trio.Event()
-            await trio.sleep(min(_RETRY_S, _PAIR_S * sum(len(one.neighbours) for one in listed.workloads)))
+            pairs = sum(len(status.neighbours) for status in listed.workloads)
+            await trio.sleep(max(self._pause_s(), min(_RETRY_S, _PAIR_S * pairs)))
+
+    def _pause_s(self) -> float:
+        return min(_RETRY_S, _UNIT_S * sum(status.kind == "unit" for status in self.statuses.values()))
 
     def _follow_range(self, *statuses: WorkloadStatus) -> None:
         """Take over the range of virtual IPs from a workload whose names are known. Raises ConfigError."""
@@ -214,6 +230,8 @@ class AgentLink:
         while workload_id in self._unsent:
             try:
                 async with self._lock(workload_id):
+                    if workload_id not in self._unsent:  # an enrollment's batch has sent it
+                        break
                     self._unsent.remove(workload_id)
                     with isolate_request(f"workload {workload_id}", "sending it to the agent"):
                         await self._send(workload_id)
@@ -240,11 +258,33 @@ class AgentLink:
                 await self.refresh(workload_id)
         await self._call("PUT", f"workload/{workload_id}/drain")
 
+    def _is_batched(self, workload_id: str) -> bool:
+        """Return whether a workload's update would not keep the others of its batch waiting."""
+        status, wanted = self.current(workload_id), self._wanted.get(workload_id)
+        is_staying = isinstance(wanted, WorkloadSpec) and wanted.port_access != "leaving"
+        return is_staying and status is not None and status.kind == "unit" and status.serving
+
     async def _register(self, workload_id: str, spec: WorkloadSpec) -> WorkloadStatus:
-        status = _decode(await self._call("PUT", f"workload/{workload_id}", spec), WorkloadStatus)
+        status = None
+        if self._is_batched(workload_id):
+            result = await self._batches.submit(("update", workload_id))
+            status = result.workloads.get(workload_id) if result else None
+            spec = latest if isinstance(latest := self._wanted.get(workload_id), WorkloadSpec) else spec
+        status = status or _decode(await self._call("PUT", f"workload/{workload_id}", spec), WorkloadStatus)
         self._follow_range(status)
         self.statuses[workload_id] = status
         return status
+
+    async def _send_batch(self, items: list[tuple[Literal["update", "successor"], str]]) -> WorkloadBatchResult | None:
+        """Send the latest state of some workloads. Return None if the agent has rejected the whole request."""
+        wanted = {workload_id: self._wanted.get(workload_id) for kind, workload_id in items if kind == "update"}
+        specs = {workload_id: spec for workload_id, spec in wanted.items() if isinstance(spec, WorkloadSpec)}
+        batch = WorkloadBatch(workloads=specs, successors=tuple(name for kind, name in items if kind == "successor"))
+        with suppress(Refused):
+            result = _decode(await self._call("PUT", "workloads/batch", batch), WorkloadBatchResult)
+            self._unsent -= {name for name in result.workloads if self._wanted.get(name) == specs.get(name)}
+            return result
+        return None
 
     async def _call(self, method: str, path: str, body: object = None, params: Params | None = None) -> bytes:
         try:

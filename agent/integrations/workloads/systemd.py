@@ -1,46 +1,45 @@
-"""The drop-ins and the state of systemd's units. These functions block."""
+"""The state of systemd's units, and the programs that root runs. These functions block."""
 
 import glob
 import grp
-import logging
 import os
 import pwd
 import re
+import socket
 import subprocess
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from agent.integrations.workloads.source import RUN_DIR
-from agent.system.files import replace_file
 from agent.system.progress import run_process
-from mesh.errors import ConfigError, Refused
-from mesh.workloads.bypasses import unit_bypasses
-from mesh.workloads.hosts import has_names
-from mesh.workloads.units import (
-    UnitDefinition,
-    definition_in,
-    drop_in,
-    hosts_file,
-    is_template,
-    template_of,
-)
+from agent.system.systemd_bus import SystemdBus, with_systemd
+from mesh.errors import Refused
+from mesh.workloads.bypasses import capability_names, unit_bypasses
+from mesh.workloads.units import companion_of, is_template
 
-_LOG = logging.getLogger("mesh.workloads")
-
-_FOLDER: Final = Path("/etc/systemd/system")
-_DROP_IN: Final = "mesh.conf"
-_OF_0_5: Final = "-c 'mesh-runtime call"  # those drop-ins mount the hosts file of every unit
 _LISTEN: Final = "0A"  # a socket's state in /proc/net/tcp
+# The properties that all types of units have. The others belong to the interface of each type.
+_OF_ANY_UNIT: Final = (
+    "Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "InvocationID", "ConsistsOf", "TriggeredBy",
+    "Before",
+)  # fmt: skip
+# Each property is one call. The ID of the run precedes its state, so a new run never gets the state of the last one.
+_OF_COMPANION: Final = "Id", "InvocationID", "ActiveState"
+_OF_RUN: Final = *_OF_COMPANION, "SubState", "ControlGroup", "MainPID", "Result", "NRestarts", "ExecMainStatus"
+_ONLY_FOR_COMMANDS: Final = (
+    "LoadState", "UnitFileState", "Type", "ConsistsOf", "Before", "PrivateNetwork", "NetworkNamespacePath",
+    "RootDirectory", "RootImage", "RootDirectoryStartOnly",
+)  # fmt: skip
 
 
 class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pascal"):
-    """Properties of a unit, as `systemctl show` prints them."""
+    """Properties of a unit, about as `systemctl show` prints them."""
 
     id: str
     load_state: str = ""
@@ -150,27 +149,85 @@ def run_in_own_unit(*command: str, timeout_s: float = 20.0) -> None:
 
 def show_units(names: Iterable[str]) -> dict[str, UnitState]:
     """Return the state of units by their main names. A template or a pattern selects the units that are loaded."""
-    patterns = [name.replace("@.service", "@*.service") if is_template(name) else name for name in names]
-    properties = ",".join(UnitState.__struct_encode_fields__)
-    output = run_program("systemctl", "show", "--all", f"--property={properties}", "--", *patterns)
-    # systemctl prints the line breaks of a command's arguments as they are.
-    output = re.sub(r" ; argv\[\]=.*? ; ignore_errors=", " ", output, flags=re.DOTALL)
-    output = re.sub(r"(?m)(?:^ExecStart=.*\n)+", lambda lines: lines[0].replace("\nExecStart=", " "), output)
-    blocks = (dict(line.partition("=")[::2] for line in block.splitlines()) for block in output.split("\n\n"))
-    return {block["Id"]: msgspec.convert(block, UnitState) for block in blocks if "Id" in block}
+    given, properties = tuple(names), dict.fromkeys((*_OF_RUN, *UnitState.__struct_encode_fields__))
+    found = with_systemd(lambda bus: _read(bus, dict.fromkeys(_expand(bus, given), properties)))
+    return {unit: msgspec.convert(values, UnitState) for unit, values in found.items()}
 
 
-def show_with_sockets(names: Iterable[str]) -> dict[str, UnitState]:
-    """Return the result of `show_units`, and the state of the socket units that activate those units."""
-    states = show_units(names)
-    sockets = [name for one in states.values() for name in one.sockets]
-    return states | (show_units(sockets) if sockets else {})
+def follow_units(names: Collection[str], known: Mapping[str, UnitState]) -> dict[str, UnitState]:
+    """Return the properties that root's process needs, also of the socket units that activate these units.
+
+    A unit that is still in the run of its `known` state keeps the settings of that.
+    """
+    return with_systemd(partial(_follow_units, names, known))
 
 
-def has_start_job(unit: str) -> bool:
-    """Return whether systemd is going to start a unit. A restart job becomes a start job after the stop."""
-    jobs = run_program("systemctl", "list-jobs", "--no-legend", "--full").splitlines()
-    return any(job.split()[1:3] in ([unit, "start"], [unit, "restart"]) for job in jobs)
+def _follow_units(names: Collection[str], known: Mapping[str, UnitState], bus: SystemdBus) -> dict[str, UnitState]:
+    units = {name: _OF_COMPANION if name.startswith(companion_of("")) else _OF_RUN for name in _expand(bus, names)}
+    found = _read(bus, units)
+    settings = [name for name in UnitState.__struct_encode_fields__ if name not in (*_OF_RUN, *_ONLY_FOR_COMMANDS)]
+    outdated = []
+    for unit, values in found.items():
+        if unit in known and known[unit].invocation == values["InvocationID"]:
+            found[unit] = msgspec.to_builtins(known[unit]) | values
+        elif not unit.startswith(companion_of("")):
+            outdated.append(unit)
+    for unit, values in _read(bus, dict.fromkeys(outdated, ("Id", *settings))).items():
+        found[unit] |= values
+    states = {unit: msgspec.convert(values, UnitState) for unit, values in found.items()}
+    sockets = _read(bus, {name: ("Id", "ControlGroup") for state in states.values() for name in state.sockets})
+    return states | {unit: msgspec.convert(values, UnitState) for unit, values in sockets.items()}
+
+
+def _expand(bus: SystemdBus, names: Iterable[str]) -> list[str]:
+    given = [name.replace("@.service", "@*.service") if is_template(name) else name for name in names]
+    patterns = [name for name in given if "*" in name]
+    loaded = bus.call("ListUnitsByPatterns", "asas", [], patterns)[0] if patterns else ()
+    return [*(name for name in given if "*" not in name), *sorted(row[0] for row in loaded)]
+
+
+def _read(bus: SystemdBus, properties: Mapping[str, Iterable[str]]) -> dict[str, dict[str, str]]:
+    """Return the given properties of each unit, under its main name. They must include `Id`."""
+    wanted = [
+        (unit, "Unit" if name in _OF_ANY_UNIT else unit.rpartition(".")[2].title(), name)
+        for unit, names in properties.items()
+        for name in names
+    ]
+    found: dict[str, dict[str, str]] = {}
+    for (unit, _, name), value in zip(wanted, bus.properties(wanted), strict=True):
+        if value is not None:
+            found.setdefault(unit, {})[name] = _as_string(name, value)
+    return {values["Id"]: values for values in found.values() if "Id" in values}
+
+
+def _as_string(name: str, value: object) -> str:
+    match name, value:
+        case "AmbientCapabilities", int(mask):
+            return " ".join(capability_names(mask))
+        case "AppArmorProfile", (is_optional, profile):
+            return f"-{profile}" if is_optional else str(profile)
+        case "ExecStart", list(commands):
+            return " ".join(f"{{ path={command[0]} }}" for command in commands)
+        case "IPAddressDeny", list(ranges):
+            return " ".join(f"{socket.inet_ntop(family, address)}/{bits}" for family, address, bits in ranges)
+        case _, bool():
+            return "yes" if value else "no"
+        case _, bytes(data):
+            return data.hex()
+        case _, list(words):
+            return " ".join(words)
+    return str(value)
+
+
+def units_with_start_jobs() -> set[str]:
+    """Return the units that systemd is going to start. A restart job becomes a start job after the stop."""
+    (jobs,) = call_systemd("ListJobs")
+    return {unit for _, unit, kind, *_ in jobs if kind in ("start", "restart")}
+
+
+def call_systemd(method: str, signature: str | None = None, *arguments: object) -> tuple[Any, ...]:
+    """Call a method of org.freedesktop.systemd1.Manager that is safe to repeat. Raises Refused."""
+    return with_systemd(lambda bus: bus.call(method, signature, *arguments))
 
 
 def units_by_port() -> dict[int, set[str]]:
@@ -184,52 +241,4 @@ def units_by_port() -> dict[int, set[str]]:
             if port := ports.get(os.readlink(descriptor)):
                 cgroups = Path(descriptor).parents[1].joinpath("cgroup").read_text()
                 found.setdefault(port, set()).update(re.findall(r"[^/]+\.(?:service|scope)\b", cgroups)[-1:])
-    return found
-
-
-def drop_in_path(unit: str) -> Path:
-    return _FOLDER / f"{unit}.d" / _DROP_IN
-
-
-def mounts_hosts_file(unit: str) -> bool:
-    """Return whether a unit or a template gets its hosts file when it starts."""
-    return "\nBindReadOnlyPaths=" in _read(drop_in_path(unit))
-
-
-def wanted_drop_in(unit: str, definition: UnitDefinition, *, needs_mount: bool = False) -> str:
-    """Return a unit's drop-in. A mount stays once it is there, so that a deleted intention shows as a denial."""
-    is_unused = _OF_0_5 in _read(drop_in_path(unit)) and not has_names(
-        _read(Path(hosts_file(definition.service, unit)))
-    )
-    is_needed = needs_mount or (mounts_hosts_file(unit) and not is_unused)
-    related = {unit, template_of(unit), unit.replace("@.service", "@*.service"), "service"}
-    later = (path for name in related for path in _FOLDER.glob(f"{name}.d/*.conf") if path.name > _DROP_IN)
-    is_cleared = any(re.search(r"^\s*ExecStartPre\s*=\s*$", _read(path), re.MULTILINE) for path in later)
-    mounts = {"auto": is_needed, "always": True, "never": False}[definition.hosts_mode]
-    return drop_in(unit, definition, mounts=mounts, has_start_pre=not is_cleared)
-
-
-def update_drop_in(unit: str, definition: UnitDefinition, *, needs_mount: bool) -> bool:
-    """Rewrite a drop-in that has this definition, and return whether it has changed. Raises OSError or ConfigError."""
-    path, text = drop_in_path(unit), wanted_drop_in(unit, definition, needs_mount=needs_mount)
-    if (former := _read(path)) == text or definition_in(former) != definition:
-        return False
-    replace_file(path, text.encode(), mode=0o644)
-    _LOG.info("updated %s", path)
-    return True
-
-
-def _read(path: Path) -> str:
-    return path.read_text(errors="replace") if path.is_file() else ""
-
-
-def read_definitions() -> dict[str, UnitDefinition]:
-    """Return the definition of each unit and template. A unit with an invalid one is left out, and cannot start."""
-    found = {}
-    for path in sorted(_FOLDER.glob(f"*.service.d/{_DROP_IN}")):
-        try:
-            if definition := definition_in(path.read_text(errors="replace")):
-                found[path.parent.name.removesuffix(".d")] = definition
-        except (ConfigError, OSError) as error:
-            _LOG.error("cannot use %s: %s", path, error)
     return found

@@ -12,7 +12,8 @@ from agent.common.http.api_client import ApiError
 from agent.integrations.workloads.container import RECORDS, Container, Record
 from agent.integrations.workloads.engine import Details, Engine, decode, local_engines
 from agent.integrations.workloads.hosts_file import OWN_BYTES_MAX, require_small
-from agent.integrations.workloads.systemd import read_definitions, units_by_port
+from agent.integrations.workloads.systemd import units_by_port
+from agent.integrations.workloads.units.drop_ins import read_definitions
 from agent.system.net.listening import listeners
 from agent.system.progress import move_on_unless_starved
 from mesh.errors import ConfigError, MeshError, NotFound, Unreachable

@@ -5,6 +5,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
@@ -24,6 +25,7 @@ _ADDRESS_BYTES: Final = {socket.AF_INET: 4, socket.AF_INET6: 16}
 _MESSAGE_BYTES: Final = 72  # the size of inet_diag_msg, which attributes follow
 _V6_ONLY: Final = 11  # INET_DIAG_SKV6ONLY
 _CGROUP: Final = 21  # INET_DIAG_CGROUP_ID
+_PARSED_MAX: Final = 2048  # sockets; a poll mostly finds the same ones
 
 
 @unpacks_as(4)
@@ -54,6 +56,7 @@ class Listener(NamedTuple):
         return self.accepts_ipv4 if wanted.version == 4 else bound.version == 6
 
 
+@lru_cache(maxsize=256)
 def _parse_unmapped(address: str) -> IPv4Address | IPv6Address:
     """Parse an IP address, and convert an IPv4-mapped one such as `::ffff:127.0.0.1` to IPv4."""
     parsed = ip_address(address)
@@ -72,12 +75,17 @@ def listeners(
     protocol, state = (socket.IPPROTO_UDP, _UNCONNECTED) if is_udp else (socket.IPPROTO_TCP, _LISTEN)
     request = _REQUEST.pack(family, protocol, 0, 1 << state, socket.htons(only_port), 0)
     for message in (channel.query if channel else query)(_SOCK_DIAG, _BY_FAMILY, request, limit=limit):
-        port, address = _SOCKET.unpack_from(message)
-        (user_id,) = _USER.unpack_from(message, _SOCKET.size)
-        bound = socket.inet_ntop(family, address[: _ADDRESS_BYTES[family]])
-        values = attributes(message[_MESSAGE_BYTES:])
-        cgroup = int.from_bytes(values.get(_CGROUP, b""), sys.byteorder)
-        yield Listener(bound, port, user_id, any(values.get(_V6_ONLY, b"")), cgroup)
+        yield _parse_listener(family, message)
+
+
+@lru_cache(maxsize=_PARSED_MAX)
+def _parse_listener(family: socket.AddressFamily, message: bytes) -> Listener:
+    port, address = _SOCKET.unpack_from(message)
+    (user_id,) = _USER.unpack_from(message, _SOCKET.size)
+    bound = socket.inet_ntop(family, address[: _ADDRESS_BYTES[family]])
+    values = attributes(message[_MESSAGE_BYTES:])
+    cgroup = int.from_bytes(values.get(_CGROUP, b""), sys.byteorder)
+    return Listener(bound, port, user_id, any(values.get(_V6_ONLY, b"")), cgroup)
 
 
 def without_listener(addresses: Iterable[tuple[str, int]]) -> frozenset[tuple[str, int]]:

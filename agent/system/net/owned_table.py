@@ -22,14 +22,15 @@ class OwnedTable:
         self._context = ctypes.c_void_p(self._library.nft_ctx_new(0))
         self._library.nft_ctx_buffer_error(self._context)
         self._name = name
-        self.script = ""
+        self._exists = False
 
     def replace(self, script: str) -> None:
         """Replace the table with the one that a script creates, or with none. This blocks. Raises ConfigError."""
-        if script == self.script:
-            return
-        commands = (f"delete table inet {self._name}\n" if self.script else "") + script
-        if self._library.nft_run_cmd_from_buffer(self._context, commands.encode()):
+        self.run((f"delete table inet {self._name}\n" if self._exists else "") + script)
+        self._exists = bool(script)
+
+    def run(self, commands: str) -> None:
+        """Run commands in one transaction, which may also concern other tables. This blocks. Raises ConfigError."""
+        if commands and self._library.nft_run_cmd_from_buffer(self._context, commands.encode()):
             reason = self._library.nft_ctx_get_error_buffer(self._context).decode(errors="replace").partition("\n")[0]
             raise ConfigError(f"nft failed ({reason}); units need Linux 5.13 and nftables 0.9.9, or later versions")
-        self.script = script

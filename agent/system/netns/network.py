@@ -4,8 +4,8 @@ import math
 import os
 import re
 import socket
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Final, TypeVar
 
@@ -38,6 +38,9 @@ _GENERATION: Final = 1  # NFTA_GEN_ID
 _GET_ELEMENTS: Final = 10 << 8 | 13  # NFT_MSG_GETSETELEM
 _ELEMENTS: Final = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
 _INET: Final = bytes((1, 0, 0, 0))  # nfgenmsg with NFPROTO_INET
+_CHANGING_ELEMENTS: Final = re.compile(
+    r"\n\t\telements = \{[^},]* expires [^}]*\}|\t# count \d+|(?<=type cgroupsv2)\n\t\telements = \{[^}]*\}"
+)
 
 
 class Network:
@@ -128,11 +131,26 @@ class Network:
         """Return whether the table exists."""
         return f"table inet {self._table}" in (await self._call(lambda: run_nft("list", "tables"))).splitlines()
 
-    async def set_rules(self, script: str) -> bool:
-        """Make the table match a script. Return True if it had this script before, and was changed by someone else."""
-        if script == self._script and _generation(self._channel.query) == self._generation:
+    async def set_rules(self, script: str, version: str = "") -> bool:
+        """Make the table match a script. Return True if it had this script before, and was changed by someone else.
+
+        Scripts with the same `version` count as one. They may differ in their sets of cgroups, which are not compared.
+        """
+        if (version or script) == self._script and self.is_intact():
             return False
-        return await self._call(lambda: self._set_rules(script))
+        return await self._call(lambda: self._set_rules(script, version or script))
+
+    def is_intact(self) -> bool:
+        """Return whether no other program has changed any table since `set_rules`."""
+        return bool(self._script) and _generation(self._channel.query) == self._generation
+
+    @contextmanager
+    def own_transaction(self) -> Iterator[None]:
+        """Keep `is_intact` true across one transaction that leaves the table's listing as it is."""
+        was_intact = self.is_intact()
+        yield
+        if was_intact and _generation(self._channel.query) == self._generation + 1:
+            self._generation += 1
 
     async def update_rules(self, script: str) -> None:
         """Load a new script. This runs `nft` only once, and leaves the listing to the next `set_rules`."""
@@ -150,8 +168,8 @@ class Network:
         """Reset the connections with other hosts, except those of the proxy. Return their number."""
         return await self._call(lambda: reset_connections(SOCKET_MARK))
 
-    def _set_rules(self, script: str) -> bool:
-        is_repeated = script == self._script
+    def _set_rules(self, script: str, version: str) -> bool:
+        is_repeated = version == self._script
         if is_repeated:
             # The kernel counts every change of the namespace's rules, so most checks need no `nft`.
             generation = _generation()
@@ -162,12 +180,12 @@ class Network:
         run_nft("-f", "-", script=for_kernel(script))
         self._listing, self._generation = self._list(), _generation()
         if self._generation == before + 1:  # otherwise the listing may have another program's change
-            self._script = script
+            self._script = version
         return is_repeated
 
     def _list(self) -> str:
-        """Return the table without the elements that packets have added for a while."""
-        return re.sub(r"\n\t\telements = \{[^},]* expires [^}]*\}|\t# count \d+", "", list_table(self._table))
+        """Return the table without the elements that packets have added for a while, and without cgroups."""
+        return _CHANGING_ELEMENTS.sub("", list_table(self._table))
 
     async def _call(self, function: Callable[[], T]) -> T:
         return await call_inside(self.descriptor, function, _LIMITER)

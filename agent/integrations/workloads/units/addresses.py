@@ -1,6 +1,7 @@
 """The listeners and routes behind `mesh.workloads.unit_address`."""
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address, ip_address
 
@@ -8,6 +9,17 @@ from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import Listener, is_local
 from agent.system.net.routes import add_fallback_route, add_local_route, delete_fallback_route, delete_local_route
 from mesh.model.host_workloads import UNIT_ADDRESS
+
+
+class HostListeners:
+    """The TCP listeners of this host, indexed so that each unit looks only at its own."""
+
+    def __init__(self, listeners: Iterable[Listener]) -> None:
+        self.by_port: defaultdict[int, list[Listener]] = defaultdict(list)
+        self.ports_by_cgroup: defaultdict[int, set[int]] = defaultdict(set)
+        for listener in listeners:
+            self.by_port[listener.port].append(listener)
+            self.ports_by_cgroup[listener.cgroup].add(listener.port)
 
 
 def accepting_addresses(listeners: Sequence[Listener], host_address: str = "") -> list[str]:

@@ -4,6 +4,7 @@ import os
 import re
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -29,9 +30,7 @@ def apparmor_problem(unit: UnitState, loaded: Path = _LOADED, folder: Path = _PR
     applied, safe = {unit.app_armor_profile.lstrip("-"), current}, set()
     programs = [os.path.realpath(path) for path in re.findall(r"path=(/\S+)", unit.exec_start)]
     for text in map(_read, folder.glob("*") if enforced else ()):
-        for variable, values in re.findall(r"(?m)^(@\{\w+\})\s*=(.+)", text):
-            text = text.replace(f" {variable} ", f" /{{{','.join(one[1:] for one in values.split())}}} ")
-        for name, attachment, flags in _HEADER.findall(text):
+        for name, attachment, flags in _headers(text):
             applied.update(name for program in programs if _attaches(attachment or name, program))
             safe.update([name] if "attach_disconnected" in flags else [])
     if not (unsafe := applied.intersection(enforced) - safe):
@@ -40,6 +39,14 @@ def apparmor_problem(unit: UnitState, loaded: Path = _LOADED, folder: Path = _PR
         f"its hosts file needs a mount namespace, in which the AppArmor profile {min(unsafe)} can deny systemd's "
         f"sockets; give it flags=(attach_disconnected) in {folder} and reload AppArmor, or {_WITHOUT}"
     )
+
+
+@lru_cache(maxsize=512)
+def _headers(text: str) -> list[tuple[str, str, str]]:
+    """Return the name, attachment and flags of each profile in a file. Each start of a unit reads all files."""
+    for variable, values in re.findall(r"(?m)^(@\{\w+\})\s*=(.+)", text):
+        text = text.replace(f" {variable} ", f" /{{{','.join(value[1:] for value in values.split())}}} ")
+    return _HEADER.findall(text)
 
 
 def _read(path: Path) -> str:

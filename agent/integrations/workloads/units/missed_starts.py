@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 import trio
 
 from agent.integrations.workloads.source import RUN_DIR, TICK_S, file_names
-from agent.integrations.workloads.systemd import run_program, show_units
+from agent.integrations.workloads.systemd import call_systemd, show_units
 from agent.system.ticks import poll_on_ticks
 from mesh.errors import MeshError
 
@@ -48,8 +48,8 @@ def _repeat(names: list[str], in_mesh: set[str]) -> None:
         if state.has_failed_start and name in in_mesh and path.exists():
             _LOG.info("starting %s again, because Mesh could not handle its previous start", name)
             path.unlink(missing_ok=True)
-            run_program("systemctl", "reset-failed", "--", name)  # also its start limit
-            # Only `restart` cuts RestartSec= short.
-            run_program("systemctl", "start" if state.active_state == "failed" else "restart", "--no-block", "--", name)
+            call_systemd("ResetFailedUnit", "s", name)  # also its start limit
+            # Only a restart cuts RestartSec= short.
+            call_systemd("StartUnit" if state.active_state == "failed" else "RestartUnit", "ss", name, "replace")
         elif state.active_state not in ("activating", "deactivating"):
             path.unlink(missing_ok=True)

@@ -3,6 +3,9 @@
 A unit's drop-in (mesh/workloads/units.py) sends `start-unit` before its first process, and mesh-unit@.service sends
 `ready-unit` and `drain-unit`. mesh/workloads/unit_life.py has the phases.
 
+A restart waits only for batches: one read of systemd's state, one request to the agent, one nftables transaction, and
+one reload of systemd if any drop-in is outdated. Units that restart together share each of those, and hold no lock.
+
 All units share one table of rules and the loops that maintain it. Each unit's step in those loops is isolated, so an
 internal error leaves that unit as it was. Only during its start does the error end the request, which keeps it stopped.
 """
@@ -10,6 +13,7 @@ internal error leaves that unit as it was. Only during its start does the error 
 import logging
 import math
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,17 +31,17 @@ from agent.integrations.workloads.resolvers import host_resolvers
 from agent.integrations.workloads.source import NO_UNIT_RULES, PROCESS, TICK_S
 from agent.integrations.workloads.systemd import (
     UnitState,
-    has_start_job,
-    mounts_hosts_file,
-    read_definitions,
-    run_program,
-    show_with_sockets,
-    update_drop_in,
+    call_systemd,
+    follow_units,
+    units_with_start_jobs,
 )
-from agent.integrations.workloads.units.addresses import UnitRoutes
+from agent.integrations.workloads.units.addresses import HostListeners, UnitRoutes
 from agent.integrations.workloads.units.confinement import apparmor_problem
+from agent.integrations.workloads.units.drop_ins import mounts_hosts_file, read_definitions, update_drop_in
 from agent.integrations.workloads.units.missed_starts import note_missed_start, repeat_missed_starts
+from agent.integrations.workloads.units.tables import TableWriter
 from agent.integrations.workloads.units.unit import EGRESS_FOLDER, HOSTS, PORTS_FOLDER, Unit
+from agent.system.batches import Batches
 from agent.system.error_isolation import (
     InternalFailure,
     Tasks,
@@ -46,18 +50,17 @@ from agent.system.error_isolation import (
     isolate_request,
     start_retrying,
 )
-from agent.system.net.listening import Listener
-from agent.system.net.owned_table import OwnedTable
 from agent.system.netns.network import Network
 from agent.system.netns.requests import Request, RequestHandler
 from agent.system.ticks import poll_on_ticks
 from mesh.errors import ConfigError, MeshError, NotFound, ProtocolError, Refused
 from mesh.model.discovered import address_digest
-from mesh.model.host_workloads import WorkloadStatus
+from mesh.model.egress import EgressMode, RoutedPorts
 from mesh.model.internal_errors import Isolation, no_isolation
 from mesh.workloads.bypasses import bypass_problem
 from mesh.workloads.other_ports import OtherPorts
-from mesh.workloads.unit_rules import OWNED_TABLE, TABLE, UnitPorts, unit_rules
+from mesh.workloads.unit_rules import OWNED_TABLE, TABLE, UnitPorts
+from mesh.workloads.unit_tables import UnitTables
 from mesh.workloads.units import (
     HOSTS_FOLDER,
     UnitDefinition,
@@ -72,7 +75,12 @@ _LOG = logging.getLogger("mesh.workloads")
 
 _SYSTEMD_CGROUP: Final = "/init.scope"
 _PORT_CHECK_S: Final = 5.0
+_PAUSE_S: Final = 0.001  # between two batches, for each unit, because a part of their cost grows with those
+_SCAN_PAUSES: Final = 4  # between two scans of all listeners
 _SIBLING_WAIT_S: Final = 4.0  # with the drain, less than TimeoutStopSec in mesh-unit@.service
+
+_Plan = tuple[Unit, UnitPorts, EgressMode, RoutedPorts]
+_Reading = tuple[Mapping[str, UnitState], HostListeners | None]  # with the TCP listeners at that time
 
 
 class Units:
@@ -84,12 +92,17 @@ class Units:
         self._sidecar_user = sidecar_user
         self._definitions: dict[str, UnitDefinition] = {}
         self._units: dict[str, Unit] = {}
-        self._lock = trio.Lock()  # for the units' cgroups, whose descriptors a script names
         self._network = Network(os.open("/proc/self/ns/net", os.O_RDONLY), TABLE)
-        self._owned: OwnedTable | None = None
+        self._tables = TableWriter(self._network)
+        self._retired: list[int] = []  # the descriptors of former cgroups
+        self._states = Batches(self._read_states, self._pause_s)
+        self._scans = Batches(self._scan, self._pause_s)
+        self._start_jobs = Batches(_read_start_jobs, self._pause_s)
+        self._rules = Batches(self._write_rules, self._pause_s)
+        self._reloads = Batches(self._reload_systemd)
         self._has_rules = False
         self._routes = UnitRoutes()
-        self._unloaded: set[str] = set()  # the units whose changed drop-ins systemd has not read
+        self._unloaded: Counter[str] = Counter()  # the changes of each drop-in that systemd has not read
         self._hosts_inode = 0
         self._needs_load = False  # after an internal error
         self._unknown: set[str] = set()  # the units that an internal error has kept out of `_units`
@@ -135,13 +148,16 @@ class Units:
             elif not is_backing_off(unit.subject, task):
                 yield unit, isolate(unit.subject, task, self._load_soon, expected=(MeshError, OSError))
 
+    def _pause_s(self) -> float:
+        return _PAUSE_S * len(self._units)
+
     def _load_soon(self) -> None:
         self._needs_load = True
 
     def _publish(self, units: Iterable[Unit], starting: Unit | None = None) -> None:
         for unit, isolation in self._each("describing it to the agent", units, starting):
             with isolation:
-                if unit.is_current:
+                if unit.is_current and self._units.get(unit.name) is unit:
                     self._agent.keep(unit.id, unit.wanted())
 
     async def _follow_listeners(self) -> NoReturn:
@@ -161,7 +177,7 @@ class Units:
                 with isolation:
                     former = unit.address, unit.port
                     if unit.definition.is_port_registered:
-                        unit.adopt_port(tcp or (), (other.port for other in servers if other is not unit))
+                        unit.adopt_port(tcp, (other.port for other in servers if other is not unit))
                     if unit.scan(tcp):
                         changed.append(unit)
                     has_moved |= former != (unit.address, unit.port)
@@ -170,11 +186,16 @@ class Units:
                     await self._apply()  # the rules precede the registration
             else:
                 self._publish(changed)
+            if interval_s < TICK_S:
+                await trio.sleep(_SCAN_PAUSES * self._pause_s())
 
-    def _listeners(self) -> list[Listener] | None:
+    def _listeners(self) -> HostListeners | None:
         with suppress(OSError):
-            return self._network.listeners(limit=math.inf)
+            return HostListeners(self._network.listeners(limit=math.inf))
         return None
+
+    async def _scan(self, _items: list[None]) -> HostListeners | None:
+        return self._listeners()
 
     def needs_repair(self) -> bool:
         return bool(self._units) or self._has_rules or self._needs_load
@@ -188,7 +209,7 @@ class Units:
             await self._load()
         if self._units and trio.current_time() >= self._ports_due_at:
             self._ports_due_at = trio.current_time() + _PORT_CHECK_S
-            tcp, udp = self._network.listeners(), self._network.udp_listeners()
+            tcp, udp = HostListeners(self._network.listeners()), self._network.udp_listeners()
             for unit, isolation in self._each("reading its socket units", self._units.values()):
                 with isolation:  # a socket unit gets a new cgroup at each start
                     self._needs_load |= bool(unit.activators) and unit.has_foreign_listener(tcp)
@@ -198,7 +219,7 @@ class Units:
                 with isolation:
                     unit.check_port(tcp, udp, self._sidecar_user)
                     if unit.cgroup:
-                        unit.egress.scan(self._network, OWNED_TABLE, unit.cgroup.inode)
+                        unit.egress.scan(self._network, OWNED_TABLE, unit.number)
 
     async def _reload(self, request: Request) -> None:
         """Apply the changed drop-in of a unit or a template."""
@@ -245,7 +266,7 @@ class Units:
             unit.other_ports = OtherPorts()
             unit.life.end_start(unit.life.run, await self._enroll(unit))
         await self._apply(unit)
-        if is_first:
+        if is_first or unit.defined_by in self._unloaded:
             await self._update_drop_ins(unit.defined_by)
         if unit.life.failure:
             raise Refused(unit.life.failure)
@@ -279,16 +300,21 @@ class Units:
         with trio.move_on_after(_SIBLING_WAIT_S):
             while unit.is_running() and any(self._is_starting(one, unit) for one in self._units.values()):
                 await self._agent.changed.wait()
+        tcp = await self._scans.submit()
         with isolate(unit.subject, "reading its listeners"):
-            unit.scan(self._listeners())  # this request also follows a crash
+            unit.scan(tcp)  # this request also follows a crash
         if not unit.is_running():
-            await _read_result(unit)
-        if self._units.get(unit.name) is unit:
-            self._publish([unit])
+            await self._read_results([unit])
+        self._publish([unit])
+        invocation = unit.state.invocation
         await self._agent.drain(unit.id)
         unit.life.end_drain(run)
         self._changed.set()
-        self._agent.watch_successor(unit.id, partial(trio.to_thread.run_sync, has_start_job, unit.name))
+        self._agent.watch_successor(unit.id, partial(self._awaits_start, unit, invocation))
+
+    async def _awaits_start(self, unit: Unit, invocation: str) -> bool:
+        """Return whether a unit's next run is pending. Once that has begun, the agent learns it from its update."""
+        return unit.state.invocation == invocation and unit.name in await self._start_jobs.submit()
 
     def _is_starting(self, unit: Unit, sibling: Unit) -> bool:
         is_same = unit.definition.service == sibling.definition.service
@@ -297,39 +323,54 @@ class Units:
         status = self._agent.statuses.get(unit.id)
         return not (status and status.ready and status.run == unit.life.run)
 
+    async def _read_states(self, wanted: list[tuple[str, UnitState | None]]) -> _Reading:
+        """Read some units. Each comes with the state whose settings may be reused, if any."""
+        is_load = not all(state for _, state in wanted)
+        known = {} if is_load else {name: state for name, state in wanted if state}
+        return await trio.to_thread.run_sync(follow_units, dict(wanted), known), self._listeners()
+
     async def _refresh(self, name: str) -> Unit:
-        async with self._lock:
-            names = name, companion_of(name.replace(".scope", ".service"))
-            states = await trio.to_thread.run_sync(show_with_sockets, names)
-            if name not in states or (unit := self._follow(states[name], states)) is None:
-                raise NotFound(f"{name} has no valid definition; run `mesh service add NAME -unit {name}` again")
-            return unit
+        companion = companion_of(name.replace(".scope", ".service"))
+        known = self._units[name].state if name in self._units else UnitState(id=name)
+        states, _ = reading = await self._states.submit((name, known), (companion, UnitState(id=companion)))
+        if name not in states or (unit := self._follow(states[name], reading)) is None:
+            raise NotFound(f"{name} has no valid definition; run `mesh service add NAME -unit {name}` again")
+        return unit
+
+    async def _read_results(self, units: Sequence[Unit]) -> None:
+        """Learn why some units have stopped."""
+        with suppress(MeshError, OSError):  # they are then reported as stopped
+            states, _ = await self._states.submit(*((unit.name, unit.state) for unit in units))
+            for unit in (unit for unit in units if unit.name in states):
+                unit.follow_result(states[unit.name])
 
     async def _load(self) -> None:
         """Read all drop-ins, and follow the units that they define."""
-        async with self._lock:
-            self._definitions = read_definitions()
-            with suppress(FileNotFoundError):
-                self._hosts_inode = HOSTS.stat().st_ino
-            names = (*self._definitions, companion_of("*"), "mesh-run-*.scope")
-            states = await trio.to_thread.run_sync(show_with_sockets, names)
-            self._needs_load = False
-            self._unknown.clear()
-            for unit in [one for one in self._units.values() if one.defined_by]:
-                if defined := self._definition_of(unit.name):  # these fields need no new registration
-                    fields = "meta", "source_ip", "is_port_open", "joins_registration"
-                    unit.definition = replace(unit.definition, **{name: getattr(defined[1], name) for name in fields})
-                if defined != (unit.defined_by, unit.definition):
-                    self._forget(unit)
-            for state in (one for one in states.values() if one.control_group or one.id in self._definitions):
-                with isolate(f"unit {state.id}", "reading its state", self._load_soon, expected=(OSError,)):
-                    try:
-                        if followed := self._follow(state, states):
-                            await _mount_hosts_file(followed, state)
-                            self._publish([followed])
-                    except ConfigError as error:
-                        _LOG.error("cannot enroll %s: %s", state.id, error)
-            self._remove_unused_hosts_files()
+        self._definitions = read_definitions()
+        with suppress(FileNotFoundError):
+            self._hosts_inode = HOSTS.stat().st_ino
+        names = (*self._definitions, companion_of("*"), "mesh-run-*.scope")
+        states, _ = reading = await self._states.submit(*((name, None) for name in names))
+        self._needs_load = False
+        self._unknown.clear()
+        for unit in [unit for unit in self._units.values() if unit.defined_by]:
+            if defined := self._definition_of(unit.name):  # these fields need no new registration
+                fields = "meta", "source_ip", "is_port_open", "joins_registration"
+                unit.definition = replace(unit.definition, **{name: getattr(defined[1], name) for name in fields})
+            if defined != (unit.defined_by, unit.definition):
+                self._forget(unit)
+        followed: list[Unit] = []
+        for state in (state for state in states.values() if state.control_group or state.id in self._definitions):
+            with isolate(f"unit {state.id}", "reading its state", self._load_soon, expected=(OSError,)):
+                try:
+                    followed += filter(None, [self._follow(state, reading)])
+                except ConfigError as error:
+                    _LOG.error("cannot enroll %s: %s", state.id, error)
+        for unit in followed:  # only now may this task wait, because a later reading must not precede this one
+            with isolate(unit.subject, "reading its state", self._load_soon, expected=(OSError,)):
+                await _mount_hosts_file(unit)
+                self._publish([unit])
+        self._remove_unused_hosts_files()
 
     def _remove_unused_hosts_files(self) -> None:
         used = {hosts_file(definition.service, name) for name, definition in self._definitions.items()}
@@ -348,7 +389,8 @@ class Units:
         found = (one for one in (name, template_of(name)) if one in self._definitions)
         return next(((one, self._definitions[one]) for one in found), None)
 
-    def _follow(self, state: UnitState, states: Mapping[str, UnitState]) -> Unit | None:
+    def _follow(self, state: UnitState, reading: _Reading) -> Unit | None:
+        states, tcp = reading
         if (defined := self._definition_of(state.id)) is None:
             return None
         unit = self._units.get(state.id) or self._add(state.id, *defined)
@@ -366,14 +408,14 @@ class Units:
         unit.life.observe(state.invocation, companion.invocation, is_ready=is_ready)
         unit.state, unit.apparmor_problem = state, apparmor_problem(state)
         unit.follow_result(state)
-        unit.scan(self._listeners())
+        unit.scan(tcp)
         self._changed.set()
         unit.is_current = True
         return unit
 
     def _add(self, name: str, defined_by: str, definition: UnitDefinition) -> Unit:
         try:
-            unit = self._units[name] = Unit(name, defined_by, definition)
+            unit = self._units[name] = Unit(name, defined_by, definition, self._retired)
         except ConfigError:
             raise
         except Exception:
@@ -396,121 +438,158 @@ class Units:
         unit.rules_file.unlink(missing_ok=True)
 
     async def _apply(self, starting: Unit | None = None) -> None:
-        """Make the registrations, the rules and the hosts files match the units. Raises the errors of `starting`."""
-        async with self._lock:
-            for unit in [unit for unit in self._units.values() if unit.is_current and not unit.is_running()]:
-                if unit.cgroup and unit.defined_by == unit.name:
-                    await _read_result(unit)
+        """Make the registrations, the rules and the hosts files match all units, or only the one that is `starting`.
+
+        Raises the errors of `starting`.
+        """
+        if starting is None:
+            await self._follow_exits()
+        units = [starting] if starting else list(self._units.values())
+        plans = self._plan_rules(units, starting)
+        await self._rules.submit()
+        for unit, ports, mode, routed in plans:
+            unit.egress.applied, unit.egress.applied_routed = mode, routed
+            if unit.id in self._agent.statuses:
+                unit.captured_digest = address_digest(ports.captured)
+        if self._units and not HOSTS.exists():
+            HOSTS.touch(0o644)  # a minimal image has none, and a mount needs a file
+        for unit, isolation in self._each("updating its names", units, starting):
+            with isolation:
+                await self._write_names(unit)
+        self._publish(units, starting)
+
+    async def _follow_exits(self) -> None:
+        """Notice the units that have stopped. A template's instance is forgotten, unless it is about to start again."""
+        stopped = [unit for unit in self._units.values() if unit.is_current and not unit.is_running()]
+        if exited := [unit for unit in stopped if unit.cgroup and unit.defined_by == unit.name]:
+            await self._read_results(exited)
+        pending: set[str] = set()
+        if any(unit.defined_by not in ("", unit.name) for unit in stopped):
+            with suppress(MeshError):
+                pending = await self._start_jobs.submit()
+        for unit in stopped:
+            if self._units.get(unit.name) is unit and not unit.is_running():  # it may have started meanwhile
                 unit.set_cgroup("")
                 unit.life.exit()
-                if unit.defined_by != unit.name:
+                if unit.defined_by != unit.name and unit.name not in pending:
                     self._forget(unit)
-            statuses = self._agent.statuses
-            enrolled = {unit: statuses[unit.id] for unit in self._units.values() if unit.id in statuses}
-            # The agent reuses the port of a unit that it no longer has, and the port decides the identity.
-            taken = {status.outbound_port for status in statuses.values()}
-            for unit in self._units.values():
-                if unit.id in statuses and not unit.life.failure:
-                    unit.set_outbound_port(statuses[unit.id].outbound_port)
-                elif unit.life.failure or unit.outbound_port in taken:
-                    unit.set_outbound_port(0)
-            modes, ports = [], dict[Unit, UnitPorts]()
-            current = (unit for unit in self._units.values() if unit.is_current)
-            for unit, isolation in self._each("updating its rules", current, starting):
-                with isolation:
-                    unit.egress.follow(status := self._agent.current(unit.id))
-                    if unit in enrolled and unit.follow_discovery(enrolled[unit]):
-                        self._changed.set()
-                    ports[unit] = unit.ports(status, logs=self._reporter.is_supported)
-                    unit.store_ports(ports[unit])
-                    modes.append((unit.egress, unit.egress.mode, unit.egress.routed))
-            await self._set_rules([ports.get(unit) or unit.former_ports() for unit in self._units.values()])
-            NO_UNIT_RULES.unlink(missing_ok=True)
-            for egress, mode, routed in modes:
-                egress.applied, egress.applied_routed = mode, routed
-            for unit in enrolled.keys() & ports:
-                unit.captured_digest = address_digest(ports[unit].captured)
-            if self._units and not HOSTS.exists():
-                HOSTS.touch(0o644)  # a minimal image has none, and a mount needs a file
-            for unit, isolation in self._each("updating its names", enrolled, starting):
-                with isolation:
-                    await self._write_names(unit, enrolled[unit])
-            self._publish(self._units.values(), starting)
 
-    async def _write_names(self, unit: Unit, status: WorkloadStatus) -> None:
-        unit.host_address = status.host_address or unit.host_address
-        if status.hosts is not None:
-            resolver = self._agent.unused_names
-            names, unit.dns_warnings = await resolver.yield_to_dns(status.hosts, status.learning_names)
-            unit.has_own_intention = any("." not in name for name in names.keys() - status.wildcard_names)
-            unit.write_names(names, resolver.among(status.denied_hosts), self._agent.virtual_network)
+    def _plan_rules(self, units: Sequence[Unit], starting: Unit | None = None) -> list[_Plan]:
+        """Update the rules that the next batch writes for some units."""
+        plans = []
+        for unit in units:
+            unit.planned_ports = None
+        for unit, isolation in self._each("updating its rules", (unit for unit in units if unit.is_current), starting):
+            with isolation:
+                unit.egress.follow(status := self._agent.current(unit.id))
+                if unit.id in self._agent.statuses and unit.follow_discovery(self._agent.statuses[unit.id]):
+                    self._changed.set()
+                unit.planned_ports = ports = unit.ports(status, logs=self._reporter.is_supported)
+                unit.store_ports(ports)
+                plans.append((unit, ports, unit.egress.mode, unit.egress.routed))
+        return plans
+
+    async def _write_names(self, unit: Unit) -> None:
+        resolver = self._agent.unused_names
+        while (latest := self._agent.statuses.get(unit.id)) and self._units.get(unit.name) is unit:
+            unit.host_address = latest.host_address or unit.host_address
+            if latest.hosts is None:
+                return
+            names, unit.dns_warnings = await resolver.yield_to_dns(latest.hosts, latest.learning_names)
+            status = self._agent.statuses.get(unit.id)
+            if status and status.hosts == latest.hosts:  # otherwise they have changed during a look-up
+                unit.has_own_intention = any("." not in name for name in names.keys() - status.wildcard_names)
+                unit.write_names(names, resolver.among(status.denied_hosts), self._agent.virtual_network)
+                return
 
     async def _update_drop_ins(self, *names: str, is_added: bool = False) -> None:
         """Rewrite outdated drop-ins. A change during ExecCondition applies to that start.
 
         Reloading systemd concerns the whole host, so only a command or a start causes it, and never an intention alone.
         """
-        units, problem = [one for one in self._units.values() if one.defined_by in names], ""
+        problem = ""
         try:
-            for name in self._definitions.keys() & names:
-                needs_mount = any(one.needs_mount(is_added=is_added) for one in units if one.defined_by == name)
-                if update_drop_in(name, self._definitions[name], needs_mount=needs_mount):
-                    self._unloaded.add(name)
-            if not (pending := set(self._unloaded)).isdisjoint(names):
-                await trio.to_thread.run_sync(run_program, "systemctl", "daemon-reload")
-                self._unloaded -= pending
+            for name in names:
+                self._rewrite_drop_in(name, is_added=is_added)
+            if self._unloaded.keys() & names:
+                await self._reloads.submit(*names)
         except (MeshError, OSError) as error:
             problem = f"its drop-in could not be updated, which its next start tries again: {error}"
             _LOG.error("cannot update the drop-in of %s: %s", ", ".join(names), error)
-        for unit in units:
+        for unit in (unit for unit in self._units.values() if unit.defined_by in names):
             unit.drop_in_problem = problem
 
-    async def _set_rules(self, ports: Sequence[UnitPorts]) -> None:
+    def _rewrite_drop_in(self, name: str, *, is_added: bool = False) -> None:
+        units = (unit for unit in self._units.values() if unit.defined_by == name)
+        needs_mount = any(unit.needs_mount(is_added=is_added) for unit in units)
+        if name in self._definitions and update_drop_in(name, self._definitions[name], needs_mount=needs_mount):
+            self._unloaded[name] += 1
+
+    async def _reload_systemd(self, names: list[str]) -> None:
+        """Have systemd read these drop-ins, and all others that are outdated, whose starts then need no reload."""
+        if not self._unloaded.keys() & names:  # the previous batch had them
+            return
+        for name in self._definitions:
+            with (
+                isolate(f"unit {name}", "updating its drop-in"),
+                suppress(MeshError, OSError),
+            ):  # its start reports that
+                self._rewrite_drop_in(name)
+        pending = self._unloaded.copy()
+        await trio.to_thread.run_sync(call_systemd, "Reload")
+        self._unloaded -= pending
+
+    async def _write_rules(self, _items: list[None]) -> None:
+        while self._retired:  # no script is being read, and the next one does not name them
+            os.close(self._retired.pop())
+        units, statuses = list(self._units.values()), self._agent.statuses
+        # The agent reuses the port of a unit that it no longer has, and the port decides the identity.
+        taken = {status.outbound_port for status in statuses.values()}
+        for unit in units:
+            if unit.id in statuses and not unit.life.failure:
+                unit.set_outbound_port(statuses[unit.id].outbound_port)
+            elif unit.life.failure or unit.outbound_port in taken:
+                unit.set_outbound_port(0)
         if self._unknown:
             raise Refused(f"new rules would lack {min(self._unknown)} after an internal error; run `mesh check`")
-        if not (ports or self._has_rules):
-            return
+        self._plan_rules([unit for unit in units if unit.planned_ports is None])
+        if units:
+            await self._tables.write(self._wanted_tables(units))
+            self._network.route_virtual_ips(self._agent.virtual_network)
+        elif self._has_rules:
+            self._network.unroute_virtual_ips()
+            self._routes.delete()
+            await self._tables.remove()
+        self._has_rules = bool(units)
+        NO_UNIT_RULES.unlink(missing_ok=True)
+
+    def _wanted_tables(self, units: Sequence[Unit]) -> UnitTables:
+        """Return the content of the tables, and add the routes that it needs."""
         # Until the first enrollment, the range is only the default, which this host's network may use.
-        is_known = any(unit.outbound_port or unit.has_names() for unit in self._units.values())
-        network = self._agent.virtual_network if is_known else ""
-        callees = [unit for unit in self._units.values() if unit.definition.source_ip.startswith("caller")]
+        is_known = any(unit.outbound_port or unit.has_names() for unit in units)
+        callees = [unit for unit in units if unit.definition.source_ip.startswith("caller")]
         if callees:
             self._routes.add(max(unit.host_address for unit in callees))
-        self._owned = self._owned or OwnedTable(OWNED_TABLE)
-        rules = partial(
-            unit_rules,
-            ports,
-            self._sidecar_user,
-            network,
+        return UnitTables(
+            units=tuple(unit.current_ports() for unit in units),
+            sidecar_user=self._sidecar_user,
+            virtual_network=self._agent.virtual_network if is_known else "",
             resolvers=host_resolvers(),
             preserves_source_ip=bool(callees) and self._network.can_rewrite,
         )
-        owned = rules(is_owned=True) if ports else ""
-        if owned != self._owned.script:
-            await trio.to_thread.run_sync(self._owned.replace, owned)
-        if ports:
-            if await self._network.set_rules(rules()):
-                _LOG.info("restored the nftables table %s, which another program had changed", TABLE)
-            self._network.route_virtual_ips(self._agent.virtual_network)
-        else:
-            self._network.unroute_virtual_ips()
-            self._routes.delete()
-            await self._network.remove_rules()
-        self._has_rules = bool(ports)
 
 
-async def _read_result(unit: Unit) -> None:
-    with suppress(MeshError, OSError, KeyError):  # the unit is then reported as stopped
-        unit.follow_result((await trio.to_thread.run_sync(show_with_sockets, [unit.name]))[unit.name])
+async def _read_start_jobs(_items: list[None]) -> set[str]:
+    return await trio.to_thread.run_sync(units_with_start_jobs)
 
 
-async def _mount_hosts_file(unit: Unit, state: UnitState) -> None:
+async def _mount_hosts_file(unit: Unit) -> None:
     """Give a running unit its hosts file. That fails unless the unit has a mount namespace."""
-    unit.lacks_hosts_file = state.lacks_hosts_file(unit.hosts_file)
+    unit.lacks_hosts_file = unit.state.lacks_hosts_file(unit.hosts_file)
     if unit.lacks_hosts_file and not (unit.definition.hosts_mode == "never" or unit.label_problem):
-        command = ("systemctl", "bind", "--read-only", unit.name, unit.hosts_file, str(HOSTS))
+        arguments = unit.name, unit.hosts_file, str(HOSTS), True, False  # read-only, and without creating the target
         with suppress(MeshError):
-            await trio.to_thread.run_sync(run_program, *command)
+            await trio.to_thread.run_sync(call_systemd, "BindMountUnit", "sssbb", *arguments)
             unit.lacks_hosts_file = False
 
 

@@ -1,8 +1,9 @@
 """One systemd unit in the mesh: its cgroup, its ports and its names."""
 
+import itertools
 import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -13,9 +14,10 @@ from msgspec.structs import replace
 from agent.integrations.workloads.egress import WorkloadEgress
 from agent.integrations.workloads.hosts_file import write_hosts
 from agent.integrations.workloads.source import RUN_DIR
-from agent.integrations.workloads.systemd import UnitState, mounts_hosts_file
-from agent.integrations.workloads.units.addresses import accepting_addresses
+from agent.integrations.workloads.systemd import UnitState
+from agent.integrations.workloads.units.addresses import HostListeners, accepting_addresses
 from agent.integrations.workloads.units.confinement import copy_selinux_label
+from agent.integrations.workloads.units.drop_ins import mounts_hosts_file
 from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import Listener, other_callers
 from mesh.errors import ConfigError, Refused
@@ -28,7 +30,7 @@ from mesh.workloads.registrations import registered_port
 from mesh.workloads.unit_address import UnitAddress, unit_address
 from mesh.workloads.unit_failure import UnitFailure
 from mesh.workloads.unit_life import UnitLife
-from mesh.workloads.unit_rules import Cgroup, UnitPorts
+from mesh.workloads.unit_rules import Cgroup, UnitPorts, no_cgroup
 from mesh.workloads.units import UnitDefinition, hosts_file, workload_id
 
 HOSTS: Final = Path("/etc/hosts")
@@ -41,6 +43,7 @@ _FILTER_REPLACED: Final = (
     "egress rules send its TCP to localhost, so its IPAddressDeny= blocks either all hosts or none"
 )
 _CGROUP_MOUNTS: Final = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
+_NUMBERS: Final = itertools.count()
 
 _Discovery = tuple[int, tuple[Address, ...]]
 
@@ -48,8 +51,9 @@ _Discovery = tuple[int, tuple[Address, ...]]
 class Unit:
     """A service unit, or the scope of a command. `defined_by` is the unit or template with the drop-in, if any."""
 
-    def __init__(self, name: str, defined_by: str, definition: UnitDefinition) -> None:
-        """Raises ConfigError."""
+    def __init__(self, name: str, defined_by: str, definition: UnitDefinition, retired: list[int]) -> None:
+        """Raises ConfigError. `retired` gets the descriptors of its former cgroups, which a script may still name."""
+        self.number, self._retired = next(_NUMBERS), retired
         self.name, self.defined_by, self.definition = name, defined_by, definition
         self.id = workload_id(definition.service, name)
         self.port = definition.port_of(name)
@@ -69,6 +73,7 @@ class Unit:
         self.other_ports = OtherPorts()
         self._accepting = [UNIT_ADDRESS, LOOPBACK]  # while it does not listen, as it last did
         self.cgroup: Cgroup | None = None
+        self._level = 2 if defined_by == name else 3  # of its next cgroup; a template has a slice
         self.activators: tuple[Cgroup, ...] = ()
         self._descriptors: dict[Cgroup, int] = {}
         self._name_warnings: tuple[str, ...] = ()
@@ -88,6 +93,7 @@ class Unit:
         self.is_released = self.is_leaving = False  # its removal opens the port, and then notifies its callers
         self._clean_port = 0  # a closed port that has no connection from before
         self.rules_file = PORTS_FOLDER / f"{self.id}:rules"
+        self.planned_ports: UnitPorts | None = None  # the latest result of `ports`
         self._stored_ports: UnitPorts | None = None
         with suppress(OSError, msgspec.MsgspecError):
             self._stored_ports = msgspec.json.decode(self.rules_file.read_bytes(), type=UnitPorts)
@@ -109,11 +115,12 @@ class Unit:
         self.registered_ports, self._contested_ports = status.registered_ports, status.contested_ports
         return former != (self.registered_ports, self._contested_ports)
 
-    def adopt_port(self, tcp: Sequence[Listener], taken: Iterable[int]) -> None:
+    def adopt_port(self, tcp: HostListeners | None, taken: Iterable[int]) -> None:
         """Follow the port that it has registered, if its own processes listen there. `taken` are other units' ports."""
         own, foreign = set[int](), set(taken)
         shared_cgroups = 0, *(cgroup.inode for cgroup in self.activators)
-        for listener in (listener for listener in tcp if listener.port in (self.port, *self.registered_ports)):
+        ports = {self.port, *self.registered_ports}
+        for listener in (listener for port in ports for listener in (tcp.by_port[port] if tcp else ())):
             is_own = listener.cgroup not in shared_cgroups and self._owns(listener.cgroup)
             (own if is_own else foreign).add(listener.port)
         port = registered_port(self.port, self.registered_ports, own, foreign, self._contested_ports)
@@ -127,25 +134,30 @@ class Unit:
 
     def set_cgroup(self, path: str) -> None:
         """Follow the cgroup that is now at a path, or none. Raises ConfigError."""
-        if self.cgroup is not None:
-            os.close(self._descriptors.pop(self.cgroup))
-            self.cgroup = None
         self.cgroup = self._open_cgroup(path)
+        self._level = self.cgroup.level if self.cgroup else self._level
+        self._retire_unused()
 
     def set_activators(self, paths: Iterable[str]) -> None:
         """Follow the cgroups in which systemd listens for it, also while it is stopped. Raises ConfigError."""
-        for cgroup in self.activators:
-            os.close(self._descriptors.pop(cgroup))
         self.activators = tuple(filter(None, map(self._open_cgroup, paths)))
+        self._retire_unused()
 
     def _open_cgroup(self, path: str) -> Cgroup | None:
+        """Return the cgroup at a path. A known one keeps its descriptor, so that its rules stay the same."""
         if not path:
             return None
         with suppress(FileNotFoundError):
             cgroup, descriptor = open_cgroup(path)
+            if known := next((known for known in self._descriptors if known.inode == cgroup.inode), None):
+                os.close(descriptor)
+                return known
             self._descriptors[cgroup] = descriptor
             return cgroup
         return None
+
+    def _retire_unused(self) -> None:
+        self._retired += map(self._descriptors.pop, self._descriptors.keys() - {self.cgroup, *self.activators})
 
     def is_running(self) -> bool:
         """Return whether its cgroup still exists."""
@@ -166,28 +178,29 @@ class Unit:
             return any(os.fstat(folder).st_ino == inode for folder in nested)
         return False
 
-    def has_foreign_listener(self, tcp: Iterable[Listener]) -> bool:
-        at_port = (listener for listener in tcp if listener.port == self.port)
+    def has_foreign_listener(self, tcp: HostListeners) -> bool:
+        at_port = tcp.by_port[self.port]
         reached = (listener for listener in at_port if any(map(listener.accepts, (LOOPBACK, self.address.dialed))))
         return not all(self._owns(listener.cgroup) for listener in reached)
 
-    def scan(self, tcp: Sequence[Listener] | None) -> bool:
+    def scan(self, tcp: HostListeners | None) -> bool:
         """Follow its listeners, and return whether they have changed. None means that the kernel lists no sockets."""
         former = self.is_listening, self._accepting, self._shares_port
-        own = [listener for listener in tcp or () if listener.port == self.port and self._owns(listener.cgroup)]
+        at_port = tcp.by_port[self.port] if tcp else []
+        own = [listener for listener in at_port if self._owns(listener.cgroup)]
         accepting = [LOOPBACK] if tcp is None else accepting_addresses(own, self.host_address)
         self._accepting = accepting or self._accepting
         self.is_listening = bool(accepting) and self.address.is_reachable
-        self._shares_port = tcp is None or sum(listener.port == self.port for listener in tcp) > len(own)
+        self._shares_port = tcp is None or len(at_port) > len(own)
         has_changed = (self.is_listening, self._accepting, self._shares_port) != former
         if self.definition.is_port_registered and not own:
             return has_changed  # one of its listeners is about to become its port
         if self.definition.source_ip and self.cgroup:  # the callers of an earlier unit may rely on any number
-            ports = {listener.port for listener in tcp or () if listener.cgroup == self.cgroup.inode or listener in own}
+            ports = {listener.port for listener in own}.union(tcp.ports_by_cgroup[self.cgroup.inode] if tcp else ())
             has_changed |= self.other_ports.observe((self.port,), ports, (), time.monotonic())
         return has_changed
 
-    def check_port(self, tcp: Iterable[Listener], udp: Iterable[Listener], sidecar_user: int) -> None:
+    def check_port(self, tcp: HostListeners, udp: Iterable[Listener], sidecar_user: int) -> None:
         """Warn of the sockets at its port that the rules cut off, or that bypass them."""
         self._port_warnings = []
         if self.has_foreign_listener(tcp):
@@ -297,19 +310,17 @@ class Unit:
         return "unit" if self.defined_by else "command"
 
     def ports(self, status: WorkloadStatus | None, *, logs: bool = False) -> UnitPorts:
+        """Return the part of its rules that `current_ports` completes."""
         return UnitPorts(
-            cgroup=self.cgroup,
             application=self.port,
             address=self.address,
             is_open=self.definition.is_port_open or self.is_released,
-            activators=self.activators,
             unavailable=status.unavailable if status else (),
             delayed=status.delayed if status else (),
             egress_ports=self.egress.ports,
             routed_ports=UNROUTED if self._stays_direct else self.egress.routed,
             log_prefix=self.definition.service if status and logs else "",
             logs_queries=self.lacks_hosts_file and self.definition.hosts_mode != "never",
-            outbound=self.outbound_port,
             egress_mode="direct" if self._stays_direct else self.egress.mode,
             upstreams=tuple(self.definition.upstreams.values()),
             captured=self.captured,
@@ -317,19 +328,23 @@ class Unit:
         )
 
     def store_ports(self, ports: UnitPorts) -> None:
-        """Remember the lasting part of its rules for `former_ports`, also in the next process."""
-        lasting = replace(ports, cgroup=None, activators=(), unavailable=(), delayed=())
+        """Remember the lasting part of its rules for `current_ports`, also in the next process."""
+        lasting = replace(ports, unavailable=(), delayed=())
         if lasting != self._stored_ports:
             self._stored_ports = lasting
             with suppress(OSError):
                 self.rules_file.write_bytes(msgspec.json.encode(lasting))
 
-    def former_ports(self) -> UnitPorts:
-        """Return its part of the rules after an internal error. Without earlier ones, that closes its port."""
-        ports = self._stored_ports or UnitPorts(
+    def current_ports(self) -> UnitPorts:
+        """Return its rules. After an internal error those are its earlier ones, or else they close its port."""
+        ports = self.planned_ports or self._stored_ports
+        ports = ports or UnitPorts(
             application=self.port, is_open=self.definition.is_port_open, egress_mode=self.egress.mode
         )
-        return replace(ports, cgroup=self.cgroup, activators=self.activators, outbound=self.outbound_port)
+        cgroup = self.cgroup or no_cgroup(self._level)
+        return replace(
+            ports, cgroup=cgroup, activators=self.activators, outbound=self.outbound_port, number=self.number
+        )
 
     def set_outbound_port(self, port: int) -> None:
         if port != self.outbound_port:

@@ -19,10 +19,12 @@ from agent.interfaces.api.common.struct_bodies import struct_body, struct_schema
 from agent.system.error_isolation import isolate_request
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import TRANSPARENT_PORT
-from mesh.errors import PermissionDenied
+from mesh.errors import MeshError, PermissionDenied
 from mesh.model.host_workloads import (
     FailedCalls,
     GuestAccess,
+    WorkloadBatch,
+    WorkloadBatchResult,
     WorkloadFailure,
     WorkloadKind,
     WorkloadList,
@@ -90,7 +92,35 @@ class AgentWorkloadsApi(Endpoints):
         answer=WorkloadStatus,
     )
     async def _enroll(self, request: ApiRequest) -> ApiResponse:
-        workload_id, spec = request.captures["id"], struct_body(request, WorkloadSpec)
+        return json_response(await self._update(request, request.captures["id"], struct_body(request, WorkloadSpec)))
+
+    @route(
+        "PUT /v1/agent/workloads/batch",
+        "Update several workloads and report pending successors, with the permissions of their single requests",
+        _WRITE,
+        body=(),
+        body_schema=partial(struct_schema, WorkloadBatch),
+        answer=WorkloadBatchResult,
+    )
+    async def _batch(self, request: ApiRequest) -> ApiResponse:
+        batch = struct_body(request, WorkloadBatch)
+        statuses: dict[str, WorkloadStatus] = {}
+        errors: dict[str, str] = {}
+
+        async def update(workload_id: str, spec: WorkloadSpec) -> None:
+            try:
+                with isolate_request(f"workload {workload_id}", "enrolling it"):
+                    statuses[workload_id] = await self._update(request, workload_id, spec)
+            except MeshError as error:
+                errors[workload_id] = str(error)
+
+        awaited = tuple(filter(self._workloads.expect_successor, batch.successors))
+        async with trio.open_nursery() as nursery:
+            for workload_id, spec in batch.workloads.items():
+                nursery.start_soon(update, workload_id, spec)
+        return json_response(WorkloadBatchResult(workloads=statuses, errors=errors, awaited=awaited))
+
+    async def _update(self, request: ApiRequest, workload_id: str, spec: WorkloadSpec) -> WorkloadStatus:
         workload_definition(workload_id, spec, TRANSPARENT_PORT)  # a claim is permanent, so validate first
         await self._workloads.require_record_or_server(workload_id, spec.service)
         if spec.project and not self._workloads.is_enrolled(workload_id, spec):
@@ -98,8 +128,7 @@ class AgentWorkloadsApi(Endpoints):
             await self._claim_project(request, spec.service, spec.project, recorded)
         rights = await self._claim(request, required_names(spec.service, spec.meta), spec.kind)
         with isolate_request(f"workload {workload_id}", "enrolling it"):
-            status = await self._workloads.enroll(workload_id, spec, request.token, rights)
-        return json_response(status)
+            return await self._workloads.enroll(workload_id, spec, request.token, rights)
 
     @route(
         "PUT /v1/agent/workloads/egress",

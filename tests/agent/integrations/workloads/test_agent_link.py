@@ -10,6 +10,7 @@ import trio
 
 from agent.common.http.api_client import AgentClient
 from agent.integrations.workloads.agent_link import AgentLink
+from mesh.errors import Refused
 from mesh.model.host_workloads import WorkloadSpec
 
 
@@ -85,3 +86,42 @@ async def test_an_enrollment_omits_unused_fields_which_an_older_agent_would_reje
     http = httpx.AsyncClient(base_url="http://agent", transport=httpx.MockTransport(respond))
     await AgentLink(AgentClient(http), nursery).enroll("api", WorkloadSpec(service="api", kind="unit", ports=(80,)))
     assert bodies == [{"Service": "api", "Kind": "unit", "Ports": [80]}]
+
+
+@pytest.mark.parametrize("agent", ["current", "older", "denies one"])
+async def test_known_units_restart_in_one_batch_and_its_failures_are_repeated_singly(autojump_clock, nursery, agent):
+    statuses = {f"api{n}": API | {"ID": f"api{n}", "Serving": True, "Hosts": {}} for n in range(20)}
+    requests, errors = [], []
+
+    async def respond(request):
+        if request.method == "GET":
+            await trio.sleep(20 if request.url.params["hash"] else 0)
+            return httpx.Response(200, json={"Hash": "1", "Workloads": [*statuses.values()]})
+        requests.append(name := request.url.path.rpartition("/")[2])
+        denied = "api7" if agent == "denies one" else ""
+        if name != "batch":
+            return httpx.Response(403, text="denied") if name == denied else httpx.Response(200, json=statuses[name])
+        accepted = {name: statuses[name] for name in json.loads(request.content)["Workloads"] if name != denied}
+        return httpx.Response(404) if agent == "older" else httpx.Response(200, json={"Workloads": accepted})
+
+    async def start(name):
+        try:
+            assert (await link.enroll(name, WorkloadSpec(service="api", kind="unit", run="2"))).id == name
+        except Refused as error:
+            errors.append(str(error))
+
+    link = AgentLink(
+        AgentClient(httpx.AsyncClient(base_url="http://agent", transport=httpx.MockTransport(respond))), nursery
+    )
+    for name in statuses:
+        link.retain(name)
+    nursery.start_soon(link.run)
+    await trio.sleep(1)
+    await start("api0")  # the others arrive in the pause after its batch
+    requests.clear()
+    async with trio.open_nursery() as starts:
+        for name in statuses:
+            starts.start_soon(start, name)
+    singles = {"current": [], "older": [*statuses], "denies one": ["api7"]}[agent]
+    assert sorted(requests) == sorted(["batch", *singles])
+    assert errors == ["denied"] * (agent == "denies one")
