@@ -44,7 +44,9 @@ KeyUse = Literal["any", "gateway"]
 
 def require_key_permission(rights: AclAuthorizer, proxy: Service, ref: CredentialRef) -> KeyUse:
     """Return the use for which the token that registered the proxy may have the key, or raise PermissionDenied."""
-    rights.require("service", "write", authorized_name(proxy))
+    # The catalog may get the mark of a unit's sidecar only after its application has requested a key.
+    is_workload = proxy.proxy is not None and proxy.proxy.is_host_workload
+    rights.require("service", "write", _service_of(proxy) if is_workload else authorized_name(proxy))
     if ref.kind == INLINE_CERTIFICATE:
         return "any"
     secret, namespace = f"{ACL_PREFIX}{ref.namespace}/secret/{ref.name}", meta_namespace((proxy.meta,))
