@@ -260,9 +260,8 @@ def service_resources(name: str, translations: Sequence[Translation], home: str)
     """Group what resources, the oldest first, specify for a case-folded name whose instances are in `home`."""
     groups: dict[str, list[tuple[ServiceRef, Translation]]] = {}
     for translation in translations:
-        for service in sorted(translation.services):
-            if fold(service.name) == name:
-                groups.setdefault(fold(service.namespace), []).append((service, translation))
+        for service in translation.services_by_name.get(name, ()):
+            groups.setdefault(fold(service.namespace), []).append((service, translation))
     found = [_combine_translations(group, home) for _namespace, group in sorted(groups.items())]
     if home != SEVERAL_NAMESPACES:
         return tuple(found)

@@ -40,6 +40,7 @@ from mesh.model.folders import folder_of, marked
 from mesh.model.workload_identity import ACL_PREFIX, acl_name
 from mesh.names import ServiceRef, fold, is_service_wildcard, qualified_name, split_qualified_name
 from mesh.resources.document import MESH_CONFIG, Document, document_of, entry_of
+from mesh.resources.expansion import TEAM_WORK_MAX, compiling_work, reading_work
 from mesh.resources.gateway_api.backends import backend_references, is_hostname, is_service
 from mesh.resources.gateway_api.parents import ROUTE_KINDS, gateway_parents, service_parents
 from mesh.resources.ingress.annotations import PREFIX
@@ -83,6 +84,14 @@ def require_operator(rights: AclAuthorizer, reason: str) -> None:
         raise PermissionDenied(f"{rights.denial('mesh', 'write', suggests=not is_team)}\nReason: {reason}")
 
 
+def require_little_work(rights: AclAuthorizer, work: int) -> None:
+    """Raise PermissionDenied if the resources of one request need more work than a caller without mesh:write gets."""
+    if work > TEAM_WORK_MAX:
+        require_operator(
+            rights, "the resources have too many hosts, rules or values for one request; apply them in parts"
+        )
+
+
 def depends_on_other_entries(rights: AclAuthorizer, command: Command) -> bool:
     """Return whether a write to any other config entry or resource can change the decision about this one."""
     is_routing = isinstance(command, ConfigEntrySet) and command.entry.kind in ROUTING_KINDS
@@ -97,6 +106,10 @@ def without_resources(stored: Entries, rights: AclAuthorizer, command: EntriesAp
     for entry in written:  # a batch has no check-and-set for each entry, so the stored one cannot justify a bypass
         require_intentions_kept(ConfigTable(), rights, entry.kind, entry.name, entry)
     resources = [entry for entry in command.written if entry.kind == RESOURCE]
+    work = 0
+    for document in map(document_of, resources):  # an older agent has not limited it
+        work += max(reading_work(document.spec) + compiling_work(document), 0)
+        require_little_work(rights, work)
     require_resources(stored, rights, resources, (name for kind, name in command.deleted if kind == RESOURCE))
     require_redirects(stored, rights, command.written)
     return replace(command, written=written, deleted=tuple(key for key in command.deleted if key[0] != RESOURCE))

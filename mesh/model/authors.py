@@ -8,12 +8,13 @@ of an application's registration, and each value acts only with the permissions 
 | A unit's automatic port | `mesh.acl.automatic_ports`, with the stored `Grant` |
 | Labels that select a key | `mesh.gateways.key_access`, with the token, whenever the key is loaded |
 | Labels that select a `Sidecar` | `mesh.effective.authored`: the operator's labels alone limit the egress too |
+| Labels that would name it in metrics | `mesh.proxy.istio_metrics.edges`: only the operator's count |
 
 The `Author` stays on the host. The catalog has only `OPERATOR_LABELS_KEY`, which an application cannot set, because
 every release rejects registrations with the prefix `consul-` in a key.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -56,9 +57,14 @@ def operator_mark(keys: Iterable[str]) -> dict[str, str]:
 
 def operator_meta(sidecar: Service) -> dict[str, str] | None:
     """Return the operator's part of an added sidecar's metadata, or None if a registration has only one author."""
-    if (keys := sidecar.meta.get(OPERATOR_LABELS_KEY)) is None:
+    return operator_part(sidecar.meta)
+
+
+def operator_part(meta: Mapping[str, str]) -> dict[str, str] | None:
+    """Return `operator_meta` for an endpoint, of which a proxy has only the metadata."""
+    if (keys := meta.get(OPERATOR_LABELS_KEY)) is None:
         return None
-    return {key: sidecar.meta[key] for key in keys.split(",") if key in sidecar.meta}
+    return {key: meta[key] for key in keys.split(",") if key in meta}
 
 
 def authorized_name(service: Service) -> str:

@@ -3,6 +3,10 @@
 Agents translate them. The state machine does not validate them, so servers of different versions agree.
 """
 
+from collections.abc import Callable
+from functools import wraps
+from typing import TypeVar, cast
+
 import msgspec
 
 from mesh.filters.ext_authz.stored import PROVIDER_SPEC, spec_without_provider
@@ -25,9 +29,12 @@ _FULL_SPEC = "full_spec"
 _BY_NAMESPACE = "by_namespace"  # marks a policy that was written for callers with namespaces
 _POLICY = "AuthorizationPolicy"
 _ROUTES = "VirtualService"
+_CACHED = "document"  # in the `__dict__` of an entry
+
+ResultT = TypeVar("ResultT")
 
 
-class Document(msgspec.Struct, frozen=True):
+class Document(msgspec.Struct, frozen=True, dict=True):
     """An accepted resource. `spec` and `annotations` have the parts that take effect, and `source` is its text.
 
     `notes` describe the fields that have no effect or were dropped. `dry_run` marks an AuthorizationPolicy that is
@@ -67,6 +74,27 @@ class Document(msgspec.Struct, frozen=True):
         return Table(self.spec, "spec" if self.kind != MESH_CONFIG else MESH_CONFIG)
 
 
+def once_per_version(parse: Callable[[Document], ResultT]) -> Callable[[Document], ResultT]:
+    """Cache a function's result in the resource, whose versions are immutable. No caller may change the result."""
+    key = f"{parse.__module__}.{parse.__name__}"
+
+    @wraps(parse)
+    def cached(document: Document) -> ResultT:
+        if key not in document.__dict__:
+            document.__dict__[key] = parse(document)
+        return cast(ResultT, document.__dict__[key])
+
+    return cached
+
+
+def with_create_index(entry: ConfigEntry, index: int) -> ConfigEntry:
+    """Return a copy of an entry that shares its parsed resource."""
+    copy = msgspec.structs.replace(entry, create_index=index)
+    if entry.kind == RESOURCE:
+        copy.__dict__[_CACHED] = document_of(entry)
+    return copy
+
+
 def entry_of(document: Document) -> ConfigEntry:
     """Return the config entry that stores a resource."""
     body = msgspec.to_builtins(document)
@@ -102,6 +130,13 @@ def _older_spec(document: Document, spec: dict[str, object]) -> dict[str, object
 
 def document_of(entry: ConfigEntry) -> Document:
     """Return the resource stored in an entry. If only a later release can read it, return just its identity."""
+    cache: dict[str, Document] = entry.__dict__
+    if _CACHED not in cache:
+        cache[_CACHED] = _read_document(entry)
+    return cache[_CACHED]
+
+
+def _read_document(entry: ConfigEntry) -> Document:
     body = entry.body
     if _DRY_RUN_SPEC in body:
         body = {**body, "spec": body[_DRY_RUN_SPEC], "dry_run": True}

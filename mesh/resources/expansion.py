@@ -1,9 +1,29 @@
-"""The limit on routing resources that multiply: every rule is copied for each host and each exported namespace."""
+"""The limits on the work that a resource causes, estimated from its text before it is translated.
+
+Lists multiply: every rule is copied for each host, and a `trafficPolicy` for each subset. The unit of work is a route's
+destination. Copies count against the limits of `mesh.traffic.expansion`, whoever writes them. A caller without
+mesh:write also has `TEAM_WORK_MAX` for all work, including that of single lists. Stored resources are exempt.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
 
 from mesh.errors import InvalidField
-from mesh.resources.document import Document
+from mesh.resources.document import MESH_CONFIG, Document, once_per_version
+from mesh.resources.ingress.annotations import PREFIX
+from mesh.resources.istio.binding import applies_to_sidecars
 from mesh.resources.istio.destination_rule import added_policies
 from mesh.traffic.expansion import DESTINATIONS_MAX
+from mesh.traffic.fields import LenientTable, Table
+
+TEAM_WORK_MAX: Final = 2000  # of one request; a unit takes about 0.3 ms of a server's CPU time
+_FREE_WORK: Final = 10  # of each resource, so that only its size limits a folder of small ones
+_VALUES_PER_UNIT: Final = 10  # that are parsed and validated
+_COPIES_PER_UNIT: Final = 50  # of values that are already parsed
+_CHARACTERS_PER_VALUE: Final = 64
+_SERVICE_WORK: Final = 5  # for each service, a sidecar is rendered and a discovery chain is checked
+_PAIR_VALUES: Final = 5  # the cost of a pair of items that is looked up, or that becomes an object
+_ITEM_VALUES: Final = {"server-alias": 30, "cors-allow-origin": 8}  # an alias gets every path, and an origin a match
 
 # By kind, the fields that list the hosts, the rules, a rule's matches and a rule's destinations.
 _FIELDS = {
@@ -13,22 +33,53 @@ _FIELDS = {
     ),
 }
 
+_Copies = Iterator[tuple[str, str, int]]  # a field, the lists that multiply, and the number of copied values
+
 
 def added_destinations(document: Document) -> int:
-    """Count the destinations that a resource expands to beyond those that it lists.
+    """Count the destinations that a resource expands to beyond those that it lists. Copied values count as some too.
 
     Raise ConfigError, naming the field, if all of them together exceed the limit.
     """
+    added = sum(_added_size(document, *fields) for fields in _FIELDS.get(document.kind, ()))
     if document.kind == "DestinationRule":
-        return added_policies(document.table)
-    return sum(_added_size(document, *fields) for fields in _FIELDS.get(document.kind, ()))
+        added = added_policies(document.table)
+    copied, limit = 0, DESTINATIONS_MAX * _COPIES_PER_UNIT
+    for field, factors, count in _copies(document):
+        copied += count
+        if copied > limit:
+            text = f"the {factors} multiply to {copied} values, more than the limit of {limit}; split the resource"
+            raise InvalidField(field, text)
+    return max(added, copied // _COPIES_PER_UNIT)
+
+
+def copied_values(document: Document) -> int:
+    """Count the values that the products of a resource's lists add to those that it has."""
+    return sum(count for _field, _factors, count in _copies(document))
+
+
+def reading_work(spec: object) -> int:
+    """Estimate the work of validating a spec, which may have any form. The result is negative for a small one."""
+    return _size(spec) // _VALUES_PER_UNIT - _FREE_WORK
+
+
+def compiling_work(document: Document) -> int:
+    """Estimate the work of compiling and checking a resource that fits its schema."""
+    spec = LenientTable(document.spec)
+    work = copied_values(document) // _COPIES_PER_UNIT
+    for fields in _FIELDS.get(document.kind, ()):
+        work += _routing_work(document, *fields)
+    if document.kind == "DestinationRule":
+        work += _policy_work(spec)
+    if document.kind == "Ingress":
+        backends = _ingress_backends(spec)
+        work += 2 * len(backends) + 2 * len(set(backends))
+    return work
 
 
 def _added_size(document: Document, hosts: str, rules: str, matches: str, destinations: str) -> int:
-    counts = [
-        (_length(one.plain(), matches), _length(one.plain(), destinations)) for one in document.table.tables(rules)
-    ]
-    copies = _length(document.spec, hosts) * _length(document.spec, "exportTo")
+    counts = [_rule_counts(rule, matches, destinations) for rule in document.table.tables(rules)]
+    copies = _length(document.table, hosts) * _length(document.table, "exportTo")
     size = copies * sum(matched * targets for matched, targets in counts)
     if size > DESTINATIONS_MAX:
         raise InvalidField(
@@ -39,6 +90,128 @@ def _added_size(document: Document, hosts: str, rules: str, matches: str, destin
     return size - sum(map(max, counts))
 
 
-def _length(fields: dict[str, object], name: str) -> int:
-    items = fields.get(name)
+def _rule_counts(rule: Table, matches: str, destinations: str) -> tuple[int, int]:
+    return _length(rule, matches), _length(rule, destinations)
+
+
+def _routing_work(document: Document, hosts: str, rules: str, matches: str, destinations: str) -> int:
+    spec = LenientTable(document.spec)
+    if not (listed := spec.tables(rules)):
+        return 0
+    targets = [target for rule in listed for target in (*rule.tables(destinations), *rule.tables("mirrors"))]
+    called = {
+        (target.text("name"), target.text("namespace"), target.table("destination").text("host")) for target in targets
+    }
+    is_istio = document.kind == "VirtualService"
+    if is_istio:  # its matches share one rule
+        per_host = len(listed) + len(targets) + sum(_length(rule, matches) for rule in listed) // 4
+    else:
+        per_host = len(listed) + sum(_length(rule, matches) * _length(rule, destinations) for rule in listed)
+    own_work = _SERVICE_WORK if not is_istio or applies_to_sidecars(spec) else 0
+    return _length(spec, hosts) * (own_work + per_host) + 2 * len(called)
+
+
+def _policy_work(spec: LenientTable) -> int:
+    """Count the policies that are rendered: for the service, each subset, and each of their ports."""
+    whole = spec.table("trafficPolicy")
+    shared_ports = len(whole.tables("portLevelSettings"))
+    policies = (subset.table("trafficPolicy") for subset in spec.tables("subsets"))
+    ports = (shared_ports + len(own.tables("portLevelSettings")) for own in policies if own.plain() or whole.plain())
+    return shared_ports + sum(1 + count for count in ports)
+
+
+def _ingress_backends(spec: LenientTable) -> list[str]:
+    paths = (path for rule in spec.tables("rules") for path in rule.table("http").tables("paths"))
+    return [path.table("backend").table("service").text("name") for path in paths]
+
+
+@once_per_version
+def _copies(document: Document) -> tuple[tuple[str, str, int], ...]:
+    count = _COUNTERS.get(document.kind)
+    return tuple(count(document)) if count else ()
+
+
+def _route_copies(document: Document) -> _Copies:
+    spec = LenientTable(document.spec)
+    for hosts, field, matches, _destinations in _FIELDS[document.kind]:
+        once = expanded = 0
+        for rule in spec.tables(field):
+            size, of_matches = _size(rule.plain()), _size(rule.plain().get(matches))
+            # A mirror is a destination. Except in Istio's HTTP routes, each match becomes a rule of its own.
+            size += _COPIES_PER_UNIT * len(rule.tables("mirrors"))
+            once += size
+            expanded += of_matches + (size - of_matches) * (1 if field == "http" else _length(rule, matches))
+        places = _length(spec, hosts) * _length(spec, "hostnames")
+        if document.kind == "VirtualService":
+            places = _length(spec, "gateways") * (places if applies_to_sidecars(spec) else 1)
+        yield f"spec.{field}", f"{hosts}, matches and settings of the rules", places * expanded - once
+
+
+def _policy_copies(document: Document) -> _Copies:
+    spec = LenientTable(document.spec)
+    whole, subsets = spec.table("trafficPolicy"), spec.tables("subsets")
+    of_subsets = sum(_size(subset.table("trafficPolicy").plain()) for subset in subsets)
+    copied = len(subsets) * _size(whole.plain()) + len(whole.tables("portLevelSettings")) * of_subsets
+    yield "spec.subsets", "subsets and the settings of trafficPolicy", copied
+
+
+def _port_copies(document: Document) -> _Copies:
+    spec = LenientTable(document.spec)
+    per_port = _PAIR_VALUES * (_length(spec, "hosts") + _length(spec, "addresses"))
+    per_port += _size(document.spec.get("endpoints")) + _size(document.spec.get("subjectAltNames"))
+    yield "spec.ports", "ports, hosts, addresses and endpoints", (_length(spec, "ports") - 1) * per_port
+
+
+def _log_copies(document: Document) -> _Copies:
+    """Count the providers that each entry revisits. Consecutive entries without providers are merged."""
+    entries = LenientTable(document.spec).tables("accessLogging")
+    counts = [len(entry.tables("providers")) for entry in entries]
+    passes = min(len(entries), 2 * sum(map(bool, counts)) + 1)
+    yield "spec.accessLogging", "entries and their providers", max(passes - 1, 0) * sum(counts)
+
+
+def _provider_copies(document: Document) -> _Copies:
+    spec = LenientTable(document.spec)
+    defaults = spec.table("defaultProviders")
+    pairs = len(spec.tables("extensionProviders")) * sum(_length(defaults, signal) for signal in defaults.plain())
+    yield "defaultProviders", "default providers and extensionProviders", _PAIR_VALUES * pairs
+
+
+def _grant_copies(document: Document) -> _Copies:
+    spec = LenientTable(document.spec)
+    yield "spec.to", "items of `from` and `to`", 2 * (_length(spec, "from") - 1) * (_length(spec, "to") - 1)
+
+
+def _annotation_copies(document: Document) -> _Copies:
+    """Count the annotations once for each path. Each can hold a list, such as of origins or of directives."""
+    items = sum(
+        _size(text) + _ITEM_VALUES.get(name.removeprefix(PREFIX), 2) * text.count(",") + _PAIR_VALUES * text.count(";")
+        for name, text in document.annotations.items()
+    )
+    paths = len(_ingress_backends(LenientTable(document.spec)))
+    yield "spec.rules", "paths and annotations", max(paths - 1, 0) * items
+
+
+_COUNTERS: Final[Mapping[str, Callable[[Document], _Copies]]] = {
+    **dict.fromkeys(_FIELDS, _route_copies),
+    "DestinationRule": _policy_copies,
+    "ServiceEntry": _port_copies,
+    "Telemetry": _log_copies,
+    "ReferenceGrant": _grant_copies,
+    "Ingress": _annotation_copies,
+    MESH_CONFIG: _provider_copies,
+}
+
+
+def _size(value: object) -> int:
+    """Count the values in JSON. A long string counts as several."""
+    if isinstance(value, dict):
+        return 1 + sum(len(str(name)) // _CHARACTERS_PER_VALUE + _size(member) for name, member in value.items())
+    if isinstance(value, list | tuple):
+        return 1 + sum(map(_size, value))
+    return 1 + len(value) // _CHARACTERS_PER_VALUE if isinstance(value, str) else 1
+
+
+def _length(fields: Table, name: str) -> int:
+    items = fields.plain().get(name)
     return len(items) if isinstance(items, list | tuple) and items else 1

@@ -19,7 +19,7 @@ from mesh.filters.login import LoginProvider
 from mesh.names import fold, short_name
 from mesh.proxy.metric_overrides import MetricOverride
 from mesh.proxy.sidecar_config import AccessLogConfig
-from mesh.resources.document import MESH_CONFIG, UNREADABLE, Document
+from mesh.resources.document import MESH_CONFIG, UNREADABLE, Document, once_per_version
 from mesh.resources.istio import telemetry
 from mesh.resources.istio.authorization import AccessPolicy, stored_policy
 from mesh.resources.istio.caller_scope import caller_of
@@ -180,6 +180,7 @@ def mesh_access_log(settings: Table) -> AccessLogConfig:
     return AccessLogConfig(path, text or "istio")
 
 
+@once_per_version
 def fails_closed(document: Document) -> bool:
     """Return whether a stored resource is replaced by its strictest form, because it cannot be enforced as written."""
     if document.kind not in SECURITY_KINDS:
@@ -249,6 +250,7 @@ def _workloads(documents: Iterable[Document]) -> Iterator[tuple[dict[str, str], 
     yield from ((labels, workload) for _rank, labels, workload in sorted(found, key=lambda one: one[0]))
 
 
+@once_per_version
 def workload_of(document: Document) -> Workload:
     """Parse a PeerAuthentication, a Telemetry or a Sidecar. Raises ConfigError, naming the field."""
     spec = document.table

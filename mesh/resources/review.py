@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from mesh.resources import acme_solvers
 from mesh.resources.caveats import Caveat
-from mesh.resources.document import MESH_CONFIG, Document
+from mesh.resources.document import MESH_CONFIG, Document, once_per_version
 from mesh.resources.gateway_api import backend_tls, gateway_caveats, route_caveats
 from mesh.resources.ingress.caveats import class_caveats, ingress_caveats
 from mesh.resources.istio import client_tls, gateway, mesh_config, service_entry_caveats, virtual_service_caveats
@@ -37,6 +37,7 @@ _CHECKS: Mapping[str, Callable[[Document], Iterable[Caveat]]] = {
 }
 
 
+@once_per_version
 def review(document: Document) -> tuple[Caveat, ...]:
     """Return the caveats of a resource that fits its schema and can be translated."""
     rejected = (Caveat("error", ("spec", *one.keys), one.text) for one in admission_faults(document))

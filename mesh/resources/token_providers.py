@@ -25,7 +25,7 @@ from mesh.model.claims import provider_of
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
 from mesh.oidc.discovery import check_issuer
-from mesh.resources.document import Document
+from mesh.resources.document import Document, once_per_version
 from mesh.resources.istio.schemas import DURATION, FLAG, TEXT, TEXTS, WHERE
 from mesh.resources.istio.target_refs import target_services
 from mesh.resources.names import ROOT_NAMESPACE, matches_any_name, selects
@@ -197,6 +197,7 @@ class Authentication(msgspec.Struct, frozen=True):
         return named and selects(self.labels, labels)
 
 
+@once_per_version
 def authentication_of(document: Document) -> Authentication:
     """Parse a RequestAuthentication. Raise ConfigError, naming the field, if it is invalid."""
     spec = document.table

@@ -1,12 +1,13 @@
 """Translation of one resource to the typed traffic model."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
 
 import msgspec
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError, InvalidField
-from mesh.names import ServiceRef, is_service_wildcard
+from mesh.names import ServiceRef, fold, is_service_wildcard
 from mesh.proxy.access_log.formats import compile_log
 from mesh.proxy.access_log.record import LogContext
 from mesh.resources import canary
@@ -35,7 +36,7 @@ from mesh.traffic.sources import Source
 from mesh.traffic.tcp_route import TcpRule, tcp_target_names
 
 
-class Translation(msgspec.Struct, frozen=True):
+class Translation(msgspec.Struct, frozen=True, dict=True):
     """The settings of one resource, by service.
 
     `routes` are complete tables. `parts` are Gateway API rules, which are merged with those of other resources.
@@ -65,10 +66,49 @@ class Translation(msgspec.Struct, frozen=True):
         routed = (*self.routes, *self.parts, *self.tcp_routes)
         return {*routed, *self.leads_to, *self.subsets, *self.policies, *self.shifts, *self.http, *self.backend_tls}
 
+    @cached_property
+    def services_by_name(self) -> Mapping[str, list[ServiceRef]]:
+        """The sorted `services`, by case-folded name."""
+        found: dict[str, list[ServiceRef]] = {}
+        for service in sorted(self.services):
+            found.setdefault(fold(service.name), []).append(service)
+        return found
+
+
+class _ConsultedNamespaces(Mapping[str, str]):
+    """The namespaces of services, with a record of each lookup. A translation depends on no other service."""
+
+    def __init__(self, homes: Namespaces) -> None:
+        self._homes = homes
+        self.consulted: dict[str, str | None] = {}
+
+    def __getitem__(self, name: str) -> str:
+        self.consulted[name] = self._homes.get(name)
+        return self._homes[name]
+
+    def __iter__(self) -> Iterator[str]:
+        raise AssertionError("a translation looks services up only by name")
+
+    def __len__(self) -> int:
+        raise AssertionError("a translation looks services up only by name")
+
 
 def translate(document: Document, homes: Namespaces | None = None) -> Translation:
-    """Translate a resource, given the known namespaces of services. Raise ConfigError naming an invalid field."""
-    spec, scope, source = document.table, NameScope(document.namespace, homes or {}), document.origin
+    """Translate a resource, given the known namespaces of services. Raise ConfigError naming an invalid field.
+
+    The result is cached in the resource, until a service that it names has another namespace.
+    """
+    homes = homes or {}
+    known: tuple[dict[str, str | None], Translation] | None = document.__dict__.get("translation")
+    if known is None or any(homes.get(name) != namespace for name, namespace in known[0].items()):
+        recorder = _ConsultedNamespaces(homes)
+        known = recorder.consulted, _translate(document, NameScope(document.namespace, recorder))
+        document.__dict__["translation"] = known
+    return known[1]
+
+
+def _translate(document: Document, scope: NameScope) -> Translation:
+    spec, source = document.table, document.origin
     if document.kind in SELECTING_KINDS:
         check_selector(document)
     if document.kind == "PeerAuthentication":

@@ -8,7 +8,6 @@ from itertools import chain
 from typing import TypeVar
 
 import trio
-from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.common.rpc.failures import is_unknown_to_server
@@ -33,6 +32,7 @@ from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.proxyconfig.validation import check_inbound, check_outbound
 from mesh.proxyconfig.virtual import namespaces_in
+from mesh.resources.document import with_create_index
 from mesh.resources.names import Namespaces
 from mesh.resources.token_providers import JWT_PROVIDER, providers_in
 from mesh.resources.translate import Translation
@@ -290,7 +290,7 @@ def proposed_entries(written: Iterable[ConfigEntry], stored: Entries) -> dict[Ke
     _require_small_chains(new, stored, {**stored, **new})
     for key, entry in new.items():
         known = stored.get(key)
-        new[key] = replace(entry, create_index=_LATEST if known is None or known.is_replicated else known.create_index)
+        new[key] = with_create_index(entry, _LATEST if known is None or known.is_replicated else known.create_index)
     return new
 
 

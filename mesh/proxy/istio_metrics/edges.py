@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from mesh.model.authors import operator_part
 from mesh.model.destinations import caller_label, split_label
 from mesh.model.kubernetes_services import POD_KEY, STATEFUL_POD_LABEL, VERSION_LABELS, pod_owner
 from mesh.model.workload_identity import DEFAULT_NAMESPACE, UNVERIFIED, account_of, declared_identity
@@ -34,12 +35,14 @@ def instance_party(service: str, meta: Mapping[str, str], tags: Sequence[str], c
     """Describe an instance. The workload of a pod is its owner, and that of any other instance is its service.
 
     Any token may register any metadata. It names a workload only together with a namespace, which the CA verifies.
+    In an added sidecar, only the operator's metadata does.
     """
     identity = declared_identity(service, meta)
     workload = short_name(identity.name, identity.namespace)
     labels = {tag.partition("=")[0]: tag.partition("=")[2] for tag in tags} | dict(meta)
-    names = labels if identity.namespace else {}
-    if identity.namespace and meta.get(POD_KEY):
+    operators = operator_part(meta)
+    names = {} if not identity.namespace else labels if operators is None else operators
+    if names.get(POD_KEY) and POD_KEY in meta:
         owner, kind = pod_owner(meta, tags)
         workload = _CRON_RUN.sub("", owner) if kind == "Job" else owner
     return Party(

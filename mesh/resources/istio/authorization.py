@@ -19,7 +19,7 @@ from mesh.errors import ConfigError
 from mesh.filters.ext_authz.istio import provider_name
 from mesh.model.intention import WILDCARD
 from mesh.model.permission import PORT, ValueList
-from mesh.resources.document import UNREADABLE, Document
+from mesh.resources.document import UNREADABLE, Document, once_per_version
 from mesh.resources.istio.authorization_fallback import closed_rules
 from mesh.resources.istio.authorization_rules import rule_of
 from mesh.resources.istio.gateway_accounts import with_gateway_accounts
@@ -48,6 +48,7 @@ class AccessPolicy(msgspec.Struct, frozen=True):
         return named and selects(self.labels, labels)
 
 
+@once_per_version
 def policy_of(document: Document) -> AccessPolicy:
     """Compile a policy. Raise ConfigError, naming the field, if it cannot be enforced as written."""
     spec = replace(document, spec=with_gateway_accounts(document.spec, document.namespace, may_widen=False)).table
@@ -81,6 +82,7 @@ def _by_name(callers: Callers, action: str) -> Callers:
     return replace(callers, named=tuple(named), excluded=tuple(excluded), principals=tuple(others))
 
 
+@once_per_version
 def stored_policy(document: Document) -> tuple[AccessPolicy, str]:
     """Return the policy that a stored resource puts in effect, and the reason if it is not the one that was written.
 

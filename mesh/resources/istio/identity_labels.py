@@ -11,7 +11,7 @@ from typing import Final
 
 from mesh.errors import ConfigError, format_list
 from mesh.proxy.istio_metrics import Party
-from mesh.resources.document import Document
+from mesh.resources.document import Document, once_per_version
 from mesh.resources.names import ROOT_NAMESPACE
 
 # With `_` in place of `.`, because collectors convert the attributes of spans to labels in that way.
@@ -42,6 +42,7 @@ def may_rename(document: Document) -> bool:
     return document.by_operator or document.namespace == ROOT_NAMESPACE
 
 
+@once_per_version
 def overridden_identity(document: Document) -> str:
     """List the labels that name a workload among those that a resource sets or removes. Return "" for none."""
     names = dict.fromkeys(filter(names_workload, _overridden_labels(document)))

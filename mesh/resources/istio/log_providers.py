@@ -44,7 +44,7 @@ class LogProviders(msgspec.Struct, frozen=True, kw_only=True):
         chosen = dict.fromkeys(self.defaults, _Choice())
         for rules in resources:
             own: dict[str, _Choice] = {}
-            for rule in (rule for rule in rules if side in rule.sides):
+            for rule in _merged(rule for rule in rules if side in rule.sides):
                 if rule.providers:
                     # As in Istio, a later rule without providers no longer turns the disabled ones on.
                     own = {name: choice for name, choice in own.items() if not choice.is_disabled}
@@ -60,6 +60,17 @@ class LogProviders(msgspec.Struct, frozen=True, kw_only=True):
             if not choice.is_disabled:
                 by_log.setdefault(self.defined.get(name, AccessLogConfig()), []).append(choice.filter)
         return tuple(LogOutput(side=side, log=log, filters=_any_of(filters)) for log, filters in by_log.items())
+
+
+def _merged(rules: Iterable[LogRule]) -> list[LogRule]:
+    """Merge consecutive rules without providers. Each of them would be applied to every provider."""
+    merged: list[LogRule] = []
+    for rule in rules:
+        if rule.providers or not merged or merged[-1].providers:
+            merged.append(rule)
+        else:
+            merged[-1] = msgspec.structs.replace(rule, filter=merged[-1].filter) if rule.filter is None else rule
+    return merged
 
 
 def _any_of(filters: Sequence[LogFilter]) -> tuple[LogFilter, ...]:

@@ -51,7 +51,7 @@ from mesh.model.permission import PORT
 from mesh.model.ports import AUTO
 from mesh.model.query import ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
 from mesh.names import fold
-from mesh.resources.document import UNREADABLE, Document, document_of
+from mesh.resources.document import UNREADABLE, Document, document_of, once_per_version
 from mesh.resources.istio.admission import has_mesh_wide_selector
 from mesh.resources.istio.authorization import AccessPolicy, stored_policy
 from mesh.resources.istio.authorization_manifest import DRY_RUN, has_newer_forms, is_enforced_dry_run
@@ -300,6 +300,7 @@ def _closed_effect(policy: AccessPolicy) -> str:
     return "the services that it selects deny every call"
 
 
+@once_per_version
 def _fault(document: Document) -> str:
     if UNREADABLE in document.notes:
         return UNREADABLE

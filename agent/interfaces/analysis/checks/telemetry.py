@@ -20,7 +20,8 @@ from mesh.resources.document import MESH_CONFIG, document_of
 from mesh.resources.istio.collectors import is_address
 from mesh.resources.istio.log_providers import BUILT_IN
 from mesh.resources.istio.mesh_config import wrong_kind
-from mesh.resources.istio.telemetry import log_rules, trace_provider
+from mesh.resources.istio.telemetry import trace_provider
+from mesh.resources.mesh_wide import workload_of
 from mesh.resources.names import ROOT_NAMESPACE, is_external_host, provider_reference, service_of
 from mesh.traffic.effective import may_carry_http
 from mesh.traffic.fields import Table
@@ -63,7 +64,7 @@ def unusable_collectors(
             elif name and not tracing.is_enabled:
                 text = f"the provider {name} gets no spans, because the mesh-wide enableTracing is false"
                 yield Finding.of(kinds.NO_COLLECTOR, text, "remove that setting", subject, qualifier=name)
-            named = {name for rule in log_rules(document.table) for name in rule.providers}
+            named = {name for rule in workload_of(document).log_rules for name in rule.providers}
             unusable: dict[tuple[str, str], list[str]] = {}
             for provider in sorted(named - {BUILT_IN, *workloads.config.policies.log_providers.defined}):
                 unusable.setdefault(_unusable(settings, "accessLogging", provider), []).append(provider)

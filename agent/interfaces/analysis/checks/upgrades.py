@@ -20,7 +20,7 @@ from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
 from mesh.proxyconfig.restrictions import ignored_restrictions
-from mesh.resources.document import Document, document_of
+from mesh.resources.document import Document, document_of, once_per_version
 from mesh.resources.gateway_api.parents import gateway_parents
 from mesh.resources.istio.service_entry_caveats import mtls_note
 from mesh.resources.review import review
@@ -66,7 +66,12 @@ def check_upgrade(document: Document) -> Iterator[tuple[FindingKind, str, str]]:
         text = "-warn-only dropped spec.gateways, so rules for a gateway apply to all sidecars and to no gateway"
         yield kinds.OUTDATED_RESOURCE, text, "apply it again"
     if document.kind in ("HTTPRoute", "GRPCRoute"):
-        yield from _check_manifest(document)
+        yield from _manifest_findings(document)
+
+
+@once_per_version
+def _manifest_findings(document: Document) -> tuple[tuple[FindingKind, str, str], ...]:
+    return tuple(_check_manifest(document))
 
 
 def _check_manifest(document: Document) -> Iterator[tuple[FindingKind, str, str]]:

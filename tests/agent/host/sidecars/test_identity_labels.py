@@ -10,6 +10,7 @@ from agent.common.definitions.owned import read_owned
 from agent.common.definitions.resources import read_resources
 from agent.host.workers.istio_series import IstioSeries
 from mesh.effective.compiler import ConfigCompiler
+from mesh.model.authors import operator_mark
 from mesh.proxy.istio_metrics.edges import instance_party
 from mesh.resources.istio.identity_labels import names_workload
 from tests.support.sidecars.istio_metrics import telemetry
@@ -72,8 +73,10 @@ def test_a_teams_tags_do_not_remove_the_operators_name_for_a_workload():
     }
 
 
-def test_metadata_without_a_namespace_names_no_other_workload():
-    party = instance_party("shop", {"pod-name": "billing", "app": "billing"}, ["app.kubernetes.io/name=billing"], "dc1")
+@pytest.mark.parametrize("verified", [{}, {"namespace": "prod", **operator_mark(["namespace"])}])
+def test_the_metadata_that_an_application_registers_names_no_other_workload(verified):
+    meta = {"pod-name": "billing", "app": "billing", **verified}
+    party = instance_party("shop", meta, ["app.kubernetes.io/name=billing"], "dc1")
     assert {party.workload, party.app, party.canonical_service} == {"shop"}
 
 

@@ -739,3 +739,23 @@ async def test_an_override_that_0_8_stored_is_reported_until_an_operator_applies
         assert "override of destination_workload is ignored" in (await send("operator", **analysis)).text
         await applied(send, who, replacement)
         assert "is ignored" not in (await send("operator", **analysis)).text
+
+
+async def test_a_team_has_a_limit_on_work_but_can_replace_what_is_stored(send, server):
+    def routes(hosts):
+        spec = {
+            "hosts": [f"shop{number}" for number in range(hosts)],
+            "http": [{"route": [{"destination": {"host": "shop"}}]}],
+        }
+        return manifest("VirtualService", "shop", spec)
+
+    for target in ("/v1/resources", "/v1/resources?dry-run"):
+        assert "too many hosts, rules or values" in await denial(send, "shop", routes(300), path=target)
+    analysis = {"method": "POST", "path": "/v1/resources/analysis"}
+    assert "too many hosts, rules or values" in await denial(send, "shop", routes(300), **analysis)
+    from_older_agent = EntriesApply((read_resources({"": json.dumps(routes(300)).encode()}).accepted[0].entry,))
+    with pytest.raises(PermissionDenied, match="too many hosts"):
+        without_resources({}, rights("service:write:shop*"), from_older_agent)
+    await applied(send, "operator", routes(300))
+    await applied(send, "shop", routes(2))
+    await applied(send, "shop", *(virtual_service(f"shop-{number}", "shop") for number in range(250)))
