@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.external import entries_by_label, host_definitions
-from mesh.resources.istio.service_entry import ExternalPort, label_of
+from mesh.resources.istio.service_entry import ExternalPort
 from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.host_precedence import definition_rank, tls_at
 from mesh.traffic.service_resources import HostDefinition
@@ -39,44 +39,45 @@ def entries_seen_from(config: EffectiveConfig, namespace: str) -> Sequence[Exter
 
 
 def _ordered(config: EffectiveConfig, contested: Mapping[str, Definitions], namespace: str) -> tuple[ExternalPort, ...]:
-    ranks: dict[ExternalPort, tuple[object, ...]] = {}
-    rivals: dict[str, list[ExternalPort]] = {}  # by label
-    replaced: dict[ExternalPort, ExternalPort] = {}
+    # Entries are keyed by `id`, because hashing one takes time in proportion to its hosts and endpoints.
+    rivals: dict[int, list[list[ExternalPort]]] = {}  # for each contested host of an entry, its entries in order
+    replaced: dict[int, ExternalPort] = {}
     for label, definitions in contested.items():
         visible = [pair for pair in definitions if pair[1].is_exported_to(namespace)]
-        for definition, entry, listed in _candidates(label, visible, namespace):
-            ranks.setdefault(listed, definition_rank(definition, namespace))
-            rivals.setdefault(label, []).append(listed)
-            former = _former_entry(visible, entry.port, namespace)
-            if former.namespace != entry.namespace:
-                replaced[listed] = _keeping_encryption(replaced.get(listed, listed), former, config, label, namespace)
+        former = _former_entries(visible, namespace)
+        candidates = sorted(_candidates(label, visible, namespace), key=lambda candidate: candidate[0])
+        in_order = [entry for _rank, entry in candidates]
+        for entry in in_order:
+            rivals.setdefault(id(entry), []).append(in_order)
+            if (displaced := former[entry.port]).namespace != entry.namespace:
+                current = replaced.get(id(entry), entry)
+                replaced[id(entry)] = _keeping_encryption(current, displaced, config, label, namespace)
     # Entries for different hosts may share an address, so all keep their positions unless a rival precedes them.
-    ordered: dict[ExternalPort, None] = {}
+    ordered: dict[int, ExternalPort] = {}
     for entry in config.policies.outside:
-        for label in (label_of(name, entry.namespace) for name in entry.names) if entry in ranks else ():
-            ordered |= dict.fromkeys(sorted(rivals.pop(label, ()), key=ranks.__getitem__))
-        ordered[entry] = None
-    return tuple(replaced.get(entry, entry) for entry in ordered)
+        for pending in rivals.get(id(entry), ()):
+            ordered |= {id(rival): rival for rival in pending}
+            pending.clear()
+        ordered[id(entry)] = entry
+    return tuple(replaced.get(key, entry) for key, entry in ordered.items())
 
 
-def _candidates(
-    label: str, visible: Definitions, namespace: str
-) -> Iterator[tuple[HostDefinition, ExternalPort, ExternalPort]]:
-    """Yield the entries of a host, and a copy for this host of each wildcard that precedes one of them."""
+def _candidates(label: str, visible: Definitions, namespace: str) -> Iterator[tuple[tuple[object, ...], ExternalPort]]:
+    """Yield the entries of a host with their ranks, and a copy for this host of each wildcard that precedes one."""
     last_exact: dict[int, tuple[object, ...]] = {}  # by port
     for definition, entry in visible:
         rank = definition_rank(definition, namespace)
         if not definition.wildcard_level:
             last_exact[entry.port] = max(rank, last_exact.get(entry.port, rank))
-            yield definition, entry, entry
+            yield rank, entry
         elif is_external(label) and rank < last_exact.get(entry.port, rank):
-            yield definition, entry, replace(entry, names=(display_name(label),))
+            yield rank, replace(entry, names=(display_name(label),))
 
 
-def _former_entry(visible: Definitions, port: int, namespace: str) -> ExternalPort:
-    """Return the entry that 0.8.0 used: for the most specific host, the caller's own, or else the oldest."""
-    at_port = (pair for pair in visible if pair[1].port == port)
-    return min(at_port, key=lambda pair: (pair[0].wildcard_level, pair[0].namespace != namespace))[1]
+def _former_entries(visible: Definitions, namespace: str) -> dict[int, ExternalPort]:
+    """Return the entry that 0.8.0 used at each port: for the most specific host, the caller's own, or the oldest."""
+    ordered = sorted(visible, key=lambda pair: (pair[0].wildcard_level, pair[0].namespace != namespace))
+    return {entry.port: entry for _definition, entry in reversed(ordered)}
 
 
 def _keeping_encryption(
