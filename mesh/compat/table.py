@@ -1041,6 +1041,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     },
     "mesh.dns.answers": {"Asked": "mesh.dns.answers:MeshQuestion"},
     "mesh.dns.zone": {"AskRecursors": "mesh.dns.zone:RecursorQuery"},
+    "mesh.effective.external": {"public_first": "mesh.compat.external_hosts:public_first"},
     "mesh.envoy.authorization.logic": {
         "around": "mesh.envoy.authorization.logic:enclosing_pattern",
         "either": "mesh.envoy.authorization.logic:if_else",
