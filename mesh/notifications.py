@@ -2,6 +2,7 @@
 
 A problem is sent when two runs in a row have found it, and again when two runs in a row have not. A new revision, such
 as another level, is sent when it has lasted two runs. So the last message about a subject matches its lasting state.
+Problems are distinguished by their code and their subject, so an open one hides no other.
 
 Some problems, such as a lost server, are found by every host. Each of those has a *topic*. A host claims the topic in
 gossip when it first finds the problem, unless another host has. Only the holder sends, one run later, by which time
@@ -9,7 +10,7 @@ concurrent claims are known and the lowest node name has won. A holder that cann
 claim as failing, so that another host tries too.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Final
 
 import msgspec
@@ -32,10 +33,19 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     fix: str
     revision: str = ""
     topic: str = ""
+    code: str = ""
+    qualifier: str = ""
+    cause: tuple[str, str] | None = None  # the subject of the problem that causes this one
+    failed_nodes: tuple[str, ...] = ()
 
     @property
     def key(self) -> tuple[str, str, str]:
         return self.scope, self.group, self.name
+
+    @property
+    def kind(self) -> str:
+        """What distinguishes it from the other problems of its subject."""
+        return f"{self.code} {self.qualifier}".strip()
 
     @property
     def subject(self) -> tuple[str, str]:
@@ -49,7 +59,17 @@ class Tracked(msgspec.Struct, frozen=True, kw_only=True):
     streak: int = 1  # the consecutive runs with it, or if negative, without it
     is_own: bool = False  # this host has tried to send it, and so must send its end
     delivered: tuple[str, ...] = ()  # the revision that the receiver has, if any; 0.7.0 stored an older one before it
-    is_steady: bool = True  # the previous run has found the same revision
+    is_steady: bool = True  # the previous run has found the same kind and revision
+    delivered_kind: str = ""
+    incident: str = ""  # the name of its incident at a paging service
+
+    @property
+    def is_due(self) -> bool:
+        """True if the receiver lacks this problem, or a change of it that has lasted."""
+        if not self.delivered:
+            return True
+        is_known = (self.problem.kind, self.problem.revision) == (self.delivered_kind, self.delivered[-1])
+        return self.is_steady and not is_known
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,18 +80,33 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     is_failing: bool = False
 
 
+class Incident(msgspec.Struct, frozen=True, kw_only=True):
+    """An incident that may be open at a paging service. See `mesh.paging`."""
+
+    name: str
+    key: str  # by which the service knows it
+    extent: frozenset[str] = frozenset()  # the circumstances that it has paged for
+    triggers_due: int = 0  # one in each run
+
+
 class History(msgspec.Struct, frozen=True, kw_only=True):
     """The state between two runs. `error` is why the latest delivery has failed."""
 
     tracked: tuple[Tracked, ...] = ()
     topics: frozenset[str] = frozenset()
     error: str = ""
+    receiver: str = ""  # the digest of the receiver that has the incidents; 0.8.0 stored none
+    is_paging: bool = False  # the receiver gets incidents instead of messages
+    cluster: str = ""  # the last known datacenter and cluster ID
+    incidents: tuple[Incident, ...] = ()
+    rivals: frozenset[tuple[str, str]] = frozenset()  # the node and topic of others' claims of this host's topics
 
     @property
     def raised(self) -> list[Problem]:
-        """The problems to send. A message about a subject has all of its open problems."""
+        """The problems to send. A message about a subject has all of its open problems, after those that are new."""
         own = [entry for entry in self.tracked if entry.is_own and entry.streak >= RUNS]
-        subjects = {entry.problem.subject for entry in own if _is_due(entry)}
+        own.sort(key=lambda entry: not entry.is_due)
+        subjects = {entry.problem.subject for entry in own if entry.is_due}
         subjects.update(entry.problem.subject for entry in self.tracked if entry.streak <= -RUNS)
         return [entry.problem for entry in own if entry.problem.subject in subjects]
 
@@ -93,17 +128,18 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         subjects = {problem.subject for problem in (*raised, *self.cleared)}
         # A problem that a message about its subject has left out is sent again if it lasts.
         tracked = tuple(
-            replace(entry, delivered=(entry.problem.revision,) if entry.problem in raised else ())
+            replace(
+                entry,
+                delivered=(entry.problem.revision,) if entry.problem in raised else (),
+                delivered_kind=entry.problem.kind,
+            )
             if entry.problem.subject in subjects
             else entry
             for entry in self.tracked
             if entry.streak > -RUNS
         )
-        return History(tracked=tracked, topics=self.topics & {entry.problem.topic for entry in tracked})
-
-
-def _is_due(entry: Tracked) -> bool:
-    return not entry.delivered or (entry.is_steady and entry.problem.revision != entry.delivered[-1])
+        topics = self.topics & {entry.problem.topic for entry in tracked}
+        return replace(self, tracked=tracked, topics=topics, error="")
 
 
 def after_run(
@@ -126,15 +162,41 @@ def after_run(
     return replace(history, tracked=tuple(owned), topics=frozenset(topics))
 
 
-def _follow(tracked: Iterable[Tracked], found: Sequence[Problem], scopes: Collection[str]) -> list[Tracked]:
-    former = {entry.problem.key: entry for entry in tracked}
-    current: dict[tuple[str, str, str], Tracked] = {}
-    for problem in found:
-        entry = former.get(problem.key) or Tracked(problem=problem, streak=0)
-        streak, is_steady = min(RUNS, max(0, entry.streak) + 1), entry.problem.revision == problem.revision
-        current.setdefault(problem.key, replace(entry, problem=problem, streak=streak, is_steady=is_steady))
-    for key, entry in former.items():
-        if entry.is_own and key not in current:
+def _follow(tracked: Sequence[Tracked], found: Sequence[Problem], scopes: Collection[str]) -> list[Tracked]:
+    unmatched, current = dict(enumerate(tracked)), []
+    for problem, entry in zip(found, _take_predecessors(unmatched, found), strict=True):
+        if entry is None:
+            entry = Tracked(problem=problem, streak=0)
+        elif not entry.problem.code:  # stored by 0.8.0, which had no codes
+            entry = replace(entry, delivered_kind=problem.kind)
+        is_steady = entry.problem.revision == problem.revision and entry.problem.kind in ("", problem.kind)
+        streak = min(RUNS, max(0, entry.streak) + 1)
+        current.append(replace(entry, problem=problem, streak=streak, is_steady=is_steady))
+    for entry in unmatched.values():
+        if entry.is_own:
             streak = max(-RUNS, min(0, entry.streak) - 1) if entry.problem.scope in scopes else entry.streak
-            current[key] = replace(entry, streak=streak)
-    return list(current.values())[:PROBLEMS_MAX]
+            current.append(replace(entry, streak=streak))
+    return current[:PROBLEMS_MAX]
+
+
+def _take_predecessors(entries: dict[int, Tracked], found: Sequence[Problem]) -> list[Tracked | None]:
+    """Remove from `entries` the one that each found problem continues, and return them in the order of `found`.
+
+    A problem that replaces another of its subject from one run to the next continues it. Otherwise calls that hang in
+    one run and fail in the next would never last long enough to be sent.
+    """
+    predecessors: list[Tracked | None] = [None] * len(found)
+
+    def match(label: Callable[[Problem], Hashable], may_continue: Callable[[Tracked], bool]) -> None:
+        candidates: dict[Hashable, list[int]] = {}
+        for number, entry in reversed(entries.items()):
+            if may_continue(entry):
+                candidates.setdefault(label(entry.problem), []).append(number)
+        for place, problem in enumerate(found):
+            if predecessors[place] is None and (numbers := candidates.get(label(problem))):
+                predecessors[place] = entries.pop(numbers.pop())
+
+    match(lambda problem: (problem.key, problem.kind, problem.text), lambda _entry: True)
+    match(lambda problem: (problem.key, problem.kind), lambda _entry: True)
+    match(lambda problem: problem.key, lambda entry: entry.streak > 0 or not entry.problem.code)
+    return predecessors

@@ -23,7 +23,11 @@ from tests.support.agents.processes import AgentProcess, wait_until
 PATIENCE_S = 120.0
 _VARIABLES = {"-token": "MESH_HTTP_TOKEN", "-http-addr": "MESH_HTTP_ADDR"}
 
-_Levels = dict[tuple[str, str], str]  # by group and name
+_Levels = set[tuple[str, ...]]
+
+
+def _identity(problem) -> tuple[str, ...]:
+    return problem.group, problem.name, problem.code, problem.qualifier, problem.level
 
 
 def assert_schedule_agrees(agent: AgentProcess, *flags: str) -> None:
@@ -44,7 +48,7 @@ def assert_schedule_agrees(agent: AgentProcess, *flags: str) -> None:
             return False
         expected, scopes = _full_check()
         open_problems = (entry.problem for entry in notifications.load_history().tracked if entry.streak > 0)
-        stored = {(problem.group, problem.name): problem.level for problem in open_problems if problem.scope in scopes}
+        stored = {_identity(problem) for problem in open_problems if problem.scope in scopes}
         attempts.append(f"a {'quick' if is_quick else 'full'} run has stored {stored}; `mesh check` finds {expected}")
         return stored == expected
 
@@ -68,11 +72,11 @@ def _full_check() -> tuple[_Levels, set[str]]:
     reports_cluster = examination.has_leader and own is not None and own.tags.get("role") == "consul"
     scopes = {scope for scope in examination.scopes if scope != "cluster" or reports_cluster}
     of_host = {finding for scope in scopes - {"cluster"} for finding in examination.scopes[scope]}
-    levels: _Levels = {}
+    levels: _Levels = set()
     for finding in found:
         is_reported = (reports_cluster or finding in of_host) and finding.check is not kinds.SCHEDULE_STOPPED.check
         if is_reported and finding.level in ("warning", "failure"):
-            levels.setdefault((finding.group, finding.name), finding.level)
+            levels.add(_identity(finding))
     return levels, scopes
 
 

@@ -2,6 +2,7 @@
 
 import random
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -124,3 +125,39 @@ def test_a_receiver_that_was_down_gets_only_a_few_copies(seed):
     fleet.run(30, LEADER, broken=set(fleet.histories))
     fleet.run(5, LEADER)
     assert fleet.sent == ["raised"] * SENDERS_MAX
+
+
+DENIED = replace(DISK, code="calls-denied", level="warning", revision="warning", text="denied")
+FAILING, HANGING = (replace(DENIED, code=code, text=code) for code in ("calls-fail", "calls-hang"))
+
+
+def messages(*minutes, history=History()):  # noqa: B008
+    sent = []
+    for found in minutes:
+        history = after_run(history, found, ("agent",), "h0", ())
+        if history.raised or history.cleared:
+            sent.append([*(new.text for new in history.raised), *(f"-{ended.text}" for ended in history.cleared)])
+        history = history.after_delivery()
+    return sent
+
+
+@pytest.mark.parametrize(
+    "other", [FAILING, replace(DENIED, qualifier="web", text="web"), replace(DENIED, text="a second of its kind")]
+)
+def test_an_open_warning_hides_no_other_problem_of_its_subject(other):
+    sent = messages(*[[DENIED]] * 3, *[[DENIED, other]] * 3, *[[DENIED]] * 3)
+    assert sent == [["denied"], [other.text, "denied"], ["denied", f"-{other.text}"]]
+
+
+def test_a_problem_that_alternates_between_two_codes_is_sent_once_and_again_when_the_other_code_lasts():
+    assert messages(*[[HANGING], [FAILING]] * 3, *[[HANGING]] * 2) == [["calls-fail"], ["calls-hang"]]
+
+
+def test_an_upgrade_neither_repeats_nor_clears_an_open_problem():
+    of_0_8 = b"""{"tracked":[{"problem":{"scope":"agent","group":"agent","name":"disk","title":"disk","level":"warning",
+    "text":"6 denied","fix":"","revision":"warning","topic":""},"streak":2,"is_own":true,"delivered":["warning"],
+    "is_steady":true}],"topics":[],"error":""}"""
+    history = msgspec.json.decode(of_0_8, type=History)
+    assert messages(*[[DENIED]] * 4, history=history) == []
+    assert messages([], *[[DENIED]] * 4, history=history) == []
+    assert messages([DENIED], [], [], history=history) == [["-denied"]]

@@ -4,6 +4,7 @@ import logging
 import os
 import re
 import ssl
+from collections.abc import Callable
 from typing import Final
 
 import apprise
@@ -11,8 +12,6 @@ import urllib3.util.ssl_
 
 from mesh.errors import Unreachable
 
-# Such text in a check's output would alert a whole channel.
-_MENTION: Final = re.compile(r"@(?=everyone|here\b|channel\b|all\b|[!&]?\d+>)")
 _RESPONSE: Final = "Response Details:"  # Apprise logs a receiver's reason only in this debug message
 
 
@@ -29,7 +28,9 @@ def send(service: apprise.NotifyBase, title: str, body: str, level: str, timeout
     _trust_host_cas()
     logging.getLogger("apprise").setLevel(logging.DEBUG)
     service.socket_connect_timeout = service.socket_read_timeout = timeout_s
-    title, body = (_MENTION.sub("@\N{ZERO WIDTH SPACE}", text) for text in (title, body))
+    requests_begun: list[object] = []
+    throttle: Callable[..., object] = service.throttle  # which Apprise calls before each request
+    vars(service)["throttle"] = lambda *args, **kwargs: requests_begun.append(throttle(*args, **kwargs))
     result = apprise.Apprise(service).notify(
         body, title, level, apprise.NotifyFormat.TEXT, timeout=timeout_s, log_level=logging.DEBUG
     )
@@ -40,6 +41,8 @@ def send(service: apprise.NotifyBase, title: str, body: str, level: str, timeout
             if entry.level in ("WARNING", "ERROR") or entry.message.startswith((_RESPONSE, "Socket Exception"))
         )
         raise Unreachable(" ".join(reasons) or result.status.name.lower())
+    if not (requests_begun or any(entry.message.startswith("Sent") for entry in result.logs())):
+        raise Unreachable(f"Apprise has sent nothing to {service.service_name}; check the options of the URL")
 
 
 def _trust_host_cas() -> None:

@@ -1,6 +1,5 @@
 """One scheduled run of `mesh check`: its stored history, its claims in gossip, and its messages."""
 
-import hashlib
 import socket
 import time
 from collections.abc import Iterator, Sequence
@@ -14,18 +13,21 @@ from msgspec.structs import asdict, replace
 
 from agent.cli.common.client import Api, CallFailed
 from agent.cli.common.installation import CONFIG_DIR
+from agent.cli.diagnosis.incidents import for_receiver, incident_of_test, receiver_digest, send_events
 from agent.cli.diagnosis.quick_run import HISTORY_FILE, NOW
 from agent.cli.diagnosis.raw_requests import Request
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, ping
+from agent.cluster.gossip.servers import CLUSTER_TAG
 from agent.common.config.documents import NOTIFICATIONS_FILE
 from agent.interfaces.analysis.checks.cluster import Member
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.examination.run import STALE_S, current_claims, revision_of
 from agent.system.files import replace_file
-from mesh.errors import Refused, Unreachable
+from mesh.errors import Refused, Unreachable, format_count
 from mesh.findings import kinds
 from mesh.findings.declaration import CLUSTER_TOPIC, SERVERS_TOPIC
 from mesh.notifications import Claim, History, Problem, after_run
+from mesh.paging import assign_incidents, due_events
 
 SETTINGS_FILE: Final = CONFIG_DIR / NOTIFICATIONS_FILE
 # The first can be written while the disk is full, and the second outlasts a reboot.
@@ -44,6 +46,7 @@ def as_problem(finding: Finding, title: str, scope: str, *, has_leader: bool) ->
     """Return a finding with its topic, and with the parts whose change is worth another message."""
     topic = finding.check.topic or (CLUSTER_TOPIC if scope == "cluster" else "")
     may_be_effect = topic or (finding.group in ("services", "certificates") and finding.level != "failure")
+    is_members = finding.code == kinds.MEMBERS_FAILED.code
     return Problem(
         scope=scope,
         group=finding.group,
@@ -54,7 +57,20 @@ def as_problem(finding: Finding, title: str, scope: str, *, has_leader: bool) ->
         fix=finding.advice,
         revision=revision_of(finding),
         topic=SERVERS_TOPIC if may_be_effect and not has_leader else topic,
+        code=finding.code,
+        qualifier=finding.qualifier,
+        cause=_cause_of(finding, lacks_servers=bool(may_be_effect) and not has_leader),
+        failed_nodes=tuple(node.name for node in finding.objects) if is_members else (),
     )
+
+
+def _cause_of(finding: Finding, *, lacks_servers: bool) -> tuple[str, str] | None:
+    """Return the group and the name of the finding that causes this one."""
+    if lacks_servers and finding.check is not kinds.NO_LEADER.check:
+        return "cluster", kinds.NO_LEADER.check.name
+    if finding.failed_node:
+        return "cluster", kinds.MEMBERS_FAILED.check.name
+    return ("services", finding.caused_by) if finding.caused_by else None
 
 
 def stored_receivers() -> Receivers:
@@ -71,19 +87,11 @@ def notify(
 
     Return None if the same findings would change the history again.
     """
-    former, now_s = load_history(), time.time()
-    # So few digits reveal nothing about a secret URL.
-    digest = hashlib.sha256((receivers.url or receivers.command or receivers.ping_url).encode()).hexdigest()[:4]
+    former, now_s, digest = load_history(), time.time(), receiver_digest(receivers)
     claims = [claim for member in members if member.name != node for claim in claims_of(member, digest, now_s)]
-    history = after_run(former, found, scopes, node, claims)
+    history = replace(after_run(former, found, scopes, node, claims), cluster=_cluster_of(members) or former.cluster)
     try:
-        if history.raised or history.cleared:
-            message = compose_message(node or socket.gethostname(), history.raised, history.cleared)
-            click.echo(message.text)
-            deliver(
-                receivers, message, is_all_clear=not any(entry.is_own for entry in history.after_delivery().tracked)
-            )
-        history = history.after_delivery()
+        history = _send_changes(receivers, for_receiver(history, receivers), node or socket.gethostname(), claims)
     except Unreachable as error:
         history = replace(history, error=str(error))
     _store_history(history, HISTORY_FILES[: 1 if history == former else 2])
@@ -94,8 +102,44 @@ def notify(
     if history.error:
         raise Unreachable(history.error)
     pinged = (ping(receivers) or asdict(receivers)) if history.is_good and receivers.ping_url else None
-    is_settled = not history.raised and after_run(history, found, scopes, node, claims) == history
+    is_delivered = not (history.raised or due_events(history))
+    is_settled = is_delivered and after_run(history, found, scopes, node, claims) == history
     return Settled(claims=tag, ping=pinged) if is_settled else None
+
+
+def _send_changes(receivers: Receivers, history: History, node: str, claims: Sequence[Claim]) -> History:
+    """Send a message, or the events of a paging service, and return the history after that. Raises Unreachable."""
+    if history.is_paging:
+        history, is_complete = send_events(receivers, assign_incidents(history, node, claims), node)
+        return history.after_delivery() if is_complete else history
+    if history.raised or history.cleared:
+        message = compose_message(node, history.raised, history.cleared)
+        click.echo(message.text)
+        deliver(receivers, message, is_all_clear=not any(entry.is_own for entry in history.after_delivery().tracked))
+    return history.after_delivery()
+
+
+def _cluster_of(members: Sequence[Member]) -> str:
+    """Return the datacenter and the ID that the servers advertise, or "" if no server is known."""
+    servers = (member.tags for member in members if CLUSTER_TAG in member.tags)
+    return min((f"{tags.get('dc', '')} {tags[CLUSTER_TAG]}" for tags in servers), default="")
+
+
+def hand_over(former: Receivers, receivers: Receivers) -> None:
+    """Resolve the incidents at a receiver that is replaced or removed. Open problems then go to the new one."""
+    history, node = load_history(), socket.gethostname()
+    with suppress(Unreachable):  # Apprise is missing, so nothing was sent
+        history = for_receiver(history, former)
+    if history.incidents and receiver_digest(former) != receiver_digest(receivers):
+        rest, is_complete = send_events(former, replace(history, tracked=()), node)
+        if not is_complete:
+            reason = f" ({rest.error})" if rest.error else ""
+            left = format_count(len(rest.incidents), "incident")
+            click.echo(f"Warning: resolve {left} at the former receiver yourself{reason}.", err=True)
+    history = for_receiver(history, receivers)
+    if history.is_paging:  # the next run resolves the test again, in case that overtook its trigger
+        history = replace(history, incidents=tuple({*history.incidents, incident_of_test(node)}))
+        _store_history(history, HISTORY_FILES)
 
 
 def claims_of(member: Member, digest: str, now_s: float) -> Iterator[Claim]:

@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 from urllib.request import getproxies
 
@@ -20,6 +20,9 @@ from agent.system.net.external_tls import external_context
 from mesh.errors import Unreachable, format_list, shortened
 from mesh.notifications import Problem
 
+if TYPE_CHECKING:
+    import apprise
+
 DELIVERY_S: Final = 15.0
 LISTED_MAX: Final = 10
 _LINE_CHARACTERS_MAX: Final = 600
@@ -27,6 +30,8 @@ _SHORT_BYTES: Final = 1000  # of text; it is in the JSON three times, and ntfy t
 _TOO_LARGE: Final = (400, 413, 422)  # the statuses with which receivers reject a long message
 _MORE: Final = "; run `mesh check`"
 _BY_APPRISE: Final = "apprise+"
+# After these characters, a check's text would alert people in some chat service: `@here`, `@**all**`, `<!channel>`.
+_MENTION: Final = re.compile(r"(?<!\w)@(?=\S)|@(?=(?:everyone|here|channel|all|room)\b)|<(?=[!@]|at\b|users/)", re.I)
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -70,7 +75,7 @@ def compose_message(node: str, raised: Sequence[Problem], cleared: Sequence[Prob
 
 
 def _line(text: str) -> str:
-    return printable(" ".join(text.split()))[:_LINE_CHARACTERS_MAX]
+    return _MENTION.sub("\\g<0>\N{ZERO WIDTH SPACE}", printable(" ".join(text.split())))[:_LINE_CHARACTERS_MAX]
 
 
 def _fitted(message: Message, size_bytes: int) -> Message:
@@ -100,12 +105,16 @@ def is_plain(url: str) -> bool:
 
 
 def format_advice(url: str) -> str:
-    """Return advice for a plain URL of a service with its own format. Teams accepts other JSON, and shows nothing."""
+    """Return advice about a URL that may not do what it seems to. Teams accepts plain JSON, and shows nothing."""
     with suppress(ImportError):
         from agent.cli.diagnosis.chat_services import find_service
 
         if is_plain(url) and (service := find_service(url)) is not None:
             return f"This URL gets plain JSON. For the format of {service.service_name}, put `{_BY_APPRISE}` before it."
+    if not is_plain(url) and re.search(r"[?&](dedup|alias|entity_id|external_id)=", url):
+        with suppress(Unreachable):
+            if paging_key(Receivers(url=url)):
+                return "Each problem gets an incident with a key of its own, so the key in this URL is not used."
     return ""
 
 
@@ -117,9 +126,28 @@ def deliver(receivers: Receivers, message: Message, *, is_all_clear: bool = Fals
     elif receivers.url:
         levels = {row["result"] for row in message.findings} - {"cleared"}
         level = "failure" if "failure" in levels else "warning" if levels else "success" if is_all_clear else "info"
-        _send_with_apprise(receivers, message, level)
+        _send_with_apprise(receivers, _service(receivers), message, level)
     elif receivers.command:
         _run(receivers, message)
+
+
+def paging_key(receivers: Receivers) -> str | None:
+    """Return None unless the receiver keeps incidents, and else the key in its URL, or "". Raises Unreachable."""
+    if is_plain(receivers.url) or not receivers.url:
+        return None
+    service = _service(receivers)
+    from agent.cli.diagnosis.paging_services import configured_key, keeps_incidents
+
+    return configured_key(service) if keeps_incidents(service, receivers.url) else None
+
+
+def page(receivers: Receivers, key: str, message: Message, level: str) -> None:
+    """Trigger an incident at the level `warning` or `failure`, or resolve it with `success`. Raises Unreachable."""
+    service = _service(receivers)
+    from agent.cli.diagnosis.paging_services import select_incident
+
+    select_incident(service, key, resolves=level == "success")
+    _send_with_apprise(receivers, service, message, level)
 
 
 def ping(receivers: Receivers) -> Request | None:
@@ -165,14 +193,20 @@ def _request(
     return _request(receivers, flag, method, url, bodies[1:])
 
 
-def _send_with_apprise(receivers: Receivers, message: Message, level: str) -> None:
+def _service(receivers: Receivers) -> "apprise.NotifyBase":
     try:
-        from agent.cli.diagnosis.chat_services import find_service, send
+        from agent.cli.diagnosis.chat_services import find_service
     except ImportError as error:
         raise Unreachable(f"-notify-url needs the Python package {error.name}; install Mesh's extra `notify`") from None
-    os.environ.update(receivers.proxies)
     if (service := find_service(receivers.url.removeprefix(_BY_APPRISE))) is None:
         raise Unreachable("-notify-url must begin with https:// or http://, or be a complete URL for Apprise")
+    return service
+
+
+def _send_with_apprise(receivers: Receivers, service: "apprise.NotifyBase", message: Message, level: str) -> None:
+    from agent.cli.diagnosis.chat_services import send
+
+    os.environ.update(receivers.proxies)
     title = format_list([message.title], 1, total=len(message.findings))  # a phone may show only the title
     message = replace(message, title=title, text=f"{title}\n{message.body}")
     fitted = _fitted(message, service.body_maxlen * 9 // 10)  # markup and escapes take the rest

@@ -13,9 +13,10 @@ import httpx
 import msgspec
 
 from agent.cli.common.flags import API_FLAGS
-from agent.cli.diagnosis.notifications import HISTORY_FILES, SETTINGS_FILE, stored_receivers
+from agent.cli.diagnosis.incidents import send_test
+from agent.cli.diagnosis.notifications import HISTORY_FILES, SETTINGS_FILE, hand_over, stored_receivers
 from agent.cli.diagnosis.quick_run import BASELINE_FILE
-from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, format_advice, is_plain, ping
+from agent.cli.diagnosis.receivers import Receivers, format_advice, is_plain, ping
 from agent.cli.setup.changes import transaction
 from agent.cli.setup.local_agent import require_root, systemctl
 from agent.cli.setup.own_units import has_unit
@@ -56,13 +57,12 @@ def schedule(
         click.echo(f"Note: {advice}", err=True)
     with transaction(dry_run=False) as changes:
         if receivers.url or receivers.command:
-            changes.make(
-                "Send a test message", partial(deliver, receivers, compose_message(socket.gethostname(), (), ()))
-            )
+            changes.make("Send a test message", partial(send_test, receivers, socket.gethostname()))
         if receivers.ping_url:
             changes.make("Send a ping", partial(ping, receivers))
         changes.make_folder(SETTINGS_FILE.parent, 0o700)
         changes.write(SETTINGS_FILE, msgspec.json.encode(receivers).decode() + "\n", 0o600)
+        hand_over(former, receivers)
         if has_unit(_TIMER):
             changes.make(f"Start {_TIMER}", partial(systemctl, "enable", "--now", _TIMER))
             click.echo("This host is checked every minute.")
@@ -85,6 +85,8 @@ def unschedule() -> None:
         if has_unit(_TIMER):
             changes.make(f"Stop {_TIMER}", partial(systemctl, "disable", "--now", _TIMER))
             systemctl("stop", "mesh-check.service")
+        with suppress(Refused):
+            hand_over(stored_receivers(), Receivers())
         for path in (SETTINGS_FILE, Path(BASELINE_FILE), *HISTORY_FILES):
             if path.exists():
                 changes.remove(path)

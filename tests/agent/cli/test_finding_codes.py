@@ -195,5 +195,5 @@ def test_a_workers_failed_export_has_the_code_of_a_providers_and_keeps_its_relea
     assert (older.code, current.code) == ("worker-problem", "export-failed")
     assert not any(is_failure(current, (name,), strict=True) for name in ("workers", "export-failed"))
     problems = [as_problem(found, found.title, "agent", has_leader=True) for found in (older, current)]
-    assert problems[0] == problems[1]
+    assert problems[0].key == problems[1].key
     assert (problems[1].key, current.check.notifies) == (("agent", "agent", "workers"), "always")

@@ -124,3 +124,13 @@ def test_an_unknown_service_is_rejected_and_a_known_services_plain_url_gets_advi
 def test_a_check_that_sends_nothing_does_not_load_apprise():
     code = "import sys, agent.cli.diagnosis.notifications; sys.exit('apprise' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize(
+    "mention", ["<!channel>", "<!subteam^S1>", "@**all**", "@*ops*", "@room", "x@ALL", "<users/all>", "<at id=all>"]
+)
+def test_no_receiver_gets_a_mention(mention):
+    message = compose_message(mention, problems(1, f"{mention} is down: systemctl status mesh-unit@web"), [])
+    assert mention not in message.text
+    assert mention in message.text.replace("\N{ZERO WIDTH SPACE}", "")
+    assert "mesh-unit@web" in message.text

@@ -37,6 +37,7 @@ class Finding(NamedTuple):
     objects: tuple[ObjectRef, ...] = ()  # those that cause it; they can change while it lasts
     qualifier: str = ""  # distinguishes problems with the same code and name; it has no count, time or level
     is_suspect: bool = False  # its service is a likely cause of an incident
+    caused_by: str = ""  # the suspect that explains it
 
     @classmethod
     def of(

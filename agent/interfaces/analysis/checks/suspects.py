@@ -43,6 +43,7 @@ def with_suspects(
             finding = own._replace(name=name, text=f"{own.text}; {text}")
         yield finding._replace(level="well" if fold(name) in reported else level, is_suspect=True)
     for key, finding in rest.items():
-        yield finding._replace(mend=f"start with {causes[key]}, on which it depends") if key in causes else finding
+        cause = causes.get(key)
+        yield finding._replace(mend=f"start with {cause}, on which it depends", caused_by=cause) if cause else finding
     if traffic.unexplained:
         yield Finding.of(kinds.TRAFFIC_UNEXPLAINED, traffic.unexplained, "check the hosts' CPU load and the network")

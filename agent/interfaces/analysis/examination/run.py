@@ -73,12 +73,12 @@ class AgentExamination:
 
     def fingerprint(self, now_s: float) -> str:
         """Return a digest of everything from the agent that decides whether a scheduled run sends a message."""
-        problems = {
+        problems = sorted(
             (scope, *_deciding_parts(finding))
             for scope in self.scopes.keys() - {"host"}
             for finding in self.scopes[scope]
             if finding.level != "well" and finding.check is not kinds.REDIRECTION_OK.check
-        }
+        )
         others = (member for member in self.members if member.name != self.node)
         claims = {member.name: claims for member in others if (claims := current_claims(member, now_s))}
         services = self._queries.cached("/v1/agent/services", dict) or {}
@@ -132,7 +132,7 @@ class AgentExamination:
 
 def _deciding_parts(finding: Finding) -> tuple[str | bool, ...]:
     """Return the parts that decide about a message. `-accept` takes the code, and `with_node_outages` the last two."""
-    identity = finding.code, finding.group, finding.name
+    identity = finding.code, finding.group, finding.name, finding.qualifier, finding.caused_by
     return *identity, finding.level, revision_of(finding), finding.failed_node, finding.has_last_resort
 
 
