@@ -56,7 +56,9 @@ for file in /usr/local/bin/mesh /etc/systemd/system/mesh.service; do
 done
 
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
-if nft list tables 2>/dev/null | grep -q ' mesh-redirect-'; then # releases before 0.8.0 stored no flags
+# After a rollback, an earlier release may have changed or removed a redirection without updating its record.
+case $previous in version-0.[0-8].*) rm -rf /run/mesh-redirect ;; esac
+if nft list tables 2>/dev/null | grep -q ' mesh-redirect-'; then # earlier releases stored no flags, or no record
     current/bin/mesh redirect-traffic -restore=upgrade || echo "Run your 'mesh redirect-traffic' commands again." >&2
 fi
 [ ! -d /run/systemd/system ] || systemctl try-restart mesh-workloads.service || true # the rules stay meanwhile

@@ -27,7 +27,7 @@ if [ -d /run/systemd/system ]; then
     systemctl --quiet disable --now mesh || true
     systemctl kill mesh 2>/dev/null || true # the workers, which outlive their agent
 fi
-for folder in /run/mesh-workers /run/mesh-workloads /var/lib/mesh-workloads; do
+for folder in /run/mesh-redirect /run/mesh-workers /run/mesh-workloads /var/lib/mesh-workloads; do
     rm -rf $folder || mountpoint -q $folder # a mount point is only emptied
 done
 rm -rf /usr/lib/mesh/current /usr/lib/mesh/version-*

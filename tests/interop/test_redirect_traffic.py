@@ -5,17 +5,22 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 from click.testing import CliRunner, Result
 
 from agent.cli.diagnosis.host_findings import check_redirections
-from agent.cli.local import nftables, stored_redirections
+from agent.cli.local import kept_redirections, nftables, stored_redirections
 from agent.cli.main import cli
 from agent.host.services.local_state import SidecarPorts
+from agent.integrations.workloads.redirections import keep_redirections
 from agent.system.net import nft as nft_program
+from agent.system.net import redirection_records
 from mesh.redirection import Redirection
+from tests.support.agents.clusters import until
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
 
 pytestmark = [pytest.mark.extended, needs_namespaces]
@@ -217,10 +222,12 @@ def test_missing_network_privileges_are_reported_with_a_fix() -> None:
 
 
 @pytest.fixture
-def stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def stored(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the folder of stored flags, as on a host with systemd. No agent listens in the namespace."""
     monkeypatch.setattr(stored_redirections, "FOLDER", tmp_path)
     monkeypatch.setattr(stored_redirections, "is_restorable", lambda: True)
+    monkeypatch.setattr(redirection_records, "FOLDER", tmp_path_factory.mktemp("run"))
+    monkeypatch.setattr(kept_redirections, "run_program", lambda *_command: "")  # systemctl
     return tmp_path
 
 
@@ -312,3 +319,63 @@ def test_only_the_service_reaches_its_upstream_after_a_boot(host: Host, stored: 
         host.connect("127.0.0.1", 9191, user_id=1000).close()
         with pytest.raises(ConnectionRefusedError):
             host.connect("127.0.0.1", 9191, user_id=1001)
+
+
+def nft(host: Host, *arguments: str, script: str = "") -> str:
+    with host.entered():
+        return nft_program.run_nft(*arguments, script=script)
+
+
+def restore_all(host: Host) -> list[str]:
+    with host.entered():
+        return list(filter(redirection_records.restore, redirection_records.recorded()))
+
+
+@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+@pytest.mark.parametrize("loss", ["flush ruleset", "flush table inet mesh-redirect-web-sidecar-proxy"])
+def test_missing_rules_are_restored(host: Host, stored: Path, loss: str, is_from_earlier_release: bool) -> None:
+    run(host, "-service=web", "-proxy-uid=998", *_PORTS, "-only-uid=1000", "-ipv6", "-exclude-outbound-port=25")
+    if is_from_earlier_release:
+        redirection_records.forget("web-sidecar-proxy")
+        run(host, "-restore=upgrade")
+    before = nft(host, "list ruleset"), show(host)
+    assert restore_all(host) == []
+    nft(host, loss)
+    assert restore_all(host) == ["web-sidecar-proxy"]
+    assert (nft(host, "list ruleset"), show(host)) == before
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_only_the_removed_redirection_stays_away(host: Host, stored: Path, is_missing: bool) -> None:
+    run(host, "-service=web", "-proxy-uid=998", *_PORTS, "-only-uid=1000")
+    ports = "-proxy-outbound-port=0", "-proxy-inbound-port=21001", "-service-port=8081"
+    run(host, "-service=cart", "-proxy-uid=998", *ports)
+    if is_missing:
+        nft(host, "flush ruleset")
+    assert "Removed: web-sidecar-proxy" in run(host, "-service=web", "-remove").stdout
+    nft(host, "flush ruleset")
+    assert restore_all(host) == ["cart-sidecar-proxy"]
+
+
+def test_a_manual_edit_is_not_undone(host: Host, stored: Path) -> None:
+    run(host, "-service=web", "-proxy-uid=998", *_PORTS)
+    nft(host, "add element inet mesh-redirect-web-sidecar-proxy excluded_ports { 25 }")
+    assert restore_all(host) == []
+    assert show(host)[0]["ExcludedPorts"] == [25]
+
+
+def test_each_flush_wakes_the_restorer_and_is_logged(host: Host, stored: Path, caplog, monkeypatch) -> None:
+    async def flush_twice() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_redirections)
+            for count in (1, 2):
+                nft(host, "flush ruleset")
+                await until(lambda count=count: caplog.text.count("restored the redirection to web-") == count)
+            nursery.cancel_scope.cancel()
+
+    run(host, "-service=web", "-proxy-uid=998", *_PORTS)
+    before = show(host)
+    monkeypatch.setattr(redirection_records, "run_nft", partial(nft, host))  # Trio's threads are in any namespace
+    with host.entered():
+        trio.run(flush_twice)
+    assert show(host) == before

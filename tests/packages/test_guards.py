@@ -208,20 +208,70 @@ def test_each_cell_holds_or_is_reported_as_open(hosts, reboots):
     assert "open port (9001)" in near.run("mesh explain -from unit-far -to plain-near")[1]
 
 
-def test_a_redirection_returns_after_the_firewall_has_flushed_it():
+SHOW = "mesh redirect-traffic -show"
+
+
+def restorations(host):
+    return host.require("journalctl -u mesh-workloads -o cat").count("restored the redirection to shop-sidecar-proxy")
+
+
+def lose_rules(host, command):
+    """Run a command that deletes the rules of `shop`, and wait until they have returned unchanged."""
+    before, count = host.require(SHOW), restorations(host)
+    host.require(command)
+    wait_until(lambda: restorations(host) > count, timeout_s=60)
+    host.eventually(SHOW, before)
+
+
+def remaining_after_a_flush(host):
+    """Return the redirections that are restored. `zoo` is the last one in each round."""
+    ports = "-proxy-outbound-port=0 -proxy-inbound-port=9998 -service-port=9999"
+    host.require(f"mesh redirect-traffic -service=zoo -proxy-uid=mesh {ports} && nft flush ruleset")
+    host.eventually(SHOW, "zoo")
+    return host.require(f"mesh redirect-traffic -remove -service=zoo >/dev/null 2>&1 && {SHOW}")
+
+
+def test_a_redirection_returns_until_it_is_removed_or_its_unit_is_stopped():
     with workload_hosts("host") as (host,):
         write(host, "/etc/nftables.conf", "flush ruleset")
         host.require("systemctl start nftables")
         redirect(host, host, "shop", "nobody", 9004)
-        show = "mesh redirect-traffic -show"
-        before = host.require(show)
-        for action in ("reload", "restart"):
-            host.require(f"systemctl {action} nftables")
-            host.eventually(show, before)
-        host.require("mkdir /run/systemd/system/nftables.service.d")
-        write(host, "/run/systemd/system/nftables.service.d/no-flush.conf", "[Service]\nExecStop=")
-        host.require("systemctl daemon-reload && systemctl stop nftables")
-        assert host.require(show) == before
+        for actions in (["reload"], ["restart"], ["stop", "start"]):
+            lose_rules(host, " && ".join(f"systemctl {action} nftables" for action in actions))
+        host.require("systemctl stop mesh-workloads")
+        host.eventually("mesh check || true", "redirected ports stay open")
+        lose_rules(host, "nft flush ruleset && systemctl start mesh-workloads")
+        host.reboot()
+        host.eventually("systemctl is-active mesh-redirect@shop mesh-workloads | xargs", "active active")
+        lose_rules(host, "nft flush ruleset")
+        host.require("systemctl stop mesh-redirect@shop && systemctl restart mesh-workloads")
+        assert "shop" not in remaining_after_a_flush(host)
+        host.require("systemctl start mesh-redirect@shop && mesh redirect-traffic -remove")
+        host.require("systemctl restart nftables && systemctl reload nftables")
+        assert "shop" not in remaining_after_a_flush(host)
+
+        host.require("systemctl disable --now mesh-redirect@shop && systemctl stop mesh-workloads")
+        host.require("mesh redirect-traffic -service=shop -only-uid=nobody")
+        lose_rules(host, "nft flush ruleset")
+        host.require("! test -e /run/mesh-workloads/netns.sock")  # the process has done nothing else so far
+        start_unit(host, "other", "User=daemon\nExecStart=sleep infinity")
+        host.require("mesh service add other -unit other")
+        lose_rules(host, "nft flush ruleset")
+        host.reboot()
+        host.eventually("systemctl is-active mesh-workloads")
+        assert "shop" not in remaining_after_a_flush(host)
+
+
+@needs_history
+def test_a_redirection_of_the_previous_release_returns_after_an_upgrade():
+    with workload_hosts("host", release="174bd849") as (host,):
+        write(host, "/etc/nftables.conf", "flush ruleset")
+        host.require("systemctl start nftables")
+        redirect(host, host, "shop", "nobody", 9004)
+        host.require(INSTALL)
+        lose_rules(host, "systemctl stop nftables && systemctl start nftables")
+        host.require("systemctl stop mesh-redirect@shop")
+        assert "shop" not in remaining_after_a_flush(host)
 
 
 @needs_history
@@ -230,14 +280,15 @@ def test_an_upgrade_adopts_a_redirection_that_then_returns_without_the_agent():
         redirect(host, host, "shop", "nobody", 9004)
         before = host.require("mesh redirect-traffic -service=shop -only-uid=nobody -exclude-outbound-port=25")
         assert re.search(r"Local callers of port 9004.*\sThe upstream at port 17004", host.require(INSTALL))
-        show = "mesh redirect-traffic -show"
-        assert "shop" not in host.require(f"systemctl stop mesh-redirect@shop && {show}")
-        assert host.require(f"systemctl start mesh-redirect@shop && {show}") == before
+        assert "shop" not in host.require(f"systemctl stop mesh-redirect@shop && {SHOW}")
+        assert host.require(f"systemctl start mesh-redirect@shop && {SHOW}") == before
         host.require("systemctl mask --now mesh && ! systemctl restart mesh-redirect@shop")
-        assert host.require(show) == before
+        assert host.require(SHOW) == before
         write(host, "/etc/default/mesh-redirect-shop", "REDIRECT_FLAGS=-exclude-outbound-port=26")
         host.reboot()
         host.eventually("systemctl is-active basic.target")
-        assert host.require(show) == before.replace(":25", ":26")
-        host.require("mesh redirect-traffic -remove && ! systemctl restart mesh-redirect@shop")
-        assert "shop" not in host.require(show)
+        assert host.require(SHOW) == before.replace(":25", ":26")
+        host.eventually("systemctl is-active mesh-redirect@shop || true", "activating")
+        host.require("mesh redirect-traffic -remove && systemctl is-active mesh-redirect@shop | grep -vx activating")
+        host.require("! systemctl restart mesh-redirect@shop")
+        assert "shop" not in host.require(SHOW)

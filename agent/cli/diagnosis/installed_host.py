@@ -25,11 +25,13 @@ from agent.interfaces.analysis.checks.connection import check_own_host
 from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.system.process import EXPIRY_FILE
+from agent.system.net import redirection_records
 from mesh.errors import ConfigError, MeshError
 from mesh.findings import kinds
 
 _AGENT_EFFECT: Final = "this host gets no new rules, and its containers cannot start"
 _ROOT_EFFECT: Final = "new calls to this host's containers fail, and its containers and units cannot start"
+_RESTORER_EFFECT: Final = "redirected ports stay open if a firewall deletes the rules of `mesh redirect-traffic`"
 _EXPIRY_BYTES_MAX: Final = 4096
 _CONTAINERS: Final = Path("/var/lib/docker/containers")
 # Older versions of systemd ignore --output-fields with --output=cat.
@@ -50,6 +52,8 @@ def check_installation(*, agent_responds: bool) -> Iterator[Finding]:
     uses_docker = is_root and _uses_docker()
     if root.unit_file_state == "enabled" or uses_docker or (is_root and read_definitions()):
         yield from _check_unit(root, _ROOT_EFFECT, responds=not is_root or root_process_responds())
+    elif redirection_records.recorded():
+        yield from _check_unit(root, _RESTORER_EFFECT, responds=root_process_responds())
     if uses_docker:
         yield _check_runtime()
     if is_root and (names := [removal.name for removal in pending_removals()]):
@@ -64,6 +68,7 @@ def installation_inputs(problems: Collection[str]) -> Iterator[Input]:
     yield from (("command", *_RECENT_RESULTS, f"UNIT={unit}") for unit in units if unit in problems)
     yield "packets", str(CONTROL_SOCKET), "ping"
     yield from (("path", str(folder)) for folder in (CONFIG_DIR, REMOVALS, PROJECTS, UNIT.parent))
+    yield "path", str(redirection_records.FOLDER)
     if not added_projects():
         yield "path", str(_CONTAINERS)
     if _uses_docker():

@@ -13,7 +13,7 @@ from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.platform import require_linux
 from agent.cli.common.repeats import note_kept, reset_flag
-from agent.cli.local import nftables, stored_redirections
+from agent.cli.local import kept_redirections, nftables, stored_redirections
 from agent.cli.local.stored_redirections import Flags, Stored
 from agent.system.net.addresses import has_ipv6
 from mesh.errors import ConfigError
@@ -106,8 +106,9 @@ def redirect_traffic(
     agents, inbound connections to other ports, and connections that are already open. Ports that are not specified come
     from the local agent. The -only-uid and -exclude-* flags may be repeated.
 
-    Running the command again replaces the service's rules, but keeps -only-uid, -ipv6 and -service-port. A reboot
-    removes the rules, unless the unit mesh-redirect@SERVICE is enabled. The command needs root and nftables.
+    Running the command again replaces the service's rules, but keeps -only-uid, -ipv6 and -service-port. If a
+    firewall deletes the rules, mesh-workloads.service restores them. A reboot removes them, unless the unit
+    mesh-redirect@SERVICE is enabled. The command needs root and nftables.
     """
     require_linux("redirect-traffic")
     if service and not proxy_id:
@@ -126,6 +127,8 @@ def redirect_traffic(
         for installed_id, rules in _find_installed(proxy_id).items():
             if rules is not None and not rules.local_users:
                 _upgrade(installed_id, rules)
+        kept_redirections.adopt_installed()
+        kept_redirections.start_restorer()
         return
     if not proxy_id:
         raise click.UsageError("specify the service, as in -service web")
@@ -162,7 +165,8 @@ def _redirect(
         click.echo(nftables.script_for_kernel(wanted, flags.virtual_ip_cidr or VIRTUAL_NETWORK), nl=False)
         return
     _install(wanted, flags)
-    if not restore:  # REDIRECT_FLAGS apply only while they are set
+    if not restore:  # the units start the restorer themselves, and REDIRECT_FLAGS apply only while they are set
+        kept_redirections.start_restorer()
         only, excluded = (_texts(_user_ids(users)) for users in (flags.only_uid, flags.exclude_uid))
         sidecar = flags.proxy_uid and updated.found.proxy_uid  # names may need a directory service, which starts later
         updated = replace(updated, given=replace(flags, only_uid=only, exclude_uid=excluded, proxy_uid=sidecar))
@@ -430,18 +434,18 @@ def _install(wanted: Redirection, flags: Flags) -> None:
                 f"{printable(other.proxy_id)} already redirects the same connections. Give each service its "
                 "own port and its own user (-only-uid), or remove the other redirection with -remove"
             )
-    nftables.install(wanted, flags.virtual_ip_cidr or VIRTUAL_NETWORK)
+    kept_redirections.install(wanted, flags.virtual_ip_cidr or VIRTUAL_NETWORK)
 
 
 def _remove(proxy_id: str) -> None:
-    found = _find_installed(proxy_id)
-    for one in found:
-        nftables.remove(one)
+    kept_redirections.stop_waiting_units(proxy_id.removesuffix(_SIDECAR_SUFFIX))
+    found = kept_redirections.remove(proxy_id)
+    for removed_id in found:
         click.echo(
-            f"Removed: {printable(one)}. Redirected connections are cut, and new connections bypass the sidecar."
+            f"Removed: {printable(removed_id)}. Redirected connections are cut, and new connections bypass the sidecar."
         )
     if found and stored_redirections.is_restorable():
-        click.echo("Note: the unit mesh-redirect@SERVICE restores its rules, unless you disable and stop it.", err=True)
+        click.echo("Note: if the unit mesh-redirect@SERVICE is enabled, the next boot restores its rules.", err=True)
     if not found:
         click.echo(f"Nothing is redirected{f' to {printable(proxy_id)}' if proxy_id else ''}.")
 

@@ -11,6 +11,7 @@ from agent.cli.setup.contents import AGENT_FILE
 from agent.cli.setup.local_agent import systemctl
 from agent.integrations.workloads.source import BROKER_SOCKET
 from agent.integrations.workloads.systemd import run_program
+from agent.system.net import redirection_records
 from mesh.errors import Refused
 
 SETTINGS_FILE: Final = installation.CONFIG_DIR / "workloads.json"
@@ -27,7 +28,8 @@ def start_root_process(changes: Changes, kind: Literal["containers", "units"]) -
     if not find_program("nft"):
         raise Refused("`nft` was not found: install the package nftables")
     if not SETTINGS_FILE.exists():
-        changes.on_failure(partial(systemctl, "disable", "--now", "mesh-workloads"))
+        stop = () if redirection_records.recorded() else ("--now",)
+        changes.on_failure(partial(systemctl, "disable", *stop, "mesh-workloads"))
     changes.make("Start mesh-workloads.service", partial(systemctl, "enable", "--now", "mesh-workloads"))
     test = partial(run_program, "mesh-runtime", "call", f"test-{kind}", timeout_s=REQUEST_S)
     changes.make(f"Test the rules for {kind} in a temporary network namespace", test)

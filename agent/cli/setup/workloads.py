@@ -14,7 +14,7 @@ from agent.cli.common.flags import GoCommand, GoGroup, api_flags
 from agent.cli.setup import docker_engine, local_agent
 from agent.cli.setup.changes import Changes, dry_run_flag, transaction
 from agent.cli.setup.local_agent import systemctl
-from agent.cli.setup.root_process import find_program, start_root_process
+from agent.cli.setup.root_process import SETTINGS_FILE, find_program, start_root_process
 from agent.common.http.api_client import TOKEN_HEADER, AgentClient
 from agent.integrations.workloads.docker_runtimes import STOCK
 from agent.integrations.workloads.systemd import run_program
@@ -146,7 +146,8 @@ def run(*, units_once: bool = False) -> None:
             return
         with stop_signals(lambda: None) as stops:
             async with http, trio.open_nursery() as nursery:
-                nursery.start_soon(program.run, client, max(installation.agent_users()))
+                serve_host = partial(program.run, is_configured=SETTINGS_FILE.exists())
+                nursery.start_soon(serve_host, client, max(installation.agent_users()))
                 await anext(stops)
                 nursery.cancel_scope.cancel()
 

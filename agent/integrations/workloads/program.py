@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 from typing import NoReturn
 
 import trio
@@ -12,6 +13,7 @@ from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.containers import START_S, Containers
 from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.label_effects import LabelEffects
+from agent.integrations.workloads.redirections import keep_redirections
 from agent.integrations.workloads.self_test import check_containers, check_units
 from agent.integrations.workloads.source import BROKER_SOCKET, CONTROL_SOCKET, PROCESS, TICK_S, Source
 from agent.integrations.workloads.units.source import Units
@@ -25,14 +27,32 @@ from agent.system.ticks import poll_on_ticks
 from agent.system.watchdog import run_watchdog
 from mesh.errors import MeshError, ProtocolError, Unreachable
 from mesh.model.internal_errors import INTERNAL_ERRORS_PATH
+from mesh.workloads.units import HOSTS_FOLDER
 
 _LOG = logging.getLogger("mesh.workloads")
 
 
-async def run(client: AgentClient, agent_user: int) -> None:
-    """Serve until cancelled. Raises ConfigError or OSError if a folder or a permission is missing."""
+async def run(client: AgentClient, agent_user: int, *, is_configured: bool = True) -> None:
+    """Serve until cancelled. Raises ConfigError or OSError if a folder or a permission is missing.
+
+    On a host that is not configured for workloads, and has had none, only redirections are kept until the first
+    request. The process then polls nothing, and connects neither to the agent nor to a container engine.
+    """
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run_watchdog)
+        nursery.start_soon(retry_on_error, PROCESS, "restoring redirections", keep_redirections)
+        control, is_needed, is_ready = RequestSocket(CONTROL_SOCKET, "Mesh", START_S), trio.Event(), trio.Event()
+
+        async def handle_early(request: Request) -> None:
+            if request.command != "ping":
+                is_needed.set()
+                await is_ready.wait()
+                await handle(request)
+
+        if is_dormant := not (is_configured or Path(HOSTS_FOLDER).exists()):
+            control.listen(nursery, handle_early)
+            notify_systemd("READY=1")
+            await is_needed.wait()
         broker, agent = Broker(BROKER_SOCKET, user=agent_user), AgentLink(client, nursery)
         reporter = FailedCallReporter(agent)
         sources: list[Source] = [
@@ -55,8 +75,10 @@ async def run(client: AgentClient, agent_user: int) -> None:
             await nursery.start(source.run)
         nursery.start_soon(agent.run)
         nursery.start_soon(forward_errors, "mesh-workloads", partial(client.call, "PUT", INTERNAL_ERRORS_PATH))
-        RequestSocket(CONTROL_SOCKET, "Mesh", START_S).listen(nursery, handle)  # this opens the agent's `BootGate`
-        notify_systemd("READY=1")
+        is_ready.set()
+        if not is_dormant:
+            control.listen(nursery, handle)  # this opens the agent's `BootGate`
+            notify_systemd("READY=1")
         await retry_on_error(PROCESS, "restoring rules and names", _repair, sources, agent)
 
 

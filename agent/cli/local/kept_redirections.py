@@ -1,0 +1,80 @@
+"""Installs and removes redirections together with the records from which mesh-workloads.service restores them.
+
+A redirection in another network namespace, or on a host without systemd, has no record.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from agent.cli.local import nftables, stored_redirections
+from agent.cli.setup.own_units import ROOT_UNIT
+from agent.integrations.workloads.systemd import run_program
+from agent.system.net import redirection_records
+from mesh.errors import ConfigError, MeshError
+from mesh.redirection import Redirection
+
+
+def install(redirection: Redirection, virtual_network: str) -> None:
+    """Install a redirection, replacing the same sidecar's previous one."""
+    with _records() as has_records:
+        script = nftables.install(redirection, virtual_network)
+        if has_records:
+            redirection_records.record(redirection.proxy_id, script)
+
+
+def remove(proxy_id: str) -> list[str]:
+    """Remove one sidecar's redirection, or all if `proxy_id` is empty. Return the IDs of their sidecars."""
+    with _records() as has_records:
+        installed = nftables.installed_redirections()
+        known = dict.fromkeys((*installed, *(redirection_records.recorded() if has_records else ())))
+        removed = [known_id for known_id in known if proxy_id in ("", known_id)]
+        for removed_id in removed:
+            if has_records:
+                redirection_records.forget(removed_id)
+            if removed_id in installed:
+                nftables.remove(removed_id)
+    return removed
+
+
+def stop_waiting_units(service: str) -> None:
+    """Stop the unit of a service, or those of all, if it still waits for its sidecar and would then install rules."""
+    if stored_redirections.is_restorable():
+        query = "list-units", "--state=activating", "--plain", "--no-legend", f"mesh-redirect@{service or '*'}.service"
+        try:
+            if units := [line.split()[0] for line in run_program("systemctl", *query).splitlines()]:
+                run_program("systemctl", "stop", *units)
+        except (MeshError, OSError) as error:
+            click.echo(f"Warning: the unit mesh-redirect@SERVICE may install the rules again: {error}", err=True)
+
+
+def adopt_installed() -> None:
+    """Record the tables that an earlier release has installed."""
+    with _records() as has_records:
+        if has_records:
+            for proxy_id in nftables.installed_redirections().keys() - redirection_records.recorded():
+                redirection_records.record(proxy_id, nftables.installed_script(proxy_id))
+
+
+def start_restorer() -> None:
+    """Start the process that restores the recorded redirections, or print a warning."""
+    if stored_redirections.is_restorable():
+        try:
+            run_program("systemctl", "start", "--no-block", ROOT_UNIT)
+        except (MeshError, OSError) as error:
+            click.echo(f"Warning: nothing restores the rules if a firewall deletes them: {error}", err=True)
+
+
+@contextmanager
+def _records() -> Iterator[bool]:
+    """Lock the records, and yield whether this network namespace has any."""
+    if not stored_redirections.is_restorable():
+        yield False
+        return
+    try:
+        with redirection_records.locked():
+            yield True
+    except (ConfigError, OSError) as error:
+        text = f"cannot update the records in {redirection_records.FOLDER}: {error}"
+        raise click.ClickException(f"{text}; run the command again as root") from error

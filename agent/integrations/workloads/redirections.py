@@ -1,0 +1,63 @@
+"""Restores the rules of `mesh redirect-traffic` after another program, such as the firewall, has deleted them.
+
+The kernel reports each change of the host's rules, so this task never wakes up on an idle host.
+"""
+
+import errno
+import logging
+import socket
+from typing import Final, NoReturn
+
+import trio
+
+from agent.integrations.workloads.source import TICK_S
+from agent.system.logs.repeats import OutageLog
+from agent.system.net import redirection_records
+from agent.system.net.netlink import NETFILTER, open_socket
+from mesh.errors import ConfigError
+
+_LOG = logging.getLogger("mesh.workloads")
+
+_RULE_CHANGES: Final = 1 << 6  # the mask of NFNLGRP_NFTABLES
+_QUEUE_BYTES: Final = 4096  # one notification is enough, so the kernel may drop the others
+
+
+async def keep_redirections() -> NoReturn:
+    """Check the redirections now, and after each change of the host's rules, at most once in a tick."""
+    outage = OutageLog(_LOG, logging.ERROR)
+    with open_socket(NETFILTER) as changes:
+        changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _QUEUE_BYTES)
+        changes.setblocking(False)
+        changes.bind((0, _RULE_CHANGES))
+        while True:
+            _discard_notifications(changes)
+            if problems := await _restore_all():
+                outage.fail("; ".join(problems))
+            else:
+                outage.end()
+            await trio.sleep(TICK_S)
+            if not problems:
+                await trio.lowlevel.wait_readable(changes)
+
+
+async def _restore_all() -> list[str]:
+    """Restore each missing redirection, and return the failures."""
+    problems = []
+    for proxy_id in redirection_records.recorded():
+        try:
+            if await trio.to_thread.run_sync(redirection_records.restore, proxy_id):
+                _LOG.warning("restored the redirection to %s, whose rules another program had deleted", proxy_id)
+        except (ConfigError, OSError) as error:
+            problems.append(f"cannot restore the redirection to {proxy_id}, retrying: {error}")
+    return problems
+
+
+def _discard_notifications(changes: socket.socket) -> None:
+    while True:
+        try:
+            changes.recv(1)
+        except BlockingIOError:
+            return
+        except OSError as error:
+            if error.errno != errno.ENOBUFS:  # the kernel has dropped some
+                raise

@@ -1,0 +1,86 @@
+"""The rules that `mesh redirect-traffic` has installed during this boot, which mesh-workloads.service restores.
+
+A record is the `nft` script of one table. The command writes it with the table, and deletes it with the table, so a
+table that is missing while its record exists was deleted by another program. A reboot deletes all records.
+"""
+
+import fcntl
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from agent.system.files import replace_file
+from agent.system.net.nft import run_nft
+from mesh.errors import ConfigError
+from mesh.redirection import proxy_id_of, table_name
+
+FOLDER: Final = Path("/run/mesh-redirect")
+_SUFFIX: Final = ".nft"
+_LOCK_S: Final = 45.0  # longer than the timeout of nft
+_LOCK_RETRY_S: Final = 0.02
+
+
+@contextmanager
+def locked() -> Iterator[None]:
+    """Keep other processes from changing a table or its record. Raises OSError or ConfigError."""
+    FOLDER.mkdir(mode=0o700, exist_ok=True)
+    descriptor, deadline = os.open(FOLDER, os.O_RDONLY), time.monotonic() + _LOCK_S
+    try:
+        while not _try_lock(descriptor):
+            if time.monotonic() > deadline:
+                raise ConfigError(f"another process has locked {FOLDER} for {_LOCK_S:g} s; `lslocks` names it")
+            time.sleep(_LOCK_RETRY_S)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _try_lock(descriptor: int) -> bool:
+    with suppress(BlockingIOError):
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
+def recorded() -> list[str]:
+    """Return the IDs of the sidecars that have a record. Only root sees any."""
+    try:
+        tables = [name.removesuffix(_SUFFIX) for name in os.listdir(FOLDER) if name.endswith(_SUFFIX)]
+    except (FileNotFoundError, PermissionError):
+        return []
+    return sorted(filter(None, map(proxy_id_of, tables)))
+
+
+def record(proxy_id: str, script: str) -> None:
+    """Store the script that creates or replaces a sidecar's table. Raises OSError."""
+    replace_file(_path(proxy_id), script.encode(), durable=False)
+
+
+def forget(proxy_id: str) -> None:
+    """Delete a sidecar's record, if it exists. Raises OSError."""
+    _path(proxy_id).unlink(missing_ok=True)
+
+
+def restore(proxy_id: str) -> bool:
+    """Load a record if its table is missing or was flushed, and return whether it was. Raises OSError or ConfigError.
+
+    A table that still has rules is left alone, because an operator may have edited it.
+    """
+    with locked():
+        if proxy_id not in recorded() or _has_rules(table_name(proxy_id)):
+            return False
+        run_nft("-f", "-", script=_path(proxy_id).read_text())
+        return True
+
+
+def _has_rules(table: str) -> bool:
+    if f"table inet {table}" not in run_nft("list", "tables").splitlines():
+        return False
+    return '{"rule":' in run_nft("-j", "list", "table", "inet", table)
+
+
+def _path(proxy_id: str) -> Path:
+    return FOLDER / (table_name(proxy_id) + _SUFFIX)
