@@ -222,6 +222,7 @@ class TransparentAcceptor(TcpAcceptor):
         self._denied_instances: dict[Address, str] = {}
         self._captured: dict[Address, float] = {}  # now or earlier, the oldest first, and until when not to relay
         self._egress_ports: tuple[int, ...] | None = ()  # those that are redirected at any address; None for all
+        self._relayed_ports: set[int] | None = set()  # those and all earlier ones, which outdated rules may redirect
         self.proxy_id = ""
 
     def update(self, config: ListenerConfig, identity: SidecarIdentity) -> None:
@@ -257,12 +258,12 @@ class TransparentAcceptor(TcpAcceptor):
             self._pass_to(virtual, sock, client, original)
         elif ip_address(original[0]) in self._virtual_network or original in self._denied_instances:
             self._deny(sock, client, original)
-        elif self._was_captured(original):
-            text = "a connection to %s port %d was closed: that instance has stopped, or has left the mesh"
-            self._reject(sock, "refused", text, *original)
         elif original[0] == UNIT_ADDRESS:  # the units' guard would admit a relay, which has the sidecars' user
             text = "a connection to %s port %d was closed: that address is reserved; call the unit by its service name"
             self._reject(sock, "refused", text, *original)
+        elif self._was_captured(original):
+            text = "a connection to %s port %d was closed: that instance has stopped, or has left the mesh; if this "
+            self._reject(sock, "refused", text + "lasts, see `systemctl status mesh-workloads`", *original)
         elif (client, original) in self.dialled:
             text = "the proxy's own connection to %s port %d was redirected back to it and closed: exempt %s "
             exempt = "the user that the workers run as" if self.target.namespace is None else f"the mark {SOCKET_MARK}"
@@ -313,6 +314,10 @@ class TransparentAcceptor(TcpAcceptor):
         self._egress_ports = None if redirects_all else sidecar.egress_ports + sidecar.routed_ports.numbers
         if not sidecar.workload_slot:  # all connections of a pod or a process are redirected
             self._egress_ports = None
+        if self._egress_ports is None:
+            self._relayed_ports = None
+        elif self._relayed_ports is not None:
+            self._relayed_ports.update(self._egress_ports)
         current, former = dict.fromkeys(captured_addresses(sidecar), math.inf), []
         served = {(listener.bind_address, listener.bind_port) for listener in sidecar.outbound}
         for address, until in self._captured.items():
@@ -321,8 +326,14 @@ class TransparentAcceptor(TcpAcceptor):
         self._captured = dict(former[-CAPTURED_MAX:]) | current
 
     def _was_captured(self, original: Address) -> bool:
+        """Return whether only a rule for a discovered address can have redirected a connection.
+
+        A new worker does not know the addresses of its predecessor. It recognizes them because no egress rule of the
+        workload redirects their port, and no listener has their address.
+        """
         if (until := self._captured.get(original)) is None:
-            return False
+            is_egress = self._relayed_ports is None or original[1] in self._relayed_ports
+            return not is_egress and self._virtual_for(original) is None
         return self.reactor.now < until or (self._egress_ports is not None and original[1] not in self._egress_ports)
 
     def _deny(self, sock: Socket, client: Client, original: Address) -> None:

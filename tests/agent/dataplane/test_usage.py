@@ -15,6 +15,7 @@ from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.usage import UsageLog
 from mesh.proxy.host_counts import no_rows
 from mesh.proxy.resources import ServedListener
+from mesh.model.egress import RoutedPorts
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.proxyconfig.listener import listener_config
 from tests.agent.dataplane.redirection import TRANSPARENT
@@ -108,3 +109,48 @@ async def test_a_formerly_captured_address_is_relayed_only_once_it_is_outside_th
             reactor.turn()
     reactor.dispose()
     assert relayed == expected
+
+
+@pytest.mark.sources
+@pytest.mark.parametrize(
+    ("history", "expected"),
+    [
+        (["direct"], False),
+        (["another port"], False),
+        (["another routed port"], False),
+        (["its port"], True),
+        (["its routed port"], True),
+        (["observe"], True),
+        (["process"], True),
+        (["observe", "direct"], True),
+        (["its routed port", "direct"], True),
+    ],
+    ids=str,
+)
+async def test_a_new_worker_relays_only_at_ports_that_egress_rules_redirect(monkeypatch, history, expected):
+    reactor, sidecar = Reactor(clock=lambda: 0.0), replace(Authority().sidecar("web"), workload_slot=21000)
+    builder = AcceptorBuilder(reactor, random.Random(1), Names(), UsageLog(), pytest.fail)
+    listener = builder.build(listener_config(sidecar, TRANSPARENT), Tracer(random.Random(1)), no_rows)
+    listener.update(listener_config(sidecar, TRANSPARENT), SidecarIdentity(sidecar))
+    with socket.create_server(("127.0.0.1", 0)) as application:
+        address = application.getsockname()
+        monkeypatch.setattr(transparent, "original_destination", lambda _sock: address)
+        settings = {
+            "direct": {},
+            "another port": {"egress_mode": "redirect", "egress_ports": (25,)},
+            "another routed port": {"routed_ports": RoutedPorts(others=(25,))},
+            "its port": {"egress_mode": "redirect", "egress_ports": (address[1],)},
+            "its routed port": {"routed_ports": RoutedPorts(others=(address[1],))},
+            "observe": {"egress_mode": "observe"},
+            "process": {"workload_slot": 0},
+        }
+        for step in history:
+            listener.follow_captured(replace(sidecar, **settings[step]))
+        with socket.create_connection(address) as sock:
+            sock.setblocking(False)
+            listener.accept(sock, sock.getsockname())
+            is_relayed = sock.fileno() >= 0
+            for accepted in tuple(listener.accepted):
+                accepted.abort()
+    reactor.dispose()
+    assert is_relayed == expected
