@@ -443,6 +443,12 @@ UNMATCHED_SOURCE = _ACCESS.kind(
 UNCOVERED_PORT = _ACCESS.kind(
     "uncovered-port", "An intention does not cover all ports of the pods that it names.", "warning"
 )
+ORIGINAL_POLICY_BYPASSED = _ACCESS.kind(
+    "original-policy-bypassed",
+    "A policy for [Flagger's Services](../kubernetes/canaries.md#access-to-the-generated-services) admits a caller "
+    "that the original Service denies.",
+    "warning",
+)
 STORED_IDENTITY = _ACCESS.kind(
     "stored-identity",
     "A [rebuilt cluster](old-upgrades.md#stored-identities-in-kubernetes) would treat pods differently.",

@@ -752,6 +752,13 @@ def test_an_open_port_is_captured_after_opting_in_and_outdated_rules_cause_no_pl
         assert is_closed()
         folder = world.client.agent.log.parent
         wait_until(lambda: any("or has left the mesh" in log.read_text() for log in folder.rglob("*.log")))
+        agent = world.client.agent
+        agent.stop()
+        agent.kill_workers()
+        with world.client_host.entered():
+            agent.start()
+        wait_until(lambda: world.call("db", 5432) == (200, b"db"), why=agent.log.read_text)
+        assert is_closed()  # by a worker and an agent that have never seen the address
         root.call("DELETE", "/v1/connect/intentions/exact?source=web&destination=desk")
 
 

@@ -16,9 +16,9 @@ from agent.cli.diagnosis.host_findings import check_redirections
 from agent.cli.local import kept_redirections, nftables, stored_redirections
 from agent.cli.main import cli
 from agent.host.services.local_state import SidecarPorts
+from agent.integrations.workloads import redirection_records
 from agent.integrations.workloads.redirections import keep_redirections
 from agent.system.net import nft as nft_program
-from agent.system.net import redirection_records
 from mesh.redirection import Redirection
 from tests.support.agents.clusters import until
 from tests.support.host.namespaces import Host, hosts, needs_namespaces

@@ -16,6 +16,7 @@ from agent.cli.diagnosis.quick_run import Input
 from agent.cli.setup import docker_engine
 from agent.cli.setup.own_units import AGENT_UNIT, RESPONSE_S, ROOT_UNIT, root_process_responds, unit_state
 from agent.cli.setup.removals import REMOVALS, pending_removals
+from agent.integrations.workloads import redirection_records
 from agent.integrations.workloads.projects import PROJECTS, added_projects
 from agent.integrations.workloads.source import CONTROL_SOCKET
 from agent.integrations.workloads.systemd import UnitState, run_program
@@ -25,7 +26,6 @@ from agent.interfaces.analysis.checks.connection import check_own_host
 from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.system.process import EXPIRY_FILE
-from agent.system.net import redirection_records
 from mesh.errors import ConfigError, MeshError
 from mesh.findings import kinds
 

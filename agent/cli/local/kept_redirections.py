@@ -10,8 +10,8 @@ import click
 
 from agent.cli.local import nftables, stored_redirections
 from agent.cli.setup.own_units import ROOT_UNIT
+from agent.integrations.workloads import redirection_records
 from agent.integrations.workloads.systemd import run_program
-from agent.system.net import redirection_records
 from mesh.errors import ConfigError, MeshError
 from mesh.redirection import Redirection
 

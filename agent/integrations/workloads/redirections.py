@@ -10,9 +10,9 @@ from typing import Final, NoReturn
 
 import trio
 
+from agent.integrations.workloads import redirection_records
 from agent.integrations.workloads.source import TICK_S
 from agent.system.logs.repeats import OutageLog
-from agent.system.net import redirection_records
 from agent.system.net.netlink import NETFILTER, open_socket
 from mesh.errors import ConfigError
 
@@ -27,7 +27,7 @@ async def keep_redirections() -> NoReturn:
     outage = OutageLog(_LOG, logging.ERROR)
     with open_socket(NETFILTER) as changes:
         changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _QUEUE_BYTES)
-        changes.setblocking(False)
+        changes.settimeout(0)
         changes.bind((0, _RULE_CHANGES))
         while True:
             _discard_notifications(changes)

@@ -23,6 +23,7 @@ from agent.interfaces.analysis.checks.ext_authz import (
 )
 from agent.interfaces.analysis.checks.external_rules import external_effects
 from agent.interfaces.analysis.checks.finding import NAMES_MAX, Finding, list_names
+from agent.interfaces.analysis.checks.generated_services import widened_originals
 from agent.interfaces.analysis.checks.host_owners import host_conflicts
 from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
 from agent.interfaces.analysis.checks.ingress import denied_backends, is_ingress
@@ -131,6 +132,7 @@ class PolicyChecks:
                 *_check_resources(resources, workloads, sources),
                 *_check_intentions(intentions, workloads),
                 *check_pod_identities(workloads.proxies, intentions, default_allow=default_allow),
+                *widened_originals(workloads),
                 *unenforced_restrictions(stored.values(), workloads, members),
                 *undetected_protocols(workloads, members),
                 *unasked_providers(stored.values(), workloads, members),
