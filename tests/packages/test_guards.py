@@ -219,7 +219,7 @@ def lose_rules(host, command):
     """Run a command that deletes the rules of `shop`, and wait until they have returned unchanged."""
     before, count = host.require(SHOW), restorations(host)
     host.require(command)
-    wait_until(lambda: restorations(host) > count, timeout_s=60)
+    wait_until(lambda: restorations(host) > count, timeout_s=60, why=lambda: host.run("journalctl -n 60")[1])
     host.eventually(SHOW, before)
 
 
@@ -242,7 +242,7 @@ def test_a_redirection_returns_until_it_is_removed_or_its_unit_is_stopped():
         host.eventually("mesh check || true", "redirected ports stay open")
         lose_rules(host, "nft flush ruleset && systemctl start mesh-workloads")
         host.reboot()
-        host.eventually("systemctl is-active mesh-redirect@shop mesh-workloads | xargs", "active active")
+        host.eventually("systemctl is-active mesh-redirect@shop && systemctl is-active mesh-workloads")
         lose_rules(host, "nft flush ruleset")
         host.require("systemctl stop mesh-redirect@shop && systemctl restart mesh-workloads")
         assert "shop" not in remaining_after_a_flush(host)
@@ -282,13 +282,13 @@ def test_an_upgrade_adopts_a_redirection_that_then_returns_without_the_agent():
         assert re.search(r"Local callers of port 9004.*\sThe upstream at port 17004", host.require(INSTALL))
         assert "shop" not in host.require(f"systemctl stop mesh-redirect@shop && {SHOW}")
         assert host.require(f"systemctl start mesh-redirect@shop && {SHOW}") == before
-        host.require("systemctl mask --now mesh && ! systemctl restart mesh-redirect@shop")
+        host.require("systemctl stop mesh && systemctl mask mesh && ! systemctl restart mesh-redirect@shop")
         assert host.require(SHOW) == before
         write(host, "/etc/default/mesh-redirect-shop", "REDIRECT_FLAGS=-exclude-outbound-port=26")
         host.reboot()
         host.eventually("systemctl is-active basic.target")
         assert host.require(SHOW) == before.replace(":25", ":26")
         host.eventually("systemctl is-active mesh-redirect@shop || true", "activating")
-        host.require("mesh redirect-traffic -remove && systemctl is-active mesh-redirect@shop | grep -vx activating")
+        assert "inactive" in host.run("mesh redirect-traffic -remove && systemctl is-active mesh-redirect@shop")[1]
         host.require("! systemctl restart mesh-redirect@shop")
         assert "shop" not in host.require(SHOW)

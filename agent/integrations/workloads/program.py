@@ -4,7 +4,7 @@ import logging
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import Final, NoReturn
 
 import trio
 
@@ -31,6 +31,8 @@ from mesh.workloads.units import HOSTS_FOLDER
 
 _LOG = logging.getLogger("mesh.workloads")
 
+_NEED_NO_WORKLOADS: Final = "ping", "drain-containers"  # mesh-containers.service sends the latter at each shutdown
+
 
 async def run(client: AgentClient, agent_user: int, *, is_configured: bool = True) -> None:
     """Serve until cancelled. Raises ConfigError or OSError if a folder or a permission is missing.
@@ -44,7 +46,7 @@ async def run(client: AgentClient, agent_user: int, *, is_configured: bool = Tru
         control, is_needed, is_ready = RequestSocket(CONTROL_SOCKET, "Mesh", START_S), trio.Event(), trio.Event()
 
         async def handle_early(request: Request) -> None:
-            if request.command != "ping":
+            if is_needed.is_set() or request.command not in _NEED_NO_WORKLOADS:
                 is_needed.set()
                 await is_ready.wait()
                 await handle(request)
