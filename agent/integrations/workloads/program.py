@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from typing import Final, NoReturn
 
 import trio
@@ -51,7 +50,7 @@ async def run(client: AgentClient, agent_user: int, *, is_configured: bool = Tru
                 await is_ready.wait()
                 await handle(request)
 
-        if is_dormant := not (is_configured or Path(HOSTS_FOLDER).exists()):
+        if is_dormant := not (is_configured or await trio.Path(HOSTS_FOLDER).exists()):
             control.listen(nursery, handle_early)
             notify_systemd("READY=1")
             await is_needed.wait()

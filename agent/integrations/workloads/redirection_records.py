@@ -5,6 +5,7 @@ table that is missing while its record exists was deleted by another program. A 
 """
 
 import fcntl
+import json
 import os
 import time
 from collections.abc import Iterator
@@ -77,9 +78,13 @@ def restore(proxy_id: str) -> bool:
 
 
 def _has_rules(table: str) -> bool:
-    if f"table inet {table}" not in run_nft("list", "tables").splitlines():
-        return False
-    return '{"rule":' in run_nft("-j", "list", "table", "inet", table)
+    exists = any(found["name"] == table for found in _listed("table", "tables", "inet"))
+    return exists and bool(_listed("rule", "table", "inet", table))
+
+
+def _listed(kind: str, *selection: str) -> list[dict[str, object]]:
+    """Return the objects of one kind in the output of `nft list`."""
+    return [item[kind] for item in json.loads(run_nft("-j", "list", *selection))["nftables"] if kind in item]
 
 
 def _path(proxy_id: str) -> Path:
