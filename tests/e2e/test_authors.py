@@ -3,6 +3,9 @@
 import json
 import os
 import socket
+import threading
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
@@ -11,8 +14,11 @@ from agent.cli.main import cli
 from tests.e2e.route_samples import ROOT, SETTINGS
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.agents.workloads import Root
-from tests.support.peers.external_servers import ExternalCa
+from tests.support.host.loopback import free_ports
+from tests.support.peers.external_servers import ExternalCa, ExternalServer
+from tests.support.peers.socket_peers import get
 from tests.support.resources.egress_manifests import manifest, service_entry, tls_rule
+from tests.tools.record_release import checkout
 
 pytestmark = pytest.mark.extended
 
@@ -59,6 +65,18 @@ def apply(root, *manifests):
     assert status == 0, output
 
 
+def write_certificate(ca, stem):
+    pair, files = ca.issue("payments"), [stem.with_suffix(ending) for ending in (".crt", ".key", ".ca")]
+    for path, text in zip(files, (pair.chain_pem, pair.key_pem, ca.bundle.ca_pem), strict=True):
+        path.write_text(text)
+    return files
+
+
+def create_secret(root, files):
+    flags = (f"-{flag}={path}" for flag, path in zip(("cert", "key", "cacert"), files, strict=True))
+    assert command(root, "create", "secret", "tls", "bank", *flags)[0] == 0
+
+
 def problems(root, unit):
     return " ".join(root.workloads()[unit]["Problems"])
 
@@ -67,13 +85,10 @@ def problems(root, unit):
 def test_a_key_that_an_applications_label_selects_needs_its_own_token(root, kind):
     name, host, folder = f"blog-{kind}", f"{kind}.bank.example", root.agent.log.parent
     port, ca = 7100 + len(kind), ExternalCa()
-    pair, files = ca.issue("payments"), [folder / f"{kind}.{ending}" for ending in ("crt", "key", "ca")]
-    for path, text in zip(files, (pair.chain_pem, pair.key_pem, ca.bundle.ca_pem), strict=True):
-        path.write_text(text)
+    files = write_certificate(ca, folder / kind)
     permission, key = f"/file{files[1]}", {"clientCertificate": str(files[0]), "privateKey": str(files[1])}
     if kind == "secret":
-        flags = (f"-{flag}={path}" for flag, path in zip(("cert", "key", "cacert"), files, strict=True))
-        assert command(root, "create", "secret", "tls", "bank", *flags)[0] == 0
+        create_secret(root, files)
         permission, key = "/ns/default/secret/bank", {"credentialName": "bank"}
     apply(root, service_entry(host, target_port=443), tls_rule(host, "MUTUAL", selector={"team": kind}, **key))
     root.enroll(name, name, Ports=[port], JoinsRegistration=True)
@@ -149,3 +164,57 @@ def test_auto_sidecars_waives_only_the_permission_for_the_sidecars_name(root):
     assert cart.send("PUT", "/v1/agent/service/register", marked)[0] == 400
     cart.call("PUT", "/v1/agent/service/deregister/cart-1")
     wait_until(lambda: not root.call("GET", "/v1/health/connect/cart"))
+
+
+def test_an_upgrade_from_0_8_fails_no_call_and_withdraws_only_the_key_without_a_permission(tmp_path):
+    settings, ca, host = SETTINGS | {"default_intention_policy": "allow"}, ExternalCa(), "bank.example"
+    flags = "-server", "-bootstrap-expect=1", "-proxy-workers=1"
+    agent = AgentProcess("server", tmp_path, *flags, settings=settings, checkout=checkout("174bd849"))
+    root, (to_bank, to_api, of_blog), statuses, is_done = Root(agent, ROOT), free_ports(3), [], threading.Event()
+
+    def enroll_all():
+        root.enroll("api", "api", Ports=[api.port], Address=api.address, JoinsRegistration=True)
+        root.enroll("pay", "pay", Ports=[7501], Upstreams={host: to_bank, "api": to_api}, JoinsRegistration=True)
+        root.enroll("blog", "blog", Ports=[7502], Upstreams={host: of_blog}, JoinsRegistration=True)
+
+    def status_at(port):
+        try:
+            return get("127.0.0.1", port)[0]
+        except (OSError, AssertionError) as error:
+            return f"{'api' if port == to_api else 'bank'}: {error!r}"
+
+    def keep_calling():
+        while not is_done.wait(0.002):
+            statuses.extend(map(status_at, (to_bank, to_api)))
+
+    with ExitStack() as stack:
+        bank = stack.enter_context(ExternalServer(ca.issue(host), client_ca=ca.bundle))
+        api = stack.enter_context(ExternalServer())
+        stack.callback(agent.kill_workers)
+        stack.callback(agent.kill)
+        agent.start()
+        wait_until(lambda: agent.get(f"/v1/acl/token/self?token={ROOT}"), why=agent.log.read_text)
+        create_secret(root, write_certificate(ca, tmp_path / "client"))
+        entry = service_entry(host, target_port=bank.port, resolution="STATIC", endpoints=[{"address": bank.address}])
+        apply(root, entry, tls_rule(host, "MUTUAL", selector={"team": "pay"}, credentialName="bank"))
+        subsets = {"DefaultSubset": "v1", "Subsets": {"v1": {"Filter": '"v1" in Service.Tags'}}}
+        root.call("PUT", "/v1/config", {"Kind": "service-resolver", "Name": "api", **subsets})
+        enroll_all()
+        register(application(root, "api"), "api", api.port, Tags=["v1"])
+        register(application(root, "pay", "/ns/default/secret/bank"), "pay", 7501, Meta={"team": "pay"})
+        register(application(root, "blog"), "blog", 7502, Meta={"team": "pay"})
+        wait_until(lambda: {*map(status_at, (to_bank, to_api, of_blog))} == {200}, why=agent.log.read_text)
+
+        (caller := threading.Thread(target=keep_calling)).start()
+        stack.callback(caller.join)
+        stack.callback(is_done.set)
+        agent.stop()
+        agent.run_from(Path(__file__).parents[2])
+        agent.start()
+        wait_until(lambda: agent.get(f"/v1/acl/token/self?token={ROOT}"), why=agent.log.read_text)
+        enroll_all()
+        wait_until(lambda: status_at(of_blog) == 503, why=agent.log.read_text)
+        count = len(statuses)
+        wait_until(lambda: len(statuses) > count + 100)
+        assert "grant that to the application's token" in problems(root, "blog")
+        assert set(statuses) == {200}

@@ -827,12 +827,14 @@ class SidecarManager:
         return None if config is None else self._isolation.confine(sidecar, config)
 
     def _awaits_retry(self) -> bool:
-        """Return whether the first push to an adopted worker should wait, because it would remove a failing sidecar.
+        """Return whether the first push to an adopted worker should wait, because it would remove a sidecar.
 
-        The wait is limited, because the other sidecars get no updates meanwhile, not even a deny.
+        That sidecar has failed, or its keys are loading. The wait is limited, because the other sidecars get no updates
+        meanwhile, not even a deny: a key is loaded or denied within seconds, unless no server responds.
         """
         is_adopted = not (self._delivery.has_told or self._data_plane.fresh)
-        return is_adopted and any(map(self.was_served, self._failures.recent()))
+        loading = () if self._stored.is_in_use else self._renderer.awaiting_credentials
+        return is_adopted and any(map(self.was_served, itertools.chain(self._failures.recent(), loading)))
 
     def _servable_configs(self) -> dict[str, SidecarConfig]:
         """Return the configurations that can be served, by proxy ID."""

@@ -79,6 +79,7 @@ class CachedRenderer:
     ) -> None:
         self._acls_enforced = acls_enforced
         self._credentials = credentials
+        self.awaiting_credentials: set[str] = set()  # the sidecars that have no configuration only for that reason
         self._cluster = cluster
         self.host = host
         self._key_sets = key_sets
@@ -96,6 +97,7 @@ class CachedRenderer:
         for proxy_id in proxy_ids:
             gone.append(self._rendered.pop(proxy_id, Rendered()))
             self.partial.discard(proxy_id)
+            self.awaiting_credentials.discard(proxy_id)
             if self._credentials is not None and proxy_id in self._originating:
                 self._originating.remove(proxy_id)
                 self._credentials.follow(proxy_id)
@@ -117,6 +119,7 @@ class CachedRenderer:
         Invalid parts keep their value from `accepted`, the configuration that the workers have. So do the upstreams
         while one of them awaits the import of its only instances.
         """
+        self.awaiting_credentials.discard(sidecar.service.service_id)
         chains = self._cluster.chains
         queries = list(sidecar.queries(chains))
         read_results = [self._cluster.answer(query) for query in queries]
@@ -131,6 +134,7 @@ class CachedRenderer:
         former = self.last(proxy_id)
         credentials, is_loaded = self._follow_credentials(sidecar)
         if not is_loaded and accepted is None:
+            self.awaiting_credentials.add(proxy_id)
             return None  # workers may have a working configuration from an earlier agent
         entries = self._entries_of(sidecar, former.providers)
         # The addresses change with every pod of a cluster, and `sidecar` has those that concern it.
