@@ -5,6 +5,7 @@ Raft entries, RPC payloads, snapshots and worker configuration all use this modu
 """
 
 import zlib
+from functools import cached_property
 from typing import Generic, TypeVar
 
 import msgspec
@@ -44,7 +45,12 @@ class Codec(Generic[T]):
     """An encoder and strict decoder for one type, usually a tagged union."""
 
     def __init__(self, value_type: type[T] | object) -> None:
-        self._decoder: msgspec.msgpack.Decoder[T] = msgspec.msgpack.Decoder(value_type)
+        self._value_type = value_type
+
+    @cached_property
+    def _decoder(self) -> "msgspec.msgpack.Decoder[T]":
+        """The decoder, which is built at its first use, because a starting process needs few of its codecs."""
+        return msgspec.msgpack.Decoder(self._value_type)
 
     def encode(self, value: T) -> bytes:
         """Encode a value as msgpack. Raise LimitExceeded if the result is larger than 64 MiB."""

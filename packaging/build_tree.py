@@ -178,6 +178,7 @@ def main() -> None:
         remove_build_folders(tree)
         add_shared_files(tree)
         add_inventory(tree, work, records)
+        run(tree / "bin/python3", "-IBc", "from agent.system.worker_code import store_digest; store_digest()")
         # Column numbers for tracebacks would add 4 MB to each download.
         run(tree / "bin/python3", "-I", "-X", "no_debug_ranges", ROOT / "packaging/bytecode.py", tree / "lib")
         run("chmod", "-R", "u+w,go-w,a+rX,a-s", tree)

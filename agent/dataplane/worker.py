@@ -52,7 +52,13 @@ from agent.dataplane.process.confinement import confine, first_grants
 from agent.dataplane.process.control_socket import bind_control_socket, is_same_file, remove_control_socket
 from agent.dataplane.process.responder import Responder
 from agent.dataplane.process.shutdown import DEFAULT_DRAIN, Shutdown
-from agent.dataplane.process.startup import fork_workers, raise_descriptor_limit, reap_children, wait_for_launch
+from agent.dataplane.process.startup import (
+    fork_copies,
+    fork_workers,
+    raise_descriptor_limit,
+    reap_children,
+    wait_for_launch,
+)
 from agent.dataplane.tables import DEPARTED_IDLE_S, Tables
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_environment
 from agent.system.garbage import GrowthCollector, postpone_old_objects
@@ -366,8 +372,8 @@ def main(arguments: list[str]) -> int:
                 controls.append(Path(rest.pop(0)))
             case "--lifeline" if rest and rest[0].isdecimal():
                 lifelines.append(int(rest.pop(0)))
-            case "--preload" if rest and rest[0].isdecimal():
-                rest, lifelines = wait_for_launch(int(rest[0]))
+            case "--preload" if rest and all(map(str.isdecimal, rest[0].split(","))):
+                rest, lifelines = wait_for_launch(fork_copies([int(word) for word in rest[0].split(",")]))
             case "--data-dir" if rest:
                 data_dir = rest.pop(0)
             case "--exit-with-agent":

@@ -8,15 +8,32 @@ from pathlib import Path
 
 _ROOT = Path(__file__).parents[2]
 _OURS = ("mesh/**/*", "agent/dataplane/**/*", "agent/system/**/*", "*__mypyc.*")
+STORED_DIGEST = "agent/system/worker_code.sha256"
 _WITHOUT_EFFECT = "built.py"  # excluded because its version changes with every commit
 
 
 def worker_code() -> str:
     """Return a hash of the code, library versions and `OTEL_*` variables that a new worker process would have.
 
-    This function reads hundreds of files, so call it in a thread.
+    Outside a package this function reads hundreds of files, so call it in a thread.
     """
-    digest = hashlib.sha256(sys.version.encode())
+    try:
+        files = (_ROOT / STORED_DIGEST).read_bytes()
+    except FileNotFoundError:
+        files = _files_digest()
+    digest = hashlib.sha256(sys.version.encode() + files)
+    digest.update("\n".join(sorted(_libraries())).encode())
+    digest.update(ascii(sorted(item for item in os.environ.items() if item[0].startswith("OTEL_"))).encode())
+    return digest.hexdigest()[:16]
+
+
+def store_digest() -> None:
+    """Store the hash of a package's files, which never change, so that no boot has to read their sources."""
+    (_ROOT / STORED_DIGEST).write_bytes(_files_digest())
+
+
+def _files_digest() -> bytes:
+    digest = hashlib.sha256()
     # Strings, because thousands of Path objects would leave each worker 3 MiB larger.
     for name in sorted(name for pattern in _OURS for name in glob.iglob(pattern, root_dir=_ROOT, recursive=True)):
         if name.endswith((".py", ".so")) and os.path.basename(name) != _WITHOUT_EFFECT:
@@ -24,9 +41,7 @@ def worker_code() -> str:
                 content = file.read()
             digest.update(f"{name} {len(content)}\n".encode())
             digest.update(content)
-    digest.update("\n".join(sorted(_libraries())).encode())
-    digest.update(ascii(sorted(one for one in os.environ.items() if one[0].startswith("OTEL_"))).encode())
-    return digest.hexdigest()[:16]
+    return digest.hexdigest().encode()
 
 
 def _libraries() -> set[str]:

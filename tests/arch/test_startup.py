@@ -94,6 +94,34 @@ def test_a_resident_process_does_not_import_what_it_may_never_use(program, unwan
     assert not set(unwanted.split()) & set(subprocess.check_output(command, text=True, cwd=ROOT).split())
 
 
+# Prints the number of Mesh's modules, builds every codec's decoder, and prints how many had been built before.
+BOOT_COUNTER = """
+import gc, sys, {program}
+from mesh.wire import Codec
+print(sum(name.startswith(("agent.", "mesh.")) for name in sys.modules))
+codecs = [found for found in gc.get_objects() if isinstance(found, Codec)]
+print(sum("_decoder" in vars(codec) for codec in codecs))
+assert all(codec._decoder for codec in codecs)
+"""
+
+
+@pytest.mark.parametrize(
+    ("program", "modules_max"),
+    [
+        ("agent.cli.setup.workloads, agent.integrations.workloads.program", 260),
+        ("agent.cli.local.run_agent, agent.app", 1330),
+        ("agent.dataplane.worker", 515),
+    ],
+    ids=["root", "agent", "worker"],
+)
+def test_a_process_that_applications_wait_for_at_boot_stays_within_its_budget(program, modules_max):
+    """A module costs about half a millisecond of CPU time. Import a rarely used one where it is used."""
+    command = [sys.executable, "-c", BOOT_COUNTER.format(program=program)]
+    modules, decoders = map(int, subprocess.check_output(command, text=True, cwd=ROOT).split())
+    assert modules <= modules_max
+    assert decoders == 0
+
+
 def test_a_worker_is_imported_without_garbage_collections(tmp_path):
     (tmp_path / "file").touch()
     report, errors = run("agent.dataplane.worker", "--control", str(tmp_path / "file/worker.sock"))

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from agent.system.worker_code import STORED_DIGEST
+
 ROOT = Path(__file__).parents[2]
 ADDED_LINES = {
     "system/built": 'VERSION = "99.0.0"',
@@ -32,6 +34,8 @@ def packages(tmp_path_factory):
         module = next(tree.glob(f"lib/*/site-packages/agent/{name}.py"))
         module.write_text(f"{module.read_text()}{line}\n")
         next(module.parent.glob(f"__pycache__/{module.stem}.*")).unlink()
+    for digest in tree.glob(f"lib/*/site-packages/{STORED_DIGEST}"):
+        digest.write_text("of other code")
     build = [sys.executable, ROOT / "packaging/build_packages.py", "--format=deb", "--format=rpm"]
     subprocess.run([*build, tree, folder / "next"], check=True)
     return folder

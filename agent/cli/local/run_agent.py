@@ -85,19 +85,19 @@ def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[s
 
 
 async def _load_and_run(read: Callable[[], AgentConfig]) -> int:
-    """Import and run the agent. Its first workers load meanwhile on the other cores, and the rest while it joins."""
+    """Import and run the agent. Its workers load meanwhile on another core, or else while it joins."""
     with gc_paused():
         from agent.host.workers.process import stopped_groups, usable_cores
 
-        config, other_cores = read(), usable_cores() - 1
+        config, has_other_core = read(), usable_cores() > 1
         data_dir, has_broker = Path(config.data_dir), bool(config.netns_broker)
         groups = [] if config.dev_mode else await stopped_groups(data_dir, has_broker=has_broker)
-        for group in groups[:other_cores]:
-            await group.preload_worker()
+        if groups and has_other_core:
+            await groups[0].preload_worker(len(groups))
         from agent.app import run_agent
         from agent.system.runtime import Runtime
-    for group in groups[other_cores:]:
-        await group.preload_worker()
+    if groups and not has_other_core:
+        await groups[0].preload_worker(len(groups))
     return await run_agent(config, Runtime(), load_again=read)
 
 

@@ -8,6 +8,7 @@ import resource
 import signal
 import socket
 from collections.abc import Sequence, Set
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -33,6 +34,27 @@ def raise_descriptor_limit() -> None:
     any_descriptor = os.open(os.devnull, os.O_RDONLY)
     os.close(fcntl.fcntl(any_descriptor, fcntl.F_DUPFD_CLOEXEC, min(hard, DESCRIPTORS_AT_ONCE) - 1))
     os.close(any_descriptor)
+
+
+def fork_copies(descriptors: Sequence[int]) -> int:
+    """Fork a copy of this process for each descriptor after the first. Return this one's, and close the others.
+
+    A copy will serve another group of workers, so it gets its own session and does not stay a child of this process.
+    """
+    own = descriptors[0]
+    for descriptor in descriptors[1:]:
+        if (parent := os.fork()) == 0:
+            if os.fork():
+                os._exit(0)
+            os.setsid()
+            own = descriptor
+            break
+        with suppress(ChildProcessError):  # SIGCHLD is ignored
+            os.waitpid(parent, 0)
+    for descriptor in descriptors:
+        if descriptor != own:
+            os.close(descriptor)
+    return own
 
 
 def wait_for_launch(descriptor: int) -> tuple[list[str], list[int]]:

@@ -7,7 +7,8 @@ kernel spreads new connections by hash. With one shared socket, the first worker
 a listening socket resets the connections in its backlog, so sockets outlive the worker processes.
 
 - Startup. Workers that start together are forked from one process and share about 19 of their 31 MiB each. A worker
-  that starts alone loads its own copy of the program. After a boot, it does so beside the agent (`preloading`).
+  that starts alone loads its own copy of the program. After a boot, one process loads it for all groups, beside the
+  agent (`preloading`).
 - Scaling. Unless `proxy_workers` is set, a group whose proxies have `scale_workers` runs one worker while it is quiet
   (`mesh.proxy.scaling`, `scaler`). A worker is removed only after steering has left it without connections. A
   stopping agent leaves at least two workers, and the next agent starts with those that it finds.

@@ -1,14 +1,15 @@
 """Worker processes that import their code while the agent still imports its own, as after a boot.
 
 Such a process has no key, socket or group. It waits for the arguments of a launch (`agent.dataplane.process.startup`),
-and exits when the agent closes the connection instead.
+and exits when the agent closes the connection instead. One process imports the code, and forks a copy for each further
+group, because a boot has no CPU time to spare.
 """
 
 import os
 import socket
 import subprocess
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final
 
 import trio
@@ -19,18 +20,22 @@ from agent.system.variables import without_credentials
 
 UNUSED_S: Final = 15.0  # for the first configuration, also without a server
 
-_waiting: list[tuple[trio.Process, socket.socket]] = []  # they precede the agent's components, oldest first
+# They precede the agent's components, oldest first. A copy is no child of the agent, and has only its connection.
+_waiting: list[tuple[trio.Process | None, socket.socket]] = []
 
 
-async def preload(log: int | None) -> None:
-    """Start a process for a later `launch`. Raises OSError."""
-    own, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with own, theirs:
-        _waiting.append((await _spawn(["--preload", str(theirs.fileno())], [theirs.fileno()], log), own.dup()))
+async def preload(log: int | None, launches: int = 1) -> None:
+    """Start the processes for this number of later calls of `launch`. Raises OSError."""
+    with ExitStack() as stack:
+        pairs = (socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in range(launches))
+        channels = [(stack.enter_context(own), stack.enter_context(theirs).fileno()) for own, theirs in pairs]
+        descriptors = [descriptor for _, descriptor in channels]
+        process = await _spawn(["--preload", ",".join(map(str, descriptors))], descriptors, log)
+        _waiting.extend((None if number else process, own.dup()) for number, (own, _) in enumerate(channels))
 
 
-async def launch(arguments: Sequence[str], lifelines: Sequence[int], log: int | None) -> trio.Process:
-    """Run workers in a preloaded process, or else in a new one. Raises OSError."""
+async def launch(arguments: Sequence[str], lifelines: Sequence[int], log: int | None) -> trio.Process | None:
+    """Run workers in a preloaded process, or else in a new one. Return it if it is a child. Raises OSError."""
     for process, channel in _waiting:
         with suppress(OSError), channel:  # it has exited
             socket.send_fds(channel, [os.fsencode("\0".join(arguments))], lifelines)
@@ -48,8 +53,9 @@ async def dismiss_unused() -> None:
     while _waiting:
         process, channel = _waiting.pop()
         channel.close()
-        process.kill()
-        await process.wait()
+        if process is not None:
+            process.kill()
+            await process.wait()
 
 
 async def _spawn(arguments: Sequence[str], descriptors: Sequence[int], log: int | None) -> trio.Process:

@@ -94,11 +94,11 @@ class WorkerDirectory:
                 return True
         return False
 
-    async def preload_worker(self) -> None:
-        """Start a process for the next launch of any group. That launch reports a failure."""
+    async def preload_worker(self, launches: int = 1) -> None:
+        """Start processes for the next launches of any groups. Those launches report a failure."""
         if (log := self.open_log()) is not None:
             with suppress(OSError), open(log, "wb"):  # noqa: ASYNC230 - this only closes it
-                await preload(log)
+                await preload(log, launches)
 
     def next_socket(self) -> Path:
         """Return the path for a new worker's control socket, such as `7.sock`, numbered higher than all earlier ones.
@@ -296,7 +296,8 @@ class WorkerStarter:
             arguments = [text for start in starts for text in ("--control", str(start.path))]
             log = self._directory.open_log()
             process = await launch([*arguments, *self._flags], [start.given for start in starts], log)
-            nursery.start_soon(_reap, process)
+            if process is not None:
+                nursery.start_soon(_reap, process)
             for start in starts:
                 start.loader = process
         except OSError as error:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agent.system import worker_code as module
-from agent.system.worker_code import worker_code
+from agent.system.worker_code import store_digest, worker_code
 
 ROOT = Path(__file__).parents[3]
 
@@ -60,3 +60,13 @@ def test_another_version_of_the_same_code_has_the_same_digest(tree):
     (tree / "agent/system/built.py").write_text("VERSION = '9.9.9'")
     (tree / "site/mesh-0.2.0.dist-info").rename(tree / "site/mesh-9.9.9.dist-info")
     assert worker_code() == before
+
+
+def test_a_package_has_the_same_digest_without_reading_a_source(tree):
+    before = worker_code()
+    store_digest()
+    for source in tree.rglob("*.py"):
+        source.unlink()
+    assert worker_code() == before
+    (tree / "site/msgspec-99.dist-info").mkdir()
+    assert worker_code() != before

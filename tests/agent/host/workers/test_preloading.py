@@ -101,3 +101,35 @@ async def test_a_process_that_hangs_in_its_imports_is_killed(preloaded, tmp_path
             with pytest.raises(Unreachable, match="not ready within"):
                 await WorkerStarter(WorkerDirectory(tmp_path), exit_with_agent=True).start(nursery)
     assert process.returncode == -signal.SIGKILL
+
+
+def process_ids(pid):
+    """Return the IDs of a process's parent and session."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return int(fields[1]), int(fields[3])
+
+
+@pytest.mark.slow
+async def test_one_process_imports_the_code_for_all_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr(preloading, "UNUSED_S", 0)
+    groups = [WorkerDirectory(tmp_path, name) for name in ("", "edge")]
+    await groups[0].preload_worker(launches=3)
+    clients = []
+    async with trio.open_nursery() as nursery:
+        try:
+            for group in groups:
+                clients.append((await WorkerStarter(group, exit_with_agent=True).start(nursery))[1])
+            sidecars, gateway = (client.pid for client in clients)
+            (command,) = {await trio.Path(f"/proc/{pid}/cmdline").read_text() for pid in (sidecars, gateway)}
+            assert "--preload" in command
+            parent, session = process_ids(gateway)
+            assert parent != sidecars
+            assert session == gateway
+            ((_, unused),) = preloading._waiting
+            unused.shutdown(socket.SHUT_WR)
+            await trio.lowlevel.wait_readable(unused)  # the copy has exited, and no worker has inherited its end
+            assert unused.recv(1) == b""
+        finally:
+            await preloading.dismiss_unused()
+            for client in clients:
+                client.kill()
