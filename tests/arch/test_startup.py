@@ -83,7 +83,7 @@ def test_an_agent_is_imported_without_garbage_collections(tmp_path):
         ),
         (
             "agent.app",
-            "agent.integrations agent.server.server click httpx mesh.envoy.render mesh.raft.peer tomllib yaml",
+            "agent.integrations agent.server click httpx mesh.envoy.render mesh.raft.peer tomllib yaml",
         ),
         ("agent.dataplane.worker", "agent.common agent.host click httpx mesh.effective mesh.gossip mesh.raft yaml"),
     ],

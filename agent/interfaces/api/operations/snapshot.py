@@ -28,7 +28,6 @@ from agent.common.rpc.calls import ArchiveCall, ArchivePart
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily
 from agent.interfaces.api.query_descriptions import FLAG
-from agent.server.backups.snapshot_archive import pieces, read_archive
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, ProtocolError, Refused
 from mesh.model.command import Applied, RestoreChunk, RestoreEnd, RestoreReport
@@ -118,6 +117,8 @@ class SnapshotApi(StateFamily):
         others=(ResponseSpec(shape=RestoredAccess, when="With `report`"),),
     )
     async def _restore(self, request: ApiRequest) -> ApiResponse:
+        from agent.server.backups.snapshot_archive import pieces, read_archive  # a client rarely needs it
+
         assert request.body_file is not None
         with request.body_file as archive:
             await self._require_datacenter(request)
