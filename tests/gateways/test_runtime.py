@@ -62,6 +62,19 @@ def test_no_request_fails_while_routes_change_the_agent_restarts_and_workers_are
     wait_until(lambda: not any(agent.data_dir.glob("gateway-workers/*")), timeout_s=WAIT_S)
 
 
+def test_after_a_boot_the_gateway_and_the_sidecars_serve_from_one_load_of_the_code(mesh):
+    agent, former = mesh.agent, mesh.agent.worker_pids()
+    agent.kill()
+    agent.kill_workers()
+    wait_until(lambda: not any(map(is_alive, former)))
+    agent.start()
+    agent.wait_ready()
+    mesh.wait(until=lambda response: response.backend == "web")
+    wait_until(lambda: len(agent.worker_pids()) == 4)
+    (command,) = {Path(f"/proc/{pid}/cmdline").read_text() for pid in agent.worker_pids()}
+    assert "--preload" in command
+
+
 def test_a_gateway_that_was_removed_while_the_agent_was_down_stops_and_so_does_one_on_leave(mesh, tmp_path):
     agent, address, path = mesh.agent, loopback_address(), tmp_path / "gateway.json"
     service = {"kind": "api-gateway", "name": "in-file", "address": address, "port": 8443}
