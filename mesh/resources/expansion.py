@@ -18,7 +18,7 @@ from mesh.traffic.fields import LenientTable, Table
 
 TEAM_WORK_MAX: Final = 2000  # of one request; a unit takes about 0.3 ms of a server's CPU time
 _FREE_WORK: Final = 10  # of each resource, so that only its size limits a folder of small ones
-_VALUES_PER_UNIT: Final = 10  # that are parsed and validated
+_VALUES_PER_UNIT: Final = 8  # that are parsed and validated
 _COPIES_PER_UNIT: Final = 50  # of values that are already parsed
 _CHARACTERS_PER_VALUE: Final = 64
 _SERVICE_WORK: Final = 5  # for each service, a sidecar is rendered and a discovery chain is checked
@@ -182,14 +182,16 @@ def _grant_copies(document: Document) -> _Copies:
     yield "spec.to", "items of `from` and `to`", 2 * (_length(spec, "from") - 1) * (_length(spec, "to") - 1)
 
 
-def _annotation_copies(document: Document) -> _Copies:
+def _ingress_copies(document: Document) -> _Copies:
     """Count the annotations once for each path. Each can hold a list, such as of origins or of directives."""
     items = sum(
         _size(text) + _ITEM_VALUES.get(name.removeprefix(PREFIX), 2) * text.count(",") + _PAIR_VALUES * text.count(";")
         for name, text in document.annotations.items()
     )
-    paths = len(_ingress_backends(LenientTable(document.spec)))
-    yield "spec.rules", "paths and annotations", max(paths - 1, 0) * items
+    spec = LenientTable(document.spec)
+    yield "spec.rules", "paths and annotations", max(len(_ingress_backends(spec)) - 1, 0) * items
+    hosts = _length(spec, "rules") + document.annotations.get(f"{PREFIX}server-alias", "").count(",")
+    yield "spec.tls", "hosts and items of `tls`", (hosts - 1) * (_length(spec, "tls") - 1) // 3  # only a lookup
 
 
 _COUNTERS: Final[Mapping[str, Callable[[Document], _Copies]]] = {
@@ -198,7 +200,7 @@ _COUNTERS: Final[Mapping[str, Callable[[Document], _Copies]]] = {
     "ServiceEntry": _port_copies,
     "Telemetry": _log_copies,
     "ReferenceGrant": _grant_copies,
-    "Ingress": _annotation_copies,
+    "Ingress": _ingress_copies,
     MESH_CONFIG: _provider_copies,
 }
 
