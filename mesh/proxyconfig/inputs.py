@@ -113,6 +113,7 @@ class SidecarInputs:
     local_sources: tuple[tuple[str, str], ...] = ()  # see `mesh.proxyconfig.local_sources`
     knows_calls: bool = False  # `calls` has been read
     denied_instances: tuple[tuple[tuple[str, int], str], ...] = ()  # as in `OutboundListener`
+    is_namespace_denied: bool = False  # the CA has denied the declared namespace, even if that is `default`
 
     @property
     def service_defaults(self) -> ConfigEntry | None:

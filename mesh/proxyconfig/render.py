@@ -148,7 +148,7 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
 def _own_party(facts: SidecarInputs, service: str) -> Party:
     """Describe the proxy's instance, without a namespace that the CA could not verify."""
     meta = facts.service.meta
-    if facts.workload.undeclared is not None:
+    if facts.is_unverified or facts.is_namespace_denied:
         meta = {**meta, NAMESPACE_KEY: "", SERVICE_ACCOUNT_KEY: ""}
     return instance_party(service, meta, facts.service.tags, facts.host.datacenter)
 

@@ -22,6 +22,7 @@ from mesh.jwt.rules import KeySource
 from mesh.model.ca import CaRoots
 from mesh.model.neighbours import neighbour_intentions
 from mesh.model.query import ListImportedHealth
+from mesh.model.workload_identity import UNVERIFIED, declared_identity
 from mesh.model.workload_ports import deciding_services, workload_ports
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
@@ -221,6 +222,8 @@ class CachedRenderer:
     ) -> SidecarInputs:
         cluster, namespace = self._cluster, sidecar.namespace
         needs_proof = namespace != DEFAULT_NAMESPACE and self._acls_enforced()
+        is_declared = needs_proof or bool(declared_identity("", sidecar.service.meta).namespace)
+        stated = stated_in(leaf.issued)[0] if is_declared else ""
         stored = cluster.value(intentions_of(sidecar.proxy.destination_service_name), ())
         return SidecarInputs(
             host=self.host,
@@ -249,7 +252,8 @@ class CachedRenderer:
             credentials=credentials,
             knows_calls=cluster.answer(calls_of(sidecar.proxy.destination_service_name)) is not None,
             calls=cluster.value(calls_of(sidecar.proxy.destination_service_name), ()),
-            is_unverified=needs_proof and stated_in(leaf.issued)[0] != namespace,
+            is_unverified=needs_proof and stated != namespace,
+            is_namespace_denied=stated == UNVERIFIED,
             user_logins=cluster.value(USER_LOGINS, ()) if sidecar.has_users else (),
             port_intentions={
                 name: cluster.value(intentions_of(name), ()) for name in workload_ports(sidecar.proxy).destinations

@@ -12,7 +12,9 @@ from agent.host.workers.istio_series import IstioSeries
 from mesh.effective.compiler import ConfigCompiler
 from mesh.model.authors import operator_mark
 from mesh.proxy.istio_metrics.edges import instance_party
+from mesh.proxyconfig.render import render
 from mesh.resources.istio.identity_labels import names_workload
+from tests.agent.host.sidecars.sidecar_inputs import PROXY, facts
 from tests.support.sidecars.istio_metrics import telemetry
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 
@@ -78,6 +80,17 @@ def test_the_metadata_that_an_application_registers_names_no_other_workload(veri
     meta = {"pod-name": "billing", "app": "billing", **verified}
     party = instance_party("shop", meta, ["app.kubernetes.io/name=billing"], "dc1")
     assert {party.workload, party.app, party.canonical_service} == {"shop"}
+
+
+@pytest.mark.parametrize(("namespace", "denial"), [("bank", "is_unverified"), ("default", "is_namespace_denied")])
+def test_a_proxy_is_not_named_in_a_namespace_that_the_ca_has_denied(namespace, denial):
+    entry = applied(telemetry())
+    service = replace(PROXY, meta={"namespace": namespace, "pod-name": "billing", "app": "billing"})
+    inputs = facts(service=service, config=ConfigCompiler().compile({entry.key: entry}), **{denial: True})
+    config = render(inputs).config
+    party = config.istio_metrics.party
+    assert (party.workload, party.app, party.workload_namespace) == ("web", "web", "default")
+    assert config.otlp_name == "web.default"
 
 
 async def test_every_exported_label_with_the_name_of_a_service_is_protected(autojump_clock):
