@@ -3,6 +3,9 @@
 Any service may register any port. A unit's port is also closed and captured, so it is authorized like the local port of
 a sidecar that the registration's author has asked for. As there, a port that the unit already has needs no new
 permission: otherwise any token could open it, by registering the same number.
+
+For the same reason, a unit that listens releases its port only to an earlier registration, or to one whose token may
+write the unit's service. Any local program can listen on the same port at another address.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,5 +30,14 @@ def port_objection(tenants: Tenants, service: str, author: Author, port: int, is
 
 
 def is_contested(tenants: Tenants, service: str, port: int, is_here: IsHere) -> bool:
-    """Return whether Mesh or another service has registered a unit's port. The unit releases it once they listen."""
-    return any(held.use.use != "check" for held in _others_at(tenants, service, port, is_here))
+    """Return whether Mesh or another service has the better claim to a unit's port, and gets it once it listens."""
+    others = (held for held in _others_at(tenants, service, port, is_here) if held.use.use != "check")
+    return not all(_may_be_later(tenants, held, service) for held in others)
+
+
+def _may_be_later(tenants: Tenants, held: HeldPort, service: str) -> bool:
+    """Return whether a port may have been registered after `service` had it, without a permission for that service."""
+    tenant = tenants.get(held.key)
+    if tenant is None or held.use.use != "declare" or tenant.grant.writes_all or service in tenant.grant.owners:
+        return False
+    return bool(held.use.host) or held.use.port in tenant.grant.late_ports  # no order is stored for a host name

@@ -142,9 +142,9 @@ def test_an_automatic_port_is_not_another_services_and_is_reported_as_open_until
     assert root.workloads()["taxes"]["RegisteredPorts"] == [7301]
     assert root.enroll("taxes", "taxes", Ports=[7301], **AUTOMATIC)["ContestedPorts"] == []
     wait_until(lambda: "is unknown" not in command(root, "explain", "-from=db", "-to=taxes")[1])
-    register(db, "db", 7301)  # a registration alone opens no port
+    register(db, "db", 7301)  # a later registration opens no port
     status = root.workloads()["taxes"]
-    assert (status["RegisteredPorts"], status["ContestedPorts"]) == ([7301], [7301])
+    assert (status["RegisteredPorts"], status["ContestedPorts"]) == ([7301], [])
 
 
 def test_auto_sidecars_waives_only_the_permission_for_the_sidecars_name(root):

@@ -46,4 +46,13 @@ def test_a_port_needs_the_permission_for_its_other_users(tenants, author, port, 
 
 
 def test_only_a_port_that_others_have_registered_on_this_host_is_contested(tenants):
-    assert [port for port in range(5500, 5505) if is_contested(tenants, "taxes", port, IS_HERE)] == [5500, 5501]
+    assert [port for port in range(5500, 5505) if is_contested(tenants, "taxes", port, IS_HERE)] == [5500]
+
+
+@pytest.mark.parametrize("address", ["", "127.0.0.1", "host1"])
+@pytest.mark.parametrize(
+    ("grant", "is_released"), [(Grant(late_ports=frozenset({5503})), False), (Grant(owners=frozenset({"taxes"})), True)]
+)
+def test_a_later_registration_contests_a_port_only_with_a_permission_for_the_unit(tenants, address, grant, is_released):
+    tenants.put("blog", Tenant(Service("blog", "blog", port=5503, address=address), grant=grant))
+    assert is_contested(tenants, "taxes", 5503, IS_HERE) is is_released
