@@ -33,6 +33,7 @@ from agent.integrations.workloads.units.addresses import HostListeners
 from agent.integrations.workloads.units.unit import Unit
 from agent.system.net import listening
 from agent.system.net.listening import Listener
+from agent.system.process import raise_descriptor_limit
 from mesh.errors import MeshError, Refused
 from mesh.model.config_entry import RESOURCE
 from mesh.model.discovered import address_digest
@@ -239,6 +240,7 @@ class SharedHost:
     @asynccontextmanager
     async def running(self):
         """Run the agent and root's process."""
+        raise_descriptor_limit()  # a stopped agent leaves an eventfd open
         with (
             mock.patch.object(listening, "query", self.kernel.query),
             mock.patch.object(Connector, "reach", lambda _, address: self.kernel.connect(address)),
