@@ -583,9 +583,9 @@ class Host:
             nursery.start_soon(self._keep_running, "server contact", self.contact.run)
             nursery.start_soon(self._keep_running, "service records", self.stored.run)
             nursery.start_soon(self._keep_running, "local instances", self._local.run)
-            nursery.start_soon(self._keep_running, "workload records", self.workloads.follow_records)
-            nursery.start_soon(self._keep_running, "workload restarts", self.workloads.follow_restarts)
-            nursery.start_soon(self._keep_running, "workload holds", self.workloads.follow_holds)
+            nursery.start_soon(self._keep_running, "workload records", self.workloads.driver.follow_changes)
+            nursery.start_soon(self._keep_running, "workload restarts", self.workloads.driver.follow_restarts)
+            nursery.start_soon(self._keep_running, "workload holds", self.workloads.drains.follow_holds)
             nursery.start_soon(self._keep_running, "automatic sidecars", self.auto_sidecars.follow_listeners)
             if self._host_token is not None:
                 follow_names = partial(self._owned_names.run, self._host_token, self._runtime.random_source("names"))

@@ -19,6 +19,7 @@ OPEN_PORTS_KEY: Final = "mesh-open-ports"  # the ports that callers reach withou
 OTHER_PORTS_KEY: Final = "mesh-other-ports"  # see `mesh.model.other_ports`
 CRASHED_KEY: Final = "mesh-crashed"  # see `agent.host.workloads.crashes`
 LISTED_AS_KEY: Final = "consul-listed-as"  # of an unlisted workload: its application's ID, or "" without one
+SUPERSEDED_KEY: Final = "consul-superseded-by"  # of an ended run's registration: the ID of the one that replaces it
 TAGS_KEY: Final = "consul-tags"  # only in an instance's labels: its application's tags, one on each line
 ASIDE_SUFFIX: Final = ":mesh-unit"  # of the ID of a unit's entry, once its application has registered the same ID
 CRASH_CHECK_NAME: Final = "The container is running"
@@ -54,6 +55,11 @@ def is_unlisted(instance: Service) -> bool:
     return LISTED_AS_KEY in instance.meta
 
 
+def is_superseded(instance: Service) -> bool:
+    """Return whether discovery omits an application's registration. See `mesh.workloads.lifecycle.applications`."""
+    return SUPERSEDED_KEY in instance.meta
+
+
 def health_check_id(workload_id: str) -> str:
     """Return the ID of the check with the engine's report. Its notes are the workload's `run`."""
     return f"workload:{workload_id}"
@@ -65,6 +71,11 @@ def probe_check_id(workload_id: str) -> str:
 
 def drain_check_id(workload_id: str) -> str:
     return f"workload:{workload_id}:drain"
+
+
+def listed_mark_id(workload_id: str) -> str:
+    """Return the ID of the check that shows a unit's drain or stop on its application's own registration."""
+    return f"{drain_check_id(workload_id)}:listed"
 
 
 class WorkloadSpec(
@@ -176,7 +187,7 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     ready: Annotated[bool, Meta(description="True if it is also healthy")] = False
     problems: Annotated[tuple[str, ...], Meta(description="The problems of its enrollment or its sidecar")] = ()
     enrolled: Annotated[bool, Meta(description="False if only a failure was reported")] = True
-    crashed: Annotated[bool, Meta(description="True if that failure is a crash")] = False
+    crashed: Annotated[bool, Meta(description="True if it is down after a crash")] = False
     virtual_network: Annotated[str, Meta(description="The range of the addresses in `Hosts`")] = VIRTUAL_NETWORK
     unavailable: Annotated[
         tuple[tuple[str, int], ...],

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from mesh.model.host_workloads import KIND_KEY, WorkloadSpec
+from mesh.model.host_workloads import KIND_KEY, NAME_KEY, WorkloadSpec
 from mesh.proxy_settings import HOLD_S_MAX, ProxySettings
 from mesh.workloads.registrations import Description, Link
 from mesh.workloads.restart import Process, Restart
@@ -185,12 +185,31 @@ class HostInstances:
         """Put a run at the result of `choose`. It replaces an exited run there, and takes over its hold."""
         run = InstanceRecord(name=spec.name or workload_id, labels=spec.labels, takes_calls=bool(spec.ports))
         instance, former = chosen or self._add(spec.service, run), self.registered.get(workload_id)
+        if former and (former.record.labels or {}).get(NAME_KEY) == run.name and self._is_replaced(former, run.name):
+            run = replace(run, name="")  # a late update must not take the name back
+        crash = former.record.crash if former and not former.has_exited else None  # it can overtake its run's update
         if former is not None and former is not instance:
             instance.spec, instance.reached = former.spec, former.reached
             self._vacate(former)
-        self._occupy(instance, workload_id, run)
+        self._occupy(instance, workload_id, replace(run, crash=crash))
         self._prune(spec.service)
         return instance
+
+    def _is_replaced(self, instance: Instance, name: str) -> bool:
+        others = (other for other in self.of_service(instance.service) if other is not instance)
+        return any(other.record.name == name for other in others)
+
+    def move_back(self, current: Instance, service: str, port: int) -> Instance:
+        """Return a run to the port at which it is still registered, because its new registration was rejected."""
+        run = replace(current.record, port=port)
+        former = next((other for other in self.of_service(service) if other.record.port == port), None)
+        if former is not current:
+            former = former or self._add(service, run)
+            workload_id, former.spec, former.reached = current.workload_id, current.spec, current.reached
+            self._vacate(current)
+            self._occupy(former, workload_id, replace(former.record, name=run.name))
+            former.has_exited = current.has_exited
+        return former
 
     def _occupy(self, instance: Instance, workload_id: str, run: InstanceRecord) -> None:
         """Give a port to a run. Maintenance and a crash belong to a name, and do not pass on with a port."""

@@ -191,6 +191,6 @@ def dependencies(restart: Restart, others: Mapping[str, Restart]) -> set[str]:
     Their calls must reach it before it is ready. Otherwise two health checks that call each other would never pass.
     """
     found = set(restart.awaited)
-    for _ in others:
+    for _ in others if found else ():
         found.update(*[others[service].awaited for service in found & others.keys()])
     return found

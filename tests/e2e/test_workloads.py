@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from agent.host.workloads.registry import CAPTURE_S
+from agent.host.workloads.enrollments import CAPTURE_S
 from agent.system.net.nft import run_nft
 from mesh.workloads.container_rules import Reachability, container_rules
 from mesh.workloads.labels import CONTAINER_TABLE, Labels

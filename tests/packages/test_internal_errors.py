@@ -21,7 +21,7 @@ UNIT_SCAN, UNIT_SPEC, UNIT_RULES, UNIT_NAMES, UNIT_CREATION = (
 CONTAINER_SCAN, CONTAINER_SPEC, CONTAINER_RULES = (
     f"{ROOTS}container:Container.{method}" for method in ("scan", "spec", "set_rules")
 )
-STATUS = "agent.host.workloads.registry:Workloads._status"
+STATUS = "agent.host.workloads.statuses:Statuses.of"
 OF_UNITS, OF_CONTAINERS = (
     (UNIT_SCAN, UNIT_SPEC, UNIT_RULES, UNIT_NAMES, UNIT_CREATION),
     (CONTAINER_SCAN, CONTAINER_SPEC, CONTAINER_RULES),

@@ -1,4 +1,7 @@
-"""Random starts, stops, crashes and outages of a service's instances, against callers that know only ports.
+"""Random starts, stops, crashes and outages of a host's workloads, against callers that know only ports.
+
+The containers run `api`. The units run `shop`, whose applications register themselves. Root's process reports late,
+loses requests and responses, and gives up on slow ones, which the agent then handles in any order. Both restart.
 
 INSTANCE_SEEDS=0:10000 runs the long form, as the job `sim-instances` does.
 """
@@ -6,74 +9,207 @@ INSTANCE_SEEDS=0:10000 runs the long form, as the job `sim-instances` does.
 import os
 import random
 from collections import Counter
-from functools import partial
+from contextlib import suppress
+from dataclasses import dataclass
 from itertools import count
 
 from msgspec.structs import replace
 
-from mesh.model.catalog import Node
-from mesh.model.host_workloads import WorkloadSpec
+from mesh.errors import NotFound, PermissionDenied
+from mesh.model.catalog import Service
+from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
+from mesh.model.host_workloads import WorkloadFailure, WorkloadSpec, health_check_id
 from mesh.notifications import RUNS, History, Problem, after_run
-from mesh.proxy_settings import ProxySettings
-from mesh.proxyconfig.subsets import subsets_of
-from mesh.workloads.instances import CallerView, Crash, HostInstances, InstanceRecord
-from mesh.workloads.restart import Process
+from tests.sim.instance_agent import SERVICES, Agent, version_of
 
 SEEDS = range(*map(int, os.environ.get("INSTANCE_SEEDS", "0:100").split(":")))
-NAMES, VERSIONS, PORTS = ("api-1", "api-2", "canary-1"), ("v1", "v2", "v3"), frozenset({80})
+CONTAINERS, UNITS = ("api-1", "api-2", "canary-1"), {"shop-1": 7001, "shop-2": 7002}
+VERSIONS = "v1", "v2", "v3"
 DOWN = Problem(scope="cluster", group="services", name="api", title="api", level="", text="", fix="")
 
 
+@dataclass(kw_only=True)
+class Run:
+    workload_id: str
+    process: str
+    version: str
+    registration_id: str = ""
+
+
 class World:
-    """One host. Its callers' routes select the versions in `routed`, and may keep any port that they have ever seen."""
+    """One host. Its callers may keep any port that they have ever seen."""
 
-    def __init__(self, rng, counts):
-        self.rng, self.counts, self.now, self.ids = rng, counts, 0.0, count()
-        self.routed = rng.sample(VERSIONS, rng.randrange(3))
-        self.instances, self.history, self.last_message = HostInstances(), History(), ""
-        self.versions = {name: rng.choice(VERSIONS) for name in NAMES}
-        self.running, self.crashed, self.in_maintenance = {}, set(), set()  # the first has workload IDs by name
-        self.announced, self.seen, self.is_cut_off, self.reports = {}, set(), False, {}
+    def __init__(self, rng, counts, routed=None):
+        self.rng, self.counts, self.numbers = rng, counts, count(1)
+        self.agent = Agent(rng.sample(VERSIONS, rng.randrange(3)) if routed is None else routed, self.rejects)
+        self.versions = {name: rng.choice(VERSIONS) for name in (*CONTAINERS, *UNITS)}
+        self.running, self.crashed, self.in_maintenance = {}, set(), set()  # by name
+        self.wanted, self.unsent, self.awaited = {}, {}, {}  # root's process, by workload ID
+        self.tasks, self.reports, self.stopped, self.shown = [], {}, set(), {}
+        self.seen, self.history, self.last_message, self.is_faulty = set(), History(), "", True
 
-    def instance(self, name):
-        return self.instances.registered[self.running[name]]
+    def rejects(self, write):
+        """Deny some of root's updates, which it then repeats."""
+        is_requested = write.workload_id in self.awaited and write.is_new_run and write.workload_id in UNITS
+        return is_requested and self.is_faulty and self.rng.random() < 0.1
 
-    def enroll(self, name, *, knows_rules=True):
-        workload_id, meta = self.running[name], {"version": self.versions[name]}
-        spec = WorkloadSpec(service="api", kind="container", name=name, ports=(80,), meta=meta, process=workload_id)
-        filters = [f"Service.Meta.version == {version}" for version in self.routed] if knows_rules else None
-        view = CallerView(announced=self.announced, subsets_of=partial(subsets_of, "api", Node("host", ""), filters))
-        used = {0, *(instance.record.port for instance in self.instances.registered.values())}
-        chosen = self.instances.choose(
-            workload_id, spec, view, lambda port: port not in used, is_cut_off=self.is_cut_off
-        )
-        if chosen and chosen.workload_id and (former := chosen.record.labels["version"]) in self.routed:
-            assert former == self.versions[name], "a held or local call reaches an instance that its route excludes"
-        instance = self.instances.place(workload_id, spec, chosen)
-        reserved = {other.record.port for other in self.instances}
-        port = instance.record.port or next(port for port in count(21000) if port not in reserved)
-        self.instances.receive_registration(workload_id, "api", InstanceRecord(name=name, port=port))
-        instance.spec = spec
+    # ---- root's process
+
+    def keep(self, workload_id, wanted):
+        """Set what the agent should have. A spec's warning numbers it."""
+        is_spec = isinstance(wanted, WorkloadSpec)
+        self.wanted[workload_id] = replace(wanted, warnings=(str(next(self.numbers)),)) if is_spec else wanted
+        self.unsent[workload_id] = None
+
+    def change(self, name, **fields):
+        workload_id = self.running[name].workload_id
+        self.keep(workload_id, replace(self.wanted[workload_id], **fields))
+
+    def send(self, workload_id):
+        if workload_id in self.unsent and workload_id not in self.awaited:
+            if self.is_faulty and self.rng.random() < 0.1:
+                self.counts["lost"] += 1
+                return
+            del self.unsent[workload_id]
+            if not isinstance(wanted := self.wanted.get(workload_id), WorkloadSpec):
+                self.shown[workload_id] = next(self.numbers)
+            self.awaited[workload_id] = task = self.agent.handle(workload_id, wanted)
+            self.tasks.append(task)
+
+    def send_all(self, _name=""):
+        for workload_id in tuple(self.unsent):
+            self.send(workload_id)
+
+    def give_up(self, _name):
+        """Let the requests time out. The agent may notice that, or may finish them later."""
+        for workload_id, task in self.awaited.items():
+            self.unsent[workload_id] = None
+            if self.rng.random() < 0.3:
+                self.tasks.remove(task)
+                task.close()
+        self.awaited.clear()
+
+    def restart_root(self, name=""):
+        self.give_up(name)
+        failures = (workload_id for workload_id, _ in self.agent.core.failures.values())
+        self.unsent |= dict.fromkeys((*self.wanted, *self.agent.entries, *failures))
+
+    def drain(self, run):
+        """Send the latest state and the drain, and wait for some of the agent's steps."""
+        self.stopped.add(run.process)
+        if run.workload_id in self.unsent:
+            self.awaited.pop(run.workload_id, None)
+            self.send(run.workload_id)
+        with suppress(NotFound):
+            self.tasks.append(self.agent.drain(run.workload_id))
+        self.work(steps=self.rng.choice((0, 3, 30)))
+
+    # ---- the agent
+
+    def work(self, _name="", steps=None):
+        for _ in range(self.rng.choice((1, 5, 20)) if steps is None else steps):
+            if self.agent.core.due and not self.agent.writer and self.rng.random() < 0.3:
+                self.tasks.append(self.agent.follow_changes())
+            if self.rng.random() < 0.2:
+                self.agent.deliver()
+            if self.tasks:
+                self.step(self.rng.choice(self.tasks))
+
+    def step(self, task):
+        try:
+            next(task)
+        except (StopIteration, PermissionDenied) as end:
+            self.tasks.remove(task)
+            for workload_id in [key for key, awaited in self.awaited.items() if awaited is task]:
+                del self.awaited[workload_id]
+                if isinstance(end, PermissionDenied) or (self.is_faulty and self.rng.random() < 0.1):
+                    self.unsent[workload_id] = None
+        self.check()
+
+    def restart_agent(self, _name):
+        for task in self.tasks:
+            task.close()
+        self.tasks.clear()
+        self.awaited.clear()
+        self.agent.restart()
+        self.restart_root()
+        for run in self.running.values():  # an application repeats a registration that has failed
+            stored = self.agent.applications.get(run.registration_id)
+            run.registration_id *= stored is not None and stored.tags == (run.process,)
+
+    def toggle_server(self, _name):
+        self.agent.is_cut_off = not self.agent.is_cut_off
+        self.agent.core.receive_context()
+
+    def wait(self, _name="", seconds=6):
+        self.agent.now += seconds
+        self.agent.core.handle_timer(self.agent.now)
+        self.agent.flush()
+
+    # ---- workloads
 
     def start(self, name):
         if name in self.running:
             return
-        held = {instance.record.name: instance.record.labels["version"] for instance, _ in self.instances.holding()}
-        self.running[name], knows_rules = f"api-{next(self.ids):012}", bool(held) or self.rng.random() < 0.8
+        process = f"{next(self.numbers):012}"
+        workload_id = name if name in UNITS else f"api-{process}"
+        self.running[name] = Run(workload_id=workload_id, process=process, version=self.versions[name])
+        if name in UNITS:
+            ports, former = (UNITS[name],), self.wanted.get(name)
+            spec = WorkloadSpec(service="shop", kind="unit", joins_registration=True, port_access="closed")
+            spec = replace(spec, result=former.result, exit_status=9, restarts=former.restarts + 1) if former else spec
+        else:
+            ports, meta = (80,), {"version": self.versions[name]}
+            spec = WorkloadSpec(service="api", kind="container", network_namespace=process, meta=meta)
+            self.keep(self.reports.pop(name, "container.none"), None)
+        spec = replace(spec, name=name, run=process, process=process, ports=ports, closed_ports=ports)
+        self.keep(workload_id, replace(spec, health="critical"))
         self.crashed.discard(name)
-        self.enroll(name, knows_rules=knows_rules)
-        if name in held and (held[name] == self.versions[name] or held[name] not in self.routed):
-            assert self.instance(name).hold, "a successor that all routes select did not get the held calls"
-            self.counts["held for another version"] += held[name] != self.versions[name]
+        if name in CONTAINERS:  # its runtime waits for the enrollment
+            self.finish(workload_id)
 
-    def stop(self, name, *, may_hold=True):
-        if name in self.running:
-            instance = self.instance(name)
-            if may_hold and not instance.hold and name not in self.in_maintenance:
-                process = Process(id=instance.workload_id, declared=PORTS, listening=PORTS)
-                self.instances.begin_hold(instance, process, ProxySettings({}), self.now)
-            self.instances.receive_exit(self.running.pop(name))
-            self.wait(seconds=0)
+    def finish(self, workload_id):
+        while workload_id in self.unsent or workload_id in self.awaited:
+            self.send_all()
+            self.work(steps=5)
+
+    def listen(self, name):
+        if (run := self.running.get(name)) and self.wanted[run.workload_id].closed_ports:
+            self.change(name, closed_ports=(), health="passing")
+
+    def register(self, name):
+        """Register `shop-1` under a new ID at each start, and `shop-2` always under the same."""
+        if name in UNITS and (run := self.running.get(name)) and not run.registration_id:
+            run.registration_id = f"own-{run.process if name == 'shop-1' else name}"
+            labels = {"tags": (run.process,), "meta": {"version": run.version}}
+            service = Service(service_id=run.registration_id, service="shop", port=UNITS[name], **labels)
+            self.tasks.append(self.agent.register_application(service))
+
+    def become_ready(self, name):
+        self.start(name)
+        self.register(name)
+        self.listen(name)
+        self.finish(self.running[name].workload_id)
+
+    def confirm_rules(self, name):
+        if run := self.running.get(name):
+            self.wanted[run.workload_id] = replace(self.wanted[run.workload_id], captured_digest=next(self.numbers))
+            self.unsent[run.workload_id] = None
+
+    def exit(self, name, result=""):
+        run = self.running[name]
+        if name in UNITS:
+            self.change(name, process="", health="critical", closed_ports=(UNITS[name],), result=result, exit_status=9)
+        else:
+            self.keep(run.workload_id, None)
+        del self.running[name]
+
+    def stop(self, name):
+        if run := self.running.get(name):
+            self.drain(run)
+            if run.registration_id in self.agent.applications and self.rng.random() < 0.3:
+                self.agent.set_application(run.registration_id, None)
+            self.exit(name)
 
     def redeploy(self, name):
         self.stop(name)
@@ -82,111 +218,141 @@ class World:
 
     def relabel(self, name):
         self.versions[name] = self.rng.choice(VERSIONS)
-        if name in self.running:
-            self.enroll(name)
+        if name in CONTAINERS and (run := self.running.get(name)):
+            run.version = self.versions[name]
+            self.change(name, meta={"version": run.version})
 
     def crash(self, name):
-        if name in self.running:
-            report_id = self.reports[name] = self.running[name].replace("api-", "container.")
-            report = partial(self.instances.receive_crash, "api", name, Crash(report_id=report_id, reason="status 137"))
-            end, start = partial(self.stop, name, may_hold=False), partial(self.start, self.rng.choice(NAMES))
+        if run := self.running.get(name):
             self.crashed.add(name)
-            for step in self.rng.choice([(report, end), (end, report), (end, start, report)]):
-                step()
+            self.exit(name, "signal")
+            if name in CONTAINERS:
+                report = WorkloadFailure(kind="container", name=name, service="api", reason="status 137", crashed=True)
+                self.reports[name] = f"container.{run.process}"
+                self.keep(self.reports[name], report)
+            elif self.rng.random() < 0.7:  # its companion stops too
+                self.drain(run)
 
     def remove(self, name):
-        self.stop(name)
-        self.crashed.discard(name)
-        self.instances.withdraw_crash(self.reports.pop(name, ""))
+        if name in CONTAINERS:
+            self.stop(name)
+            self.crashed.discard(name)
+            self.keep(self.reports.pop(name, "container.none"), None)
 
     def toggle_maintenance(self, name):
-        if name in self.running and not self.instance(name).hold:
+        if name in CONTAINERS and name in self.running:
+            self.settle()
             self.in_maintenance ^= {name}
-            instance = self.instance(name)
-            instance.record = replace(instance.record, maintenance="work" * (name in self.in_maintenance))
-
-    def toggle_server(self, _name):
-        self.is_cut_off = not self.is_cut_off
-
-    def restart_agent(self, _name):
-        former, self.instances = self.instances, HostInstances()
-        self.instances.load("api", former.records("api"))
-        for workload_id in self.running.values():
-            self.instances.receive_registration(workload_id, "api", former.registered[workload_id].record)
-        for name in self.running:
-            self.enroll(name, knows_rules=False)
-
-    def wait(self, _name="", seconds=6):
-        self.now += seconds
-        for workload_id, instance in tuple(self.instances.registered.items()):
-            process = instance.spec and Process(id=workload_id, declared=PORTS, listening=PORTS)
-            self.instances.observe(instance, process, self.now)
-            if instance.hold and instance.hold.restart.outcome:
-                instance.hold = None
-            if instance.has_exited and not instance.hold:
-                self.instances.receive_deregistration(workload_id)
-        for name in self.running if self.is_cut_off else ():
-            self.enroll(name)
+            self.agent.set_maintenance(self.running[name].workload_id, "work" * (name in self.in_maintenance))
 
     def run_checks(self, _name):
-        level = "failure" if not self.running else "warning"
-        found = [replace(DOWN, level=level, revision=level)] if self.instances.crashed() else []
+        self.settle()
+        is_down = self.running.keys().isdisjoint(CONTAINERS)
+        level = "failure" if is_down else "warning"
+        found = [replace(DOWN, level=level, revision=level)] if self.agent.instances.crashed() else []
         for _ in range(runs := self.rng.randint(1, RUNS)):
             history = after_run(self.history, found, {"cluster"}, "host", ())
             if history.raised or history.cleared:
                 self.last_message = history.raised[0].level if history.raised else ""
             self.history = history.after_delivery()
         if runs == RUNS:
-            assert self.last_message == level * bool(self.crashed), "the last notification is not true"
+            assert self.last_message == level * bool(self.crashed - {*UNITS}), "the last notification is not true"
             self.counts[f"notified {self.last_message}"] += 1
 
+    # ---- invariants
+
     def check(self):
-        at_port = {self.instance(name).record.port: self.versions[name] for name in self.running}
-        assert len(at_port) == len(self.running)
-        self.seen |= set() if self.is_cut_off else at_port.items()
-        for port, version in self.seen:
-            if version in self.routed:
-                assert at_port.get(port, version) == version, "a call reaches an instance that its route excludes"
-        assert {instance.record.name for instance, _ in self.instances.crashed()} == self.crashed
-        assert {
-            instance.record.name for instance in self.instances if instance.record.maintenance
-        } == self.in_maintenance
-        if not self.is_cut_off:
-            records = [instance.record for instance in self.instances.registered.values()]
-            self.announced = {record.port: record.labels for record in records} or self.announced
+        agent = self.agent
+        for workload_id, registered in agent.entries.items():
+            if agent.core.has_exited(workload_id) and workload_id not in agent.instances.registered:
+                continue  # its successor has taken over its port
+            port, version = registered.sidecar.port, version_of(registered.sidecar)
+            for routed in agent.routed:
+                is_excluded = routed != version and (port, routed) in self.seen
+                assert not is_excluded, "a call reaches an instance that its route excludes"
+            if not agent.is_cut_off:
+                self.seen.add((port, version))
+            if spec := agent.core.spec(workload_id):
+                number = int(spec.warnings[0])
+                assert number >= self.shown.get(workload_id, 0), "a late update has replaced a newer status"
+                self.shown[workload_id] = number
+        undrained = {run.process for run in self.running.values()} - self.stopped
+        for instance, hold in agent.instances.holding():
+            is_stopping = hold.restart.phase.name == "STOPPING" and instance.spec
+            assert not (is_stopping and instance.spec.process in undrained), "a late drain holds the next run"
+            self.counts["held for a successor"] += hold.restart.phase.name == "STARTING"
+        for service in SERVICES if not agent.is_cut_off else ():
+            own = (registered.sidecar for registered in agent.entries.values() if registered.entry.service == service)
+            agent.announced[service] = {sidecar.port: sidecar.meta for sidecar in own} or agent.announced[service]
+
+    def settle(self):
+        """Let every run become ready, deliver all messages, and let all holds expire. Then check the catalog."""
+        self.is_faulty = False
+        for name in self.running:
+            self.register(name)
+            self.listen(name)
+        while self.tasks or self.unsent or self.agent.core.due or self.agent.instances.holding():
+            self.send_all()
+            self.work(steps=10)
+            if not (self.tasks or self.unsent):
+                self.wait()
+        self.is_faulty = True
+        self.check_catalog()
+
+    def check_catalog(self):
+        agent, catalog = self.agent, self.agent.catalog()
+        ids = {name: run.registration_id or run.workload_id for name, run in self.running.items()}
+        passing = {service_id for service_id, passes in catalog.items() if passes}
+        assert passing == {ids[name] for name in ids.keys() - self.in_maintenance}, "the wrong instances pass"
+        assert len(catalog.keys() - ids.values()) <= len(self.wanted.keys() & UNITS.keys() - ids.keys())
+        assert agent.entries.keys() - {*UNITS} == {ids[name] for name in ids if name in CONTAINERS}
+        assert not agent.held
+        for name, run in self.running.items():
+            assert version_of(agent.entries[run.workload_id].sidecar) == run.version
+            assert bool(agent.failing_checks(run.workload_id)) == (name in self.in_maintenance)
+            assert bool(agent.check(SERVICE_MAINTENANCE_PREFIX + run.workload_id)) == (name in self.in_maintenance)
+        crashed = {instance.record.name for instance, _ in agent.instances.crashed()}
+        assert crashed | set(filter(agent.core.has_crashed, UNITS)) == self.crashed
+        for name in agent.entries.keys() & UNITS.keys() - ids.keys():
+            assert not any("restarting" in check.output for check in agent.failing_checks(name))
+            assert ("killed by signal 9" in agent.check(health_check_id(name)).output) == (name in self.crashed)
+        self.counts["superseded"] += len(agent.applications.keys() - catalog.keys())
 
 
 OPERATIONS = (
-    *[World.start, World.stop, World.redeploy, World.wait, World.run_checks] * 3,
-    *(World.crash, World.crash, World.relabel, World.remove),
-    *(World.toggle_maintenance, World.toggle_server, World.restart_agent),
+    *[World.start, World.become_ready, World.stop, World.redeploy, World.register, World.listen] * 2,
+    *[World.work, World.send_all] * 4,
+    *(World.crash, World.crash, World.relabel, World.remove, World.confirm_rules, World.wait, World.run_checks),
+    *(World.give_up, World.give_up, World.restart_root, World.restart_agent),
+    *(World.toggle_maintenance, World.toggle_server),
 )
 
 
-def test_no_call_reaches_an_excluded_instance_and_the_last_notification_is_true():
+def test_the_catalog_ends_with_the_running_instances_and_no_call_reaches_an_excluded_one():
     counts = Counter()
     for seed in SEEDS:
         world, steps = World(rng := random.Random(seed), counts), []
+        names = rng.choice((CONTAINERS, (*UNITS,), (*CONTAINERS, *UNITS)))
         try:
             for _ in range(60):
-                operation, name = rng.choice(OPERATIONS), rng.choice(NAMES)
+                operation, name = rng.choice(OPERATIONS), rng.choice(names)
                 steps.append(f"{operation.__name__} {name}")
                 operation(world, name)
                 world.check()
+            world.settle()
         except AssertionError as error:
-            error.add_note(f"INSTANCE_SEEDS={seed}:{seed + 1}, routes to {world.routed}: {', '.join(steps)}")
+            error.add_note(f"INSTANCE_SEEDS={seed}:{seed + 1}, routes to {world.agent.routed}: {', '.join(steps)}")
             raise
-    assert len(SEEDS) < 100 or all(counts[key] for key in ("held for another version", "notified failure"))
+    expected = "held for a successor", "notified failure", "superseded", "lost"
+    assert len(SEEDS) < 100 or all(counts[key] for key in expected), counts
 
 
 def test_a_rollback_during_an_outage_returns_to_the_port_that_other_hosts_know():
-    world = World(random.Random(0), Counter())
-    world.routed = ["v2"]
+    world = World(random.Random(0), Counter(), ["v2"])
     for version in ("v1", "v2", "v1"):
         world.versions["api-1"] = version
         world.stop("api-1")
         world.start("api-1")
-        world.wait()
-        world.check()
-        world.is_cut_off = True
-    assert {world.instance("api-1").record.port} == world.announced.keys()
+        world.settle()
+        world.agent.is_cut_off = True
+    assert {registered.sidecar.port for registered in world.agent.entries.values()} == {*world.agent.announced["api"]}

@@ -41,7 +41,7 @@ from mesh.model.acl import secret_digest
 from mesh.model.authors import Author
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.check import Check, CheckDefinition, CheckStatus, GatewayReport
-from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY, LISTED_AS_KEY
+from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY, LISTED_AS_KEY, SUPERSEDED_KEY
 from mesh.model.workload_ports import only_calls
 from mesh.names import fold
 from mesh.redirection import claim_address
@@ -142,6 +142,16 @@ class LocalState:
     def service(self, service_id: str) -> Service | None:
         entry = self._services.get(fold(service_id))
         return entry.stored.service if entry else None
+
+    def is_configured(self, service_id: str) -> bool:
+        """Return whether a service comes from a configuration file."""
+        entry = self._services.get(fold(service_id))
+        return entry is not None and entry.source == "config"
+
+    def registered_at(self, service_id: str) -> float:
+        """Return the Unix time of a service's latest registration, or 0 if that is unknown."""
+        entry = self._services.get(fold(service_id))
+        return entry.stored.registered_at_s if entry else 0.0
 
     def token_of(self, service_id: str) -> str:
         """Return the secret of the token with which the agent acts for the service, or "" if it has none.
@@ -451,7 +461,8 @@ class LocalState:
             stored = StoredService(
                 part.service, (*kept, *part.checks), sidecar_of, token, runs_mesh_gateways=True, registrant=registrant
             )
-            services[key] = ServiceEntry(replace(stored, label_author=part.label_author), source)
+            stored = replace(stored, label_author=part.label_author, registered_at_s=self._runtime.unix_time_s())
+            services[key] = ServiceEntry(stored, source)
         if len(self._services) + sum(key not in self._services for key in services) > SERVICES_MAX:
             raise LimitExceeded(f"this agent has reached its limit of {SERVICES_MAX} services; deregister some first")
         if len(self._checks) + sum(key not in self._checks for key in checks) > CHECKS_MAX:
@@ -518,6 +529,17 @@ class LocalState:
             for check_key in checks:
                 self._drop_check(check_key)
         self._notify(keys, redefined=True)
+
+    async def supersede(self, service: Service, successor_id: str) -> None:
+        """Keep a service out of the catalog until its next registration, unless that has already happened."""
+        async with self._lock:
+            key = fold(service.service_id)
+            if (entry := self._services.get(key)) is None or entry.stored.service is not service:
+                return
+            marked = replace(service, meta=service.meta | {SUPERSEDED_KEY: successor_id})
+            self._services[key] = replace(entry, stored=replace(entry.stored, service=marked))
+            self._files.defer(self._service_changes(self._services[key]))
+        self._notify((key,), redefined=True)
 
     async def replace_token(self, former: str, secret: str) -> None:
         """Put an ACL token in the place of a lost one, in all registrations from the API."""

@@ -35,7 +35,7 @@ from mesh.gossip.fields import address_of, host_of
 from mesh.model.catalog import Node, NodeServices, Service
 from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.command import Command, CommandResult, Deregister, Register, Rejected
-from mesh.model.host_workloads import KIND_KEY, is_unlisted
+from mesh.model.host_workloads import KIND_KEY, is_superseded, is_unlisted
 from mesh.model.mesh_gateways import gains_authorization, with_authorization
 from mesh.model.query import GetNodeServices, ListNodeChecks, ReadOptions
 from mesh.names import fold
@@ -394,7 +394,11 @@ class Synchronizer:
         Raises MeshError if a request to the servers fails.
         """
         found = {key: service for key in keys if (service := self._state.service(key)) is not None}
-        reserved = {key for key, service in found.items() if is_reserved(service) or is_unlisted(service)}
+        reserved = {
+            key
+            for key, service in found.items()
+            if is_reserved(service) or is_unlisted(service) or is_superseded(service)
+        }
         services = [service for key, service in found.items() if key not in reserved]
         checks = [check for key in keys if key not in reserved for check in self._state.checks_of(key)]
         commands = plan(

@@ -1,7 +1,7 @@
 """Finds the applications' own registrations for units. See `mesh.workloads.registrations`."""
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
@@ -15,11 +15,12 @@ from mesh.acl.ports import HeldPort
 from mesh.model.authors import Author
 from mesh.model.catalog import Node, Service
 from mesh.model.discovered import LEAVING
-from mesh.model.host_workloads import KIND_KEY, LISTED_AS_KEY, WorkloadSpec
+from mesh.model.host_workloads import LISTED_AS_KEY, WorkloadSpec
 from mesh.model.networks import canonical_address
 from mesh.names import fold
 from mesh.proxy.external_match import is_ip_address
 from mesh.workloads.instances import HostInstances
+from mesh.workloads.lifecycle.applications import Applications
 from mesh.workloads.registrations import Description, Link, description_of, is_port_unknown, own_registration
 
 RESOLVE_S: Final = 1.0  # a registration waits for it
@@ -29,35 +30,21 @@ _HOST_NAME_LOOPBACKS: Final = LOOPBACK, "127.0.1.1"  # at which /etc/hosts usual
 class UnitRegistrations:
     """The registrations that can describe this host's units."""
 
-    def __init__(self, state: LocalState, instances: HostInstances, node: Callable[[], Node]) -> None:
+    def __init__(
+        self, state: LocalState, instances: HostInstances, applications: Applications, node: Callable[[], Node]
+    ) -> None:
         self._state = state
         self._instances = instances
+        self._of_service = applications.of_service
         self._node = node
-        self._indexed: tuple[Service, ...] = ()
-        self._by_name: dict[str, list[Service]] = {}
-        self._expected: list[Service] = []
+        self._expected = applications.expected
         self._resolved: dict[str, set[str]] = {}  # the addresses of the registered host names, without loopback
-
-    def _of_service(self, name: str) -> list[Service]:
-        if self._indexed is not self._state.services():
-            self._indexed, self._by_name = self._state.services(), {}
-            for service in self._indexed:
-                if not (service.kind or service.connect_native or KIND_KEY in service.meta):
-                    self._by_name.setdefault(fold(service.service), []).append(service)
-        return self._by_name.get(name, [])
-
-    @contextmanager
-    def expecting(self, service: Service) -> Iterator[None]:
-        """Offer the port of a registration before it is stored, and prefer it to others at that port."""
-        self._expected.append(service)
-        try:
-            yield
-        finally:
-            self._expected.remove(service)
 
     def ports(self, name: str) -> tuple[int, ...]:
         """Return the ports that a service has registered on this host, and that its units may take."""
-        named = (service for service in (*self._of_service(name), *self._expected) if fold(service.service) == name)
+        named = (
+            service for service in (*self._of_service(name), *self._expected.values()) if fold(service.service) == name
+        )
         here = (service for service in named if 0 < service.port < 65536 and self._is_here(service))
         return tuple(sorted({service.port for service in here if self._objection(service) is None}))
 
@@ -80,9 +67,12 @@ class UnitRegistrations:
 
     async def resolve(self, name: str) -> None:
         """Look up a service's new host names. Spring registers that of the first interface, whichever Mesh uses."""
-        hosts = {service.address for service in (*self._of_service(name), *self._expected)} - {"", *self._resolved}
+        hosts = {service.address for service in (*self._of_service(name), *self._expected.values())} - {
+            "",
+            *self._resolved,
+        }
         for host in (host for host in hosts if not is_ip_address(host)):
-            used = {service.address for service in (*self._indexed, *self._expected)}
+            used = {service.address for service in (*self._state.services(), *self._expected.values())}
             self._resolved = {known: found for known, found in self._resolved.items() if known in used} | {host: set()}
             with trio.move_on_after(RESOLVE_S), suppress(OSError, ValueError):
                 found = {str(row[4][0]) for row in await trio.socket.getaddrinfo(host, None)}
@@ -104,10 +94,9 @@ class UnitRegistrations:
                 claim=_claim(spec, "") if claims_port else "", hint=next(self._separate(spec, candidates), None)
             )
         entry = self._state.service(self._state.entry_id(workload_id))
-        preferred = [service.service_id for service in self._expected]
-        preferred.append(entry.meta.get(LISTED_AS_KEY, "") if entry else "")
+        candidates = self._of_service(spec.service, entry.meta.get(LISTED_AS_KEY, "") if entry else "")
         at_port = [service for service in candidates if service.port in (*spec.ports, 0)]
-        own = own_registration(spec, list(filter(self._is_here, at_port)), preferred)
+        own = own_registration(spec, list(filter(self._is_here, at_port)), ())
         stored = self._instances.description(spec.service, spec.name)
         description = description_of(own, self._author(own)) if own else stored
         description = description or (Description() if spec.registers_port else None)

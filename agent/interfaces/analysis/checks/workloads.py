@@ -23,7 +23,7 @@ _LOG_ADVICE = "correct that, and start it again unless it starts by itself; see 
 def check_workloads(found: WorkloadList, reported: Collection[str]) -> Iterator[Finding]:
     """Report the workloads that are not enrolled, and the problems of others that are not `reported` for a sidecar."""
     for one in found.workloads:
-        if one.crashed:  # the catalog has it as a critical instance
+        if one.crashed and not one.enrolled:  # the catalog has it as a critical instance
             continue
         subject, name = f"the {one.kind} {one.name or one.id}", one.service or one.name or one.id
         objects = [workload_ref(one.kind, one.name or one.id), *service_refs(filter(None, (one.service,)))]

@@ -1,0 +1,138 @@
+"""The applications' own registrations, in the order of their arrival, and the runs to which they belong.
+
+Many applications register a new ID at each start, and a killed one never deregisters. When a unit's new registration is
+linked, those of its ended runs with the same name, address and port are superseded: the agent keeps them with their
+checks, and the catalog does not list them.
+
+A registration does not name its process, so it belongs to the run during which it has arrived. Root's process can
+report a crash after the next run has registered. The latest registration then counts as that next run's.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from mesh.model.catalog import Service
+from mesh.model.host_workloads import KIND_KEY, WorkloadSpec, is_superseded
+from mesh.names import fold
+
+AGENT_START: Final = 0  # the sequence number before that of the first request
+UNORDERED: Final = -(2.0**34)  # that of a registration in a configuration file, or from an agent before 0.9.0
+_ENDS_MAX: Final = 32
+
+
+def restored_sequence(registered_at_s: float) -> float:
+    """Return the sequence number of a registration that the previous agent has stored, given its Unix time or 0."""
+    return UNORDERED + registered_at_s
+
+
+class RunEnds:
+    """The places of a unit's latest stops among the sequence numbers."""
+
+    def __init__(self) -> None:
+        # The earliest and the latest place of each. The previous agent may have missed one.
+        self._ends: deque[tuple[float, float]] = deque([(AGENT_START, AGENT_START)], _ENDS_MAX)
+        self._run: str | None = None  # of the latest update
+        self._process: str | None = None
+        self._reported_at = UNORDERED  # of the latest start or stop
+        self._is_end_known = False
+
+    def separate(self, earlier: float, later: float) -> bool:
+        """Return whether a run may have ended between two sequence numbers."""
+        return earlier < later and any(earlier < latest and earliest < later for earliest, latest in self._ends)
+
+    def receive_drain(self, sequence: int) -> None:
+        self._ends.append((sequence, sequence))
+        self._is_end_known = True
+
+    def receive_update(self, spec: WorkloadSpec, registered_run: str | None, sequence: int) -> None:
+        """Look for a start or a stop. After the agent's restart, only the registered run is known."""
+        run, process = registered_run if self._run is None else self._run, self._process
+        self._run, self._process = spec.run, spec.process
+        is_same_run = spec.run == run
+        is_unchanged = (is_same_run or spec.process == process) if spec.process else (is_same_run and process == "")
+        if run is None:
+            self._reported_at = sequence
+        elif not is_unchanged:
+            if not is_same_run and (spec.result or not self._is_end_known):  # it may have registered unreported
+                self._ends.append((self._reported_at, sequence))
+            elif not spec.process:
+                self._ends.append((sequence, sequence))
+            self._reported_at, self._is_end_known = sequence, not spec.process
+
+
+@dataclass(eq=False, kw_only=True)
+class _Entry:
+    service: Service
+    arrived_at: float
+    is_replaceable: bool
+
+
+class Applications:
+    """The registrations that can describe a unit. `expected` has those that are not stored yet, by sequence number."""
+
+    def __init__(self) -> None:
+        self.expected: dict[int, Service] = {}
+        self._entries: dict[str, _Entry] = {}  # by folded ID
+        self._by_name: dict[str, dict[str, _Entry]] = {}
+
+    def get(self, service_id: str) -> Service | None:
+        entry = self._entries.get(fold(service_id))
+        return entry.service if entry else None
+
+    def has(self, name: str) -> bool:
+        return name in self._by_name
+
+    @contextmanager
+    def expecting(self, service: Service, sequence: int) -> Iterator[None]:
+        self.expected[sequence] = service
+        try:
+            yield
+        finally:
+            del self.expected[sequence]
+
+    def may_store(self, sequence: int) -> bool:
+        """Return False while an earlier request could still replace this one's registration, or take its link."""
+        own = self.expected[sequence]
+        earlier = (service for other, service in self.expected.items() if other < sequence)
+        rivals = (service for service in earlier if fold(service.service) == fold(own.service))
+        return not any(rival.port == own.port or fold(rival.service_id) == fold(own.service_id) for rival in rivals)
+
+    def receive(self, service_id: str, service: Service | None, sequence: float, *, is_replaceable: bool) -> None:
+        """Take over an entry of the agent, or its absence. One that is not replaceable is never superseded."""
+        key = fold(service_id)
+        if former := self._entries.pop(key, None):
+            del self._by_name[name := fold(former.service.service)][key]
+            if not self._by_name[name]:
+                del self._by_name[name]
+        if service is None or service.kind or service.connect_native or KIND_KEY in service.meta:
+            return
+        if former and former.service is service:  # only its checks have changed
+            sequence = former.arrived_at
+        else:
+            sequence = next((number for number, other in self.expected.items() if other == service), sequence)
+        if not is_superseded(service):
+            entry = self._entries[key] = _Entry(service=service, arrived_at=sequence, is_replaceable=is_replaceable)
+            self._by_name.setdefault(fold(service.service), {})[key] = entry
+
+    def of_service(self, name: str, linked_id: str = "") -> list[Service]:
+        """Return a service's registrations, the latest first. Among the unordered ones, `linked_id` comes first."""
+
+        def order(entry: _Entry) -> tuple[float, bool, str]:
+            return -entry.arrived_at, entry.service.service_id != linked_id, entry.service.service_id
+
+        return [entry.service for entry in sorted(self._by_name.get(name, {}).values(), key=order)]
+
+    def superseded_by(self, linked_id: str, ends: RunEnds, *, is_new_link: bool) -> Iterator[Service]:
+        """Yield the registrations of a unit's ended runs that its linked one replaces."""
+        if (linked := self._entries.get(fold(linked_id))) is None:
+            return
+        place = linked.service.address, linked.service.port
+        was_missed = is_new_link and linked.arrived_at < AGENT_START  # the previous agent has stopped before the link
+        for entry in self._by_name[fold(linked.service.service)].values():
+            if entry.is_replaceable and (entry.service.address, entry.service.port) == place:
+                is_older = entry.arrived_at < linked.arrived_at
+                if is_older and (was_missed or ends.separate(entry.arrived_at, linked.arrived_at)):
+                    yield entry.service

@@ -1,0 +1,82 @@
+"""The results of a workload's checks, and the reports of a unit's crashes."""
+
+from typing import Final
+
+from mesh.model.host_workloads import WorkloadSpec, health_check_id, probe_check_id
+from mesh.model.last_resort import NOT_PASSED_YET, STARTING
+from mesh.workloads.crash_loop import CRASHES_MIN, CrashLoop
+from mesh.workloads.lifecycle.outputs import CheckResult
+from mesh.workloads.registrations import Link
+
+_UNREGISTERED: Final = "It has not registered itself; if it no longer does, remove the service and add it again"
+_OUTPUTS: Final = {
+    "passing": "",
+    "starting": NOT_PASSED_YET,
+    "unhealthy": "Its HEALTHCHECK fails",
+    "critical": "It is not running, or its own health check does not pass",
+}
+# For the values of systemd's `Result`.
+_CAUSES: Final = {
+    "exit-code": "has exited with status {status}",
+    "signal": "was killed by signal {status}",
+    "core-dump": "has dumped core after signal {status}",
+    "oom-kill": "has run out of memory",
+    "watchdog": "was killed by its watchdog",
+    "timeout": "has timed out",
+    "start-limit-hit": "has started too often, so systemd no longer starts it",
+}
+
+
+def is_stopped(spec: WorkloadSpec) -> bool:
+    """Return whether a unit has no process, and no socket unit that would start one."""
+    return spec.kind == "unit" and not spec.process and (spec.health == "critical" or bool(crash_of(spec)))
+
+
+def crash_of(spec: WorkloadSpec) -> str:
+    """Describe the failure after which a unit is down, or return ""."""
+    has_socket = spec.health == "passing" and spec.is_listening
+    if spec.process or not spec.result or has_socket:
+        return ""
+    cause = _CAUSES.get(spec.result, "has failed with the result {result}")
+    restarts = f" (automatic restarts: {spec.restarts})" if spec.restarts else ""
+    return f"{spec.name} {cause.format(status=spec.exit_status, result=spec.result)}{restarts}; {_see_log(spec)}"
+
+
+def count_crashes(loop: CrashLoop, former: WorkloadSpec | None, spec: WorkloadSpec, now: float) -> CrashLoop:
+    """Add the restarts that have followed a failure since the previous update. An operator's start ends a loop."""
+    if not spec.result:
+        return CrashLoop()
+    if former is None:  # the earlier restarts may be months old
+        return loop
+    restarts = spec.restarts - former.restarts if former.result else min(spec.restarts, 1)
+    for _ in range(min(restarts, CRASHES_MIN)):
+        loop = loop.after_crash(now)
+    return loop
+
+
+def crash_loop_problem(spec: WorkloadSpec) -> str:
+    return f"it keeps crashing and restarting; {_see_log(spec)}"
+
+
+def _see_log(spec: WorkloadSpec) -> str:
+    return f"see `journalctl -u {spec.name}`"
+
+
+def health_result(workload_id: str, spec: WorkloadSpec, link: Link, *, calls_unhealthy: bool) -> CheckResult:
+    """Return the result of the check with the report of systemd or of the engine."""
+    output = crash_of(spec) or _OUTPUTS[spec.health]
+    if spec.health == "starting" and link.awaits_registration and not crash_of(spec):
+        output = _UNREGISTERED + STARTING
+    elif spec.health == "unhealthy" and calls_unhealthy:
+        output += STARTING
+    return CheckResult(check_id=health_check_id(workload_id), status="critical" if output else "passing", output=output)
+
+
+def port_results(workload_id: str, spec: WorkloadSpec) -> tuple[CheckResult, ...]:
+    """Return the result of the check of its port, unless it has none, or an HTTP check."""
+    if not spec.ports or spec.optional_ports or spec.check_path:
+        return ()
+    problem = crash_of(spec) or f"It does not listen on port {spec.ports[0]}"
+    if spec.ports[0] in spec.closed_ports:
+        return (CheckResult(check_id=probe_check_id(workload_id), status="critical", output=problem),)
+    return (CheckResult(check_id=probe_check_id(workload_id), status="passing"),)
