@@ -35,6 +35,11 @@ def open_ports_meta(tcp: Iterable[int], udp: Iterable[int]) -> dict[str, str]:
     return {OPEN_PORTS_KEY: ",".join(ports[:_PORTS_MAX])} if ports else {}
 
 
+def open_ports_of(instance: Service) -> list[str]:
+    """Return the items of that metadata, such as `80`, `53/udp` or UNKNOWN_PORT."""
+    return [port for port in instance.meta.get(OPEN_PORTS_KEY, "").split(",") if port]
+
+
 def find_bypasses(registered: Iterable[Service], linked: Container[str] = ()) -> dict[str, Bypass]:
     """Return the bypasses by case-folded service. A terminating gateway enforces the rules of the `linked` names."""
     by_name: dict[str, list[Service]] = {}
@@ -66,7 +71,7 @@ def _bypass(name: str, services: Sequence[Service], linked: Container[str]) -> B
         text = f"{name} has no sidecar at {missing} of its instances, so nothing enforces its rules there"
         return Bypass(cause="missing-sidecar", text=text, advice=_ADD_SIDECAR)
     advertised = _advertised_ports(plain, services)
-    ports = {port for service in services for port in service.meta.get(OPEN_PORTS_KEY, "").split(",") if port}
+    ports = {port for service in services for port in open_ports_of(service)}
     if UNKNOWN_PORT in ports:
         text = f"the automatic port of a unit of {name} is unknown, so it is open, and callers bypass its rules there"
         advice = "have the application register its port; `mesh check` on its host shows why Mesh has not taken one"

@@ -415,6 +415,9 @@ MOVED_MODULES: dict[str, str] = {
     "mesh.signals.egress": "mesh.traffic_metrics.egress",
     "mesh.signals.memory": "mesh.traffic_metrics.memory",
     "mesh.signals.report": "mesh.traffic_metrics.report",
+    "mesh.workloads.instances": "mesh.workloads.lifecycle.instances",
+    "mesh.workloads.registrations": "mesh.workloads.lifecycle.registrations",
+    "mesh.workloads.restart": "mesh.workloads.lifecycle.restart",
 }
 
 # Current module path (or the old one, if the module is gone): old name: current location as "module:name".

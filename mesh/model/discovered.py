@@ -16,28 +16,47 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final
 
+import msgspec
+
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, Check
+from mesh.model.port_lists import parse_port
 
 AUTO_SIDECAR_KEY: Final = "mesh-auto-sidecar"  # in the metadata of a sidecar from `connect.auto_sidecars`
-DISCOVERED_KEY: Final = "consul-discovered"  # the port, and then any loopback addresses, separated by spaces
+DISCOVERED_KEY: Final = "consul-discovered"  # see `Claim`
 APPLICATION_LABELS_KEY: Final = "consul-application-labels"  # see `application_labels`
-LEAVING: Final = " leaving"  # ends a claim that callers still serve, while their rules stop redirecting it
+LEAVING: Final = " leaving"
 PROOF_PREFIX: Final = "The leader has reached this host at "  # stored, so it never changes
 
 Address = tuple[str, int]
 
 
+class Claim(msgspec.Struct, frozen=True, kw_only=True):
+    """The value of `DISCOVERED_KEY`, such as `7002 127.0.0.1 leaving`."""
+
+    port: int  # 0 if the value is missing or invalid
+    loopbacks: tuple[str, ...] = ()  # the addresses that callers on its host may dial too
+    is_leaving: bool = False  # callers still serve it, while their rules stop redirecting it
+
+    def encode(self) -> str:
+        return " ".join((str(self.port), *self.loopbacks)) + (LEAVING if self.is_leaving else "")
+
+
+def claim_of(sidecar: Service) -> Claim:
+    value = sidecar.meta.get(DISCOVERED_KEY, "")
+    port, *loopbacks = value.removesuffix(LEAVING).split(" ")
+    return Claim(port=parse_port(port), loopbacks=tuple(loopbacks), is_leaving=value.endswith(LEAVING))
+
+
 def discovered_addresses(node: Node, sidecar: Service, *, is_on_host: bool = False) -> tuple[Address, ...]:
     """Return the addresses that a sidecar claims. Those on loopback count only for a caller that `is_on_host`."""
-    port, *loopbacks = sidecar.meta.get(DISCOVERED_KEY, "").split(" ")
-    number = sidecar.proxy.local_service_port if sidecar.proxy else 0
-    if port != str(number) or not 0 < number < 65536 or number == sidecar.port:
+    claim, number = claim_of(sidecar), sidecar.proxy.local_service_port if sidecar.proxy else 0
+    if not number or claim.port != number or number == sidecar.port:
         return ()
     if sidecar.address not in ("", node.address):
         return ()
     found = [_canonical(node.address, is_loopback=False)]
-    found += (_canonical(address, is_loopback=True) for address in (node.address, *loopbacks) if is_on_host)
+    found += (_canonical(address, is_loopback=True) for address in (node.address, *claim.loopbacks) if is_on_host)
     return tuple((address, number) for address in dict.fromkeys(found) if address)
 
 
@@ -56,7 +75,12 @@ def application_labels(application: Service | None, sidecar: Service) -> str:
 
 
 def is_leaving(sidecar: Service) -> bool:
-    return sidecar.meta.get(DISCOVERED_KEY, "").endswith(LEAVING)
+    return claim_of(sidecar).is_leaving
+
+
+def proof_for(address: str) -> str:
+    """Return the notes of serfHealth for a host that the leader has reached at an address."""
+    return PROOF_PREFIX + address
 
 
 def proof_in(check: Check) -> str:
@@ -64,7 +88,7 @@ def proof_in(check: Check) -> str:
 
 
 def is_proven(node: Node, checks: Iterable[Check]) -> bool:
-    return PROOF_PREFIX + node.address in map(proof_in, checks)
+    return proof_for(node.address) in map(proof_in, checks)
 
 
 @lru_cache(maxsize=16384)

@@ -1,5 +1,6 @@
 """The containers, systemd units and commands of a host, as the agent's API has them."""
 
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -12,7 +13,7 @@ from mesh.model.ports import PORTS_MAX
 KIND_KEY: Final = "mesh-workload"  # in an instance's metadata
 NAME_KEY: Final = "mesh-workload-name"
 PROJECT_KEY: Final = "mesh-project"  # of Compose
-CLOSED_PORTS_KEY: Final = "mesh-closed-ports"  # the optional ports that do not listen, such as `80,443`
+CLOSED_PORTS_KEY: Final = "mesh-closed-ports"  # the optional ports that do not listen; see `mesh.model.port_lists`
 HANDSHAKES_KEY: Final = "mesh-handshakes"  # of a restarting instance, such as `514=delayed,6379=refused`
 LISTENING_PORTS_KEY: Final = "mesh-listening-ports"  # of a Compose container that declares none, such as `80,443`
 OPEN_PORTS_KEY: Final = "mesh-open-ports"  # the ports that callers reach without the sidecar, such as `80,53/udp`
@@ -51,13 +52,22 @@ def is_crashed(instance: Service) -> bool:
 
 
 def is_unlisted(instance: Service) -> bool:
-    """Return whether discovery omits a workload's entry. See `mesh.workloads.registrations`."""
+    """Return whether discovery omits a workload's entry. See `mesh.workloads.lifecycle.registrations`."""
     return LISTED_AS_KEY in instance.meta
 
 
 def is_superseded(instance: Service) -> bool:
     """Return whether discovery omits an application's registration. See `mesh.workloads.lifecycle.applications`."""
     return SUPERSEDED_KEY in instance.meta
+
+
+def tags_label(tags: Iterable[str]) -> dict[str, str]:
+    """Return the label with an application's tags."""
+    return {TAGS_KEY: "\n".join(tags)}
+
+
+def tags_in(labels: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(labels.get(TAGS_KEY, "").splitlines())
 
 
 def health_check_id(workload_id: str) -> str:

@@ -15,7 +15,7 @@ def format_ports(ports: Iterable[int]) -> str:
 
 
 def parse_ports(value: str) -> set[int]:
-    return set(map(_port, value.split(","))) - {0}
+    return set(map(parse_port, value.split(","))) - {0}
 
 
 def format_handshakes(handshakes: Mapping[int, str]) -> str:
@@ -25,9 +25,10 @@ def format_handshakes(handshakes: Mapping[int, str]) -> str:
 
 def parse_handshakes(value: str) -> dict[int, str]:
     items = (item.partition("=") for item in value.split(","))
-    return {port: handshake for number, _, handshake in items if (port := _port(number))}
+    return {port: handshake for number, _, handshake in items if (port := parse_port(number))}
 
 
-def _port(text: str) -> int:
+def parse_port(text: str) -> int:
+    """Return 0 unless a string is the usual form of a port number."""
     is_number = 0 < len(text) <= 5 and text.isascii() and text.isdigit() and text[0] != "0"
     return int(text) if is_number and int(text) < 65536 else 0

@@ -13,6 +13,7 @@ import msgspec
 from mesh.model.catalog import Proxy, Service
 from mesh.model.check import SIDECAR_ALIAS_PREFIX, Check
 from mesh.model.host_workloads import KIND_KEY, LISTENING_PORTS_KEY
+from mesh.model.port_lists import parse_ports
 from mesh.model.ports import PORTS_MAX
 from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.proxy_settings import ProxySettings
@@ -118,8 +119,7 @@ def listening_ports(sidecar: Service) -> tuple[int, ...]:
     listed = sidecar.meta.get(LISTENING_PORTS_KEY)
     if not listed or not declares_no_port(sidecar):
         return ()
-    numbers = {direct_port_number(f"_{item}") for item in listed.split(",")}
-    return tuple(sorted(numbers - {0}))[:PORTS_MAX]
+    return tuple(sorted(parse_ports(listed)))[:PORTS_MAX]
 
 
 def only_calls(sidecar: Service, checks: Sequence[Check]) -> bool:

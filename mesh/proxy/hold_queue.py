@@ -1,4 +1,4 @@
-"""The calls that wait at a sidecar while its application restarts (`mesh.workloads.restart`).
+"""The calls that wait at a sidecar while its application restarts (`mesh.workloads.lifecycle.restart`).
 
 At a limit of time or number, a call goes on to the application's port, and fails if that is closed. A one-way sender
 would not notice that failure (`mesh.proxy.hold_report`). The time limit counts from the first held call, and not for

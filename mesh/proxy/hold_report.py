@@ -1,4 +1,4 @@
-"""The workers' reports on the ports of a restarting application, for `mesh.workloads.restart`.
+"""The workers' reports on the ports of a restarting application, for `mesh.workloads.lifecycle.restart`.
 
 A TCP client that sends and later closes has either given up on a command, or finished a message. Only the service shows
 which: a port is one-way if its application has received data there, and has never sent a byte.

@@ -6,6 +6,7 @@ from mesh.errors import ConfigError
 from mesh.model.check import ServiceHealth
 from mesh.model.host_workloads import CLOSED_PORTS_KEY, KIND_KEY
 from mesh.model.last_resort import RUNNING_LAST_RESORTS
+from mesh.model.port_lists import parse_ports
 from mesh.proxyconfig.endpoints import endpoint_id, endpoint_of, matching_instances
 from mesh.traffic.chain import Chain
 
@@ -36,5 +37,5 @@ def _can_replace(row: ServiceHealth, own: ServiceHealth) -> bool:
     return is_running and not only_calls and _closed_ports(row) <= _closed_ports(own)
 
 
-def _closed_ports(row: ServiceHealth) -> set[str]:
-    return set(row.service.meta.get(CLOSED_PORTS_KEY, "").split(",")) - {""}
+def _closed_ports(row: ServiceHealth) -> set[int]:
+    return parse_ports(row.service.meta.get(CLOSED_PORTS_KEY, ""))

@@ -10,7 +10,7 @@ from mesh.model.authors import OPERATOR_LABELS_KEY
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.discovered import APPLICATION_LABELS_KEY, DISCOVERED_KEY
-from mesh.model.host_workloads import NAME_KEY, TAGS_KEY
+from mesh.model.host_workloads import NAME_KEY, tags_in
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.workload_identity import DEFAULT_NAMESPACE
 from mesh.names import fold
@@ -45,7 +45,7 @@ def subsets_of(service: str, node: Node, filters: Collection[str] | None, labels
         of_mesh = "mesh-", DISCOVERED_KEY, APPLICATION_LABELS_KEY, OPERATOR_LABELS_KEY
         return {labels and frozenset(item for item in labels.items() if not item[0].startswith(of_mesh))}
     name, meta = service + SIDECAR_SUFFIX, labels or {}
-    tags = tuple(meta.get(TAGS_KEY, "").splitlines())
+    tags = tags_in(meta)
     row = ServiceHealth(node, Service(service_id=name, service=name, kind=SIDECAR_KIND, meta=meta, tags=tags), ())
     found = {fold(row.service.meta.get("namespace") or DEFAULT_NAMESPACE)}
     for expression in filters:

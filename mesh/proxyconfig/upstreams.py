@@ -19,6 +19,7 @@ from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.last_resort import IN_USE, STANDBYS
 from mesh.model.node_ports import at_node_port
 from mesh.model.owners import AUDITED
+from mesh.model.port_lists import parse_handshakes, parse_ports
 from mesh.model.ports import AUTO
 from mesh.model.workload_ports import declares_no_port, is_identity_only, only_calls
 from mesh.names import fold, service_spiffe_id
@@ -579,15 +580,15 @@ def _subset(rows: Sequence[ServiceHealth], instances: Instances, datacenter: str
 
 def _is_closed(row: ServiceHealth, port: Port) -> bool:
     closed = row.service.meta.get(CLOSED_PORTS_KEY)
-    return closed is not None and str(port.number_on(row.service)) in closed.split(",")
+    return closed is not None and port.number_on(row.service) in parse_ports(closed)
 
 
 def _with_hold(endpoint: EndpointConfig, row: ServiceHealth | None, port: Port) -> EndpointConfig:
     """Mark an endpoint whose sidecar may hold calls."""
     if row is None or endpoint.rank != "stopping":
         return endpoint
-    handshakes = dict(item.partition("=")[::2] for item in row.service.meta.get(HANDSHAKES_KEY, "").split(","))
-    return replace(endpoint, is_stopping=True, handshake=handshakes.get(str(port.number_on(row.service)), ""))
+    handshakes = parse_handshakes(row.service.meta.get(HANDSHAKES_KEY, ""))
+    return replace(endpoint, is_stopping=True, handshake=handshakes.get(port.number_on(row.service), ""))
 
 
 def _as_outdated(endpoints: Sequence[EndpointConfig], own_node: str, *, has_others: bool) -> Iterator[EndpointConfig]:

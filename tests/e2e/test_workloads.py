@@ -699,6 +699,56 @@ def test_a_unit_that_registers_itself_is_one_instance(world, own_id, registers_f
     root.call("PUT", f"/v1/agent/service/deregister/{own_id}")
 
 
+def test_a_unit_that_registers_a_new_id_at_each_start_is_one_instance_that_fails_once_it_is_stopped(world):
+    root, fields = world.server, {"Ports": [7011], "JoinsRegistration": True, "PortAccess": "closed"}
+    stopped = {"Health": "critical", "ClosedPorts": [7011], **fields}
+
+    def register(service_id):
+        check = {"TTL": "1h", "Status": "passing"}
+        root.call("PUT", "/v1/agent/service/register", {"ID": service_id, "Name": "mill", "Port": 7011, "Check": check})
+
+    def listed(query=""):
+        root.call("GET", "/v1/mesh/propagation")
+        return [row["Service"]["ID"] for row in root.call("GET", f"/v1/health/service/mill{query}")]
+
+    for run in "123":
+        root.enroll("mill", "mill", Run=run, Process=run, **fields)
+        register(f"mill-{run}")
+        assert listed() == listed("?passing") == [f"mill-{run}"]
+    register("mill-3b")
+    assert listed() == ["mill-3", "mill-3b"]  # both belong to the same run
+    root.call("PUT", "/v1/agent/service/deregister/mill-3b")
+    root.call("PUT", "/v1/agent/check/pass/service:mill-1")
+    root.call("PUT", "/v1/agent/service/deregister/mill-1")
+    root.call("PUT", "/v1/agent/workload/mill/drain")
+    root.enroll("mill", "mill", Run="3", **stopped)
+    assert listed("?passing") == ["mill-3"]  # its calls are held
+    wait_until(lambda: listed("?passing") == [])
+    assert listed() == ["mill-3"]
+    register("mill-2")
+    assert listed() == ["mill-2"]
+    root.remove("mill")
+    assert listed("?passing") == ["mill-2"]
+    for service_id in ("mill-2", "mill-3"):
+        root.call("PUT", f"/v1/agent/service/deregister/{service_id}")
+
+
+def test_check_names_the_crash_of_a_unit_and_its_crash_loop(world):
+    enroll = partial(world.client.enroll, "api.service", "api", Ports=[8103])
+    killed = {"Result": "signal", "ExitStatus": 9}
+    enroll(Run="0", Process="0")
+    assert enroll(Run="0", Health="critical", ClosedPorts=[8103], **killed)["Crashed"]
+    world.client.call("PUT", "/v1/agent/workload/api.service/drain")
+    wait_until(lambda: "api.service was killed by signal 9" in world.run("check").output)
+    assert "stopping or restarting" not in world.run("check").output
+    for restarts in (1, 2, 3):
+        status = enroll(Run=str(restarts), Process=str(restarts), Restarts=restarts, **killed)
+        assert (status["Ready"], status["Crashed"], bool(status["Problems"])) == (True, False, restarts == 3)
+    assert "it keeps crashing and restarting" in world.run("check").output
+    assert enroll(Run="4", Process="4")["Problems"] == []
+    world.client.remove("api.service")
+
+
 @pytest.mark.extended
 def test_a_registration_waits_for_its_random_port_while_other_units_start(world):
     root, fields = world.server, {"JoinsRegistration": True, "RegistersPort": True, "PortAccess": "closed"}

@@ -24,12 +24,12 @@ from mesh.model.host_workloads import (
 )
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.subsets import subsets_of
-from mesh.workloads.instances import CallerView, HostInstances, InstanceRecord
 from mesh.workloads.lifecycle import outputs
 from mesh.workloads.lifecycle.applications import Applications, restored_sequence
 from mesh.workloads.lifecycle.host_workloads import HostWorkloads, Update
 from mesh.workloads.lifecycle.inputs import Enrollment, Registered
-from mesh.workloads.registrations import Link, description_of, own_registration
+from mesh.workloads.lifecycle.instances import CallerView, HostInstances, InstanceRecord
+from mesh.workloads.lifecycle.registrations import Link, description_of, own_registration
 
 SERVICES = "api", "shop"
 SETTINGS = ProxySettings({ProxySettings.keep_container_maintenance.key: True})

@@ -28,7 +28,7 @@ from mesh.model.pairs import Pair
 from mesh.model.transaction import NodeOperation, ServiceOperation
 from mesh.proxyconfig.plain_names import name_address
 from mesh.workloads import labels
-from mesh.workloads.registrations import registered_port
+from mesh.workloads.lifecycle.registrations import registered_port
 from tests.sim.tenant_view import GATEWAYS, OUTSIDE, PORT, SHOP_HOST, UNIT_PORTS, View, container, gateway
 from tests.sim.tenant_world import NODES, TEAM_SERVICE
 from tests.support.credentials.secrets import CHAIN, KEY_PEM

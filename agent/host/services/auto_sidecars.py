@@ -22,7 +22,7 @@ from agent.system.net.listening import has_listener, listeners
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.authors import operator_mark
 from mesh.model.catalog import SIDECAR_KIND, Node
-from mesh.model.discovered import APPLICATION_LABELS_KEY, AUTO_SIDECAR_KEY, DISCOVERED_KEY, LEAVING, application_labels
+from mesh.model.discovered import APPLICATION_LABELS_KEY, AUTO_SIDECAR_KEY, DISCOVERED_KEY, Claim, application_labels
 from mesh.names import fold, is_service_label
 from mesh.proxy.external_match import is_ip_address
 
@@ -97,7 +97,7 @@ class AutoSidecars:
             user, port = self._users.get(fold(sidecar.proxy.destination_service_name)), sidecar.proxy.local_service_port
             if user is None and DISCOVERED_KEY in sidecar.meta and trio.current_time() < self._leaving_until:
                 self._scanned.add(fold(sidecar.service_id))
-                self._state.set_meta(sidecar.service_id, DISCOVERED_KEY, f"{port}{LEAVING}")
+                self._state.set_meta(sidecar.service_id, DISCOVERED_KEY, Claim(port=port, is_leaving=True).encode())
                 continue
             if user is not None:
                 self._scanned.add(fold(sidecar.service_id))
@@ -109,7 +109,8 @@ class AutoSidecars:
             is_own = is_own and (not is_ip_address(address) or has_listener(address, port))  # its sidecar dials that
             # Callers must not be captured before the sidecar can serve them.
             is_served = DISCOVERED_KEY in sidecar.meta or (is_own and bool(_users_at(sidecar.port)))
-            self._state.set_meta(sidecar.service_id, DISCOVERED_KEY, str(port) if is_own and is_served else "")
+            claim = Claim(port=port).encode() if is_own and is_served else ""
+            self._state.set_meta(sidecar.service_id, DISCOVERED_KEY, claim)
 
 
 def _users_at(port: int) -> set[int]:

@@ -1,7 +1,7 @@
 """The records of the services that run on this host as containers, units or commands.
 
 A workload is registered only while it runs. Its service's record lasts until the service is removed, and shows that
-the host may run the name. It has the records of the service's instances (`mesh.workloads.instances`).
+the host may run the name. It has the records of the service's instances (`mesh.workloads.lifecycle.instances`).
 The agent also keeps the rules, the callees and the certificate of each record up to date
 (`agent.host.sidecars.standby`). Any other service needs no record, because its registration lasts. An
 application may deregister itself while it restarts, so the inputs of its sidecar are followed for another hour.
@@ -23,7 +23,7 @@ from mesh.model.neighbours import service_behind
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.workload_identity import required_names
 from mesh.wire import Codec
-from mesh.workloads.instances import HostInstances, InstanceRecord
+from mesh.workloads.lifecycle.instances import HostInstances, InstanceRecord
 
 _LOG = logging.getLogger("mesh.workloads")
 

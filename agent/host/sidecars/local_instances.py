@@ -10,7 +10,7 @@ from agent.host.services.owners import ProxyOwners
 from agent.system.subscribers import Subscribers
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
 from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, ServiceHealth
-from mesh.model.discovered import DISCOVERED_KEY, PROOF_PREFIX
+from mesh.model.discovered import DISCOVERED_KEY, proof_for
 from mesh.model.neighbours import service_behind
 from mesh.model.owners import OWNER
 from mesh.names import fold
@@ -94,7 +94,7 @@ class LocalInstances:
         state, known = self._state, {check.check_id: check for check in listed.checks} if listed else {}
         checks = (*state.checks_of(""), *state.checks_of(sidecar.service_id))
         current = (check if state.is_proven(check.check_id) else known.get(check.check_id, check) for check in checks)
-        proof = Check("", SERF_HEALTH_ID, SERF_HEALTH_NAME, "passing", PROOF_PREFIX + self._node().address)
+        proof = Check("", SERF_HEALTH_ID, SERF_HEALTH_NAME, "passing", proof_for(self._node().address))
         own = (*current, proof) if DISCOVERED_KEY in sidecar.meta else tuple(current)  # a host trusts its own address
         row, proxy = sidecar_instance(ServiceHealth(self._node(), sidecar, own)), sidecar.proxy
         # Callers choose a local address by the proxy's settings and its current data plane.

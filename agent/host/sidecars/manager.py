@@ -87,7 +87,7 @@ from mesh.proxyconfig.upstreams import are_unmeshed
 from mesh.proxyconfig.validation import SIDECARS_MAX
 from mesh.traffic_metrics.report import Silent
 from mesh.wire import Codec
-from mesh.workloads.instances import CallerView
+from mesh.workloads.lifecycle.instances import CallerView
 
 _LOG = logging.getLogger("mesh.sidecars")
 

@@ -12,7 +12,7 @@ from agent.host.services.records import ServiceRecords
 from agent.host.workloads.definition import NEVER
 from mesh.errors import MeshError, NotFound
 from mesh.model.host_workloads import CRASH_CHECK_NAME, CRASHED_KEY, health_check_id
-from mesh.workloads.instances import Crash, Instance
+from mesh.workloads.lifecycle.instances import Crash, Instance
 
 _LOG = logging.getLogger("mesh.workloads")
 

@@ -26,10 +26,11 @@ from mesh.model.host_workloads import (
     health_check_id,
     probe_check_id,
 )
+from mesh.model.port_lists import format_ports
 from mesh.names import is_service_label
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy_settings import ProxySettings
-from mesh.workloads.registrations import Description, Link
+from mesh.workloads.lifecycle.registrations import Description, Link
 
 _ID: Final = re.compile(r"[A-Za-z0-9_.@-]{1,128}")
 NEVER: Final = "87600h"  # the engine reports only changes
@@ -66,9 +67,9 @@ def workload_definition(
     if spec.egress_hosts:
         config[ProxySettings.egress_hosts.key] = list(spec.egress_hosts)
     port_lists = {
-        CLOSED_PORTS_KEY: ",".join(map(str, spec.closed_ports)) if spec.optional_ports else "",
+        CLOSED_PORTS_KEY: format_ports(spec.closed_ports) if spec.optional_ports else "",
         OTHER_PORTS_KEY: spec.other_ports,
-        LISTENING_PORTS_KEY: ",".join(map(str, spec.listening_ports)),
+        LISTENING_PORTS_KEY: format_ports(spec.listening_ports),
     }
     port_meta = {key: ports for key, ports in port_lists.items() if ports}
     proxy = {

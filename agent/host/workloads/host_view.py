@@ -18,9 +18,9 @@ from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.neighbours import admits_only_neighbours
-from mesh.workloads.instances import CallerView
 from mesh.workloads.lifecycle.inputs import Registered
-from mesh.workloads.registrations import Link
+from mesh.workloads.lifecycle.instances import CallerView
+from mesh.workloads.lifecycle.registrations import Link
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Finds the applications' own registrations for units. See `mesh.workloads.registrations`."""
+"""Finds the applications' own registrations for units. See `mesh.workloads.lifecycle.registrations`."""
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -14,14 +14,14 @@ from mesh.acl.automatic_ports import is_contested, port_objection
 from mesh.acl.ports import HeldPort
 from mesh.model.authors import Author
 from mesh.model.catalog import Node, Service
-from mesh.model.discovered import LEAVING
+from mesh.model.discovered import Claim
 from mesh.model.host_workloads import LISTED_AS_KEY, WorkloadSpec
 from mesh.model.networks import canonical_address
 from mesh.names import fold
 from mesh.proxy.external_match import is_ip_address
-from mesh.workloads.instances import HostInstances
 from mesh.workloads.lifecycle.applications import Applications
-from mesh.workloads.registrations import Description, Link, description_of, is_port_unknown, own_registration
+from mesh.workloads.lifecycle.instances import HostInstances
+from mesh.workloads.lifecycle.registrations import Description, Link, description_of, is_port_unknown, own_registration
 
 RESOLVE_S: Final = 1.0  # a registration waits for it
 _HOST_NAME_LOOPBACKS: Final = LOOPBACK, "127.0.1.1"  # at which /etc/hosts usually has the host's own name
@@ -146,7 +146,7 @@ def _port_denial(service: Service, held: HeldPort) -> tuple[str, str]:
 
 
 def _claim(spec: WorkloadSpec, address: str) -> str:
-    return " ".join((str(spec.ports[0]), *_loopbacks(address))) + LEAVING * (spec.port_access == "leaving")
+    return Claim(port=spec.ports[0], loopbacks=_loopbacks(address), is_leaving=spec.port_access == "leaving").encode()
 
 
 def _loopbacks(address: str) -> tuple[str, ...]:

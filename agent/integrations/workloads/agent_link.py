@@ -32,7 +32,7 @@ from mesh.model.host_workloads import (
 )
 from mesh.nftables import virtual_range
 from mesh.proxyconfig.plain_names import NameAddresses
-from mesh.workloads.restart import SUCCESSOR_S
+from mesh.workloads.lifecycle.restart import SUCCESSOR_S
 
 _LOG = logging.getLogger("mesh.workloads")
 

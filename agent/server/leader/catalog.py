@@ -30,7 +30,7 @@ from mesh.model.acl import AclToken
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, CheckStatus
 from mesh.model.command import AclDelete, Command, Deregister, Register
-from mesh.model.discovered import PROOF_PREFIX, proof_in
+from mesh.model.discovered import proof_for, proof_in
 from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes
 from mesh.names import fold
@@ -190,7 +190,7 @@ class CatalogReconciler:
             return
         for member in self._members():
             await turn.share()
-            lacks_proof = member.status == "alive" and self._proof(member.name) != PROOF_PREFIX + member.address
+            lacks_proof = member.status == "alive" and self._proof(member.name) != proof_for(member.address)
             if (
                 lacks_proof
                 and self._pings[member.name] < PROOF_PINGS_MAX
@@ -202,7 +202,7 @@ class CatalogReconciler:
         reached = {self._own_name, *(member.name for member in await self._responding([*due.values()]))}
         for name, member in due.items():
             if name in reached and (node := catalog.nodes.get(fold(name))):
-                check = replace(serf_health(name, "passing"), notes=PROOF_PREFIX + member.address)
+                check = replace(serf_health(name, "passing"), notes=proof_for(member.address))
                 await self._commit(Register(node, None, (check,), skip_node_update=True))
             elif self._pings[name] == PROOF_PINGS_MAX:
                 text = "routes do not apply to calls to %s, where %s does not respond; open its gossip port for TCP"

@@ -6,7 +6,7 @@ from mesh.model.host_workloads import WorkloadSpec, health_check_id, probe_check
 from mesh.model.last_resort import NOT_PASSED_YET, STARTING
 from mesh.workloads.crash_loop import CRASHES_MIN, CrashLoop
 from mesh.workloads.lifecycle.outputs import CheckResult
-from mesh.workloads.registrations import Link
+from mesh.workloads.lifecycle.registrations import Link
 
 _UNREGISTERED: Final = "It has not registered itself; if it no longer does, remove the service and add it again"
 _OUTPUTS: Final = {

@@ -20,10 +20,10 @@ from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.sidecar_config import HoldConfig, SidecarConfig
 from mesh.proxyconfig.unavailable import delayed_ports, stopping_services
-from mesh.workloads.instances import Hold, HostInstances, Instance
 from mesh.workloads.lifecycle.inputs import HostView
+from mesh.workloads.lifecycle.instances import Hold, HostInstances, Instance
 from mesh.workloads.lifecycle.outputs import Effect, FailCheck, HurryCheck, Log, MirrorChecks, SetHandshakes, SetHold
-from mesh.workloads.restart import Outcome, Phase, Process, Restart, dependencies
+from mesh.workloads.lifecycle.restart import Outcome, Phase, Process, Restart, dependencies
 
 _USUAL_OUTCOMES: Final = Outcome.READY, Outcome.NO_SUCCESSOR
 

@@ -28,11 +28,11 @@ from mesh.model.host_workloads import (
 from mesh.model.internal_errors import Isolation, no_isolation
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.names import fold
-from mesh.workloads.instances import Crash, HostInstances, Instance
 from mesh.workloads.lifecycle.applications import AGENT_START, Applications
 from mesh.workloads.lifecycle.health import count_crashes, crash_loop_problem, crash_of, health_result
 from mesh.workloads.lifecycle.holds import Holds
 from mesh.workloads.lifecycle.inputs import Enrollment, HostView
+from mesh.workloads.lifecycle.instances import Crash, HostInstances, Instance
 from mesh.workloads.lifecycle.outputs import (
     AddMark,
     Deregister,
@@ -47,8 +47,8 @@ from mesh.workloads.lifecycle.outputs import (
     Write,
 )
 from mesh.workloads.lifecycle.planner import NOT_ENROLLED, Planner
+from mesh.workloads.lifecycle.registrations import Link, linked_spec
 from mesh.workloads.lifecycle.workload import Workload
-from mesh.workloads.registrations import Link, linked_spec
 
 FAILURES_MAX: Final = 256
 REMOVALS_MAX: Final = 4096  # remembered, for the updates that they have overtaken

@@ -11,8 +11,8 @@ from mesh.model.catalog import Proxy, Service
 from mesh.model.check import Check
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.proxy_settings import ProxySettings
-from mesh.workloads.instances import CallerView
-from mesh.workloads.registrations import Link
+from mesh.workloads.lifecycle.instances import CallerView
+from mesh.workloads.lifecycle.registrations import Link
 
 
 @dataclass(eq=False, kw_only=True)

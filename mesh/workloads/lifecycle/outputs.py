@@ -10,7 +10,7 @@ from mesh.model.catalog import Service
 from mesh.model.check import CheckStatus
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.proxy.sidecar_config import HoldConfig
-from mesh.workloads.registrations import Link
+from mesh.workloads.lifecycle.registrations import Link
 
 
 class Registration(msgspec.Struct, frozen=True, kw_only=True):

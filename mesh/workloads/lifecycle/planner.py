@@ -21,12 +21,12 @@ from mesh.model.host_workloads import (
     probe_check_id,
 )
 from mesh.model.last_resort import STOPPING
-from mesh.workloads.instances import HostInstances, Instance
 from mesh.workloads.lifecycle.announcement import announced_spec
 from mesh.workloads.lifecycle.applications import Applications
 from mesh.workloads.lifecycle.health import crash_of, health_result, is_stopped, port_results
 from mesh.workloads.lifecycle.holds import Holds
 from mesh.workloads.lifecycle.inputs import Enrollment, HostView, Registered
+from mesh.workloads.lifecycle.instances import HostInstances, Instance
 from mesh.workloads.lifecycle.outputs import (
     AddMark,
     Deregister,
@@ -44,8 +44,8 @@ from mesh.workloads.lifecycle.outputs import (
     Supersede,
     Write,
 )
+from mesh.workloads.lifecycle.registrations import Link, linked_spec
 from mesh.workloads.lifecycle.workload import Attempt, Workload
-from mesh.workloads.registrations import Link, linked_spec
 
 NOT_ENROLLED: Final = "its successor could not be enrolled"
 _UNKNOWN_PORT: Final = (

@@ -7,7 +7,7 @@ from mesh.workloads.crash_loop import CrashLoop
 from mesh.workloads.lifecycle.applications import RunEnds
 from mesh.workloads.lifecycle.inputs import Enrollment
 from mesh.workloads.lifecycle.outputs import AddMark, CheckResult, Registration
-from mesh.workloads.registrations import Link
+from mesh.workloads.lifecycle.registrations import Link
 
 
 @dataclass(frozen=True, kw_only=True)

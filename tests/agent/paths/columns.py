@@ -24,7 +24,7 @@ from mesh.model.command import ImportsApply, RemoteClusterSet
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.model.query import ReadOptions
 from mesh.model.remotes import ImportChange, Origin, RemoteCluster
-from mesh.workloads.registrations import Link
+from mesh.workloads.lifecycle.registrations import Link
 from tests.agent.paths import peers
 from tests.agent.paths.hosts import Host, running_host
 from tests.agent.paths.peers import Application, Result

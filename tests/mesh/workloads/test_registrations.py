@@ -5,7 +5,7 @@ import pytest
 from mesh.model.catalog import Node, Service
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.proxyconfig.subsets import subsets_of
-from mesh.workloads.registrations import (
+from mesh.workloads.lifecycle.registrations import (
     Description,
     Link,
     is_port_unknown,

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.proxy.hold_report import HoldReport, PortReport
-from mesh.workloads.restart import Outcome, Phase, Process, Restart, dependencies
+from mesh.workloads.lifecycle.restart import Outcome, Phase, Process, Restart, dependencies
 
 PORTS = frozenset((80, 443))
 OLD = Process(id="old", declared=PORTS | {9000}, listening=PORTS)

@@ -25,8 +25,8 @@ from mesh.model.discovered import Address
 from mesh.model.egress import UNROUTED
 from mesh.model.host_workloads import UNIT_ADDRESS, WorkloadFailure, WorkloadKind, WorkloadSpec, WorkloadStatus
 from mesh.workloads.hosts import RANGE_CHANGED
+from mesh.workloads.lifecycle.registrations import registered_port
 from mesh.workloads.other_ports import OtherPorts
-from mesh.workloads.registrations import registered_port
 from mesh.workloads.unit_address import UnitAddress, unit_address
 from mesh.workloads.unit_failure import UnitFailure
 from mesh.workloads.unit_life import UnitLife

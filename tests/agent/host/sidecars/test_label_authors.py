@@ -10,7 +10,7 @@ from mesh.effective.authored import withheld_egress
 from mesh.gateways.key_access import keys_of_application
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.proxyconfig.external import egress_of
-from mesh.workloads.registrations import Description, Link, linked_spec
+from mesh.workloads.lifecycle.registrations import Description, Link, linked_spec
 from tests.support.resources.effective import effective
 from tests.support.resources.egress_manifests import manifest, service_entry, tls_rule
 

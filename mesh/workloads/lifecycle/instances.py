@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from mesh.model.host_workloads import KIND_KEY, NAME_KEY, WorkloadSpec
 from mesh.proxy_settings import HOLD_S_MAX, ProxySettings
-from mesh.workloads.registrations import Description, Link
-from mesh.workloads.restart import Process, Restart
+from mesh.workloads.lifecycle.registrations import Description, Link
+from mesh.workloads.lifecycle.restart import Process, Restart
 
 STOPPED_MAX: Final = 16  # records of one service that only reserve a port
 MARKED_MAX: Final = 256  # records of one service that have crashed, or have stopped in maintenance

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from mesh.model.authors import Author
 from mesh.model.catalog import Service, Weights
-from mesh.model.host_workloads import HOLD_KEY, REGISTRATION_HINT, TAGS_KEY, WorkloadSpec
+from mesh.model.host_workloads import HOLD_KEY, REGISTRATION_HINT, WorkloadSpec, tags_label
 from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.workloads.bypasses import TRUSTED
@@ -99,7 +99,7 @@ def linked_spec(spec: WorkloadSpec, link: Link) -> WorkloadSpec:
         hints["metadata"] = f"routes and policies ignore its registration's labels {ignored}", "set those with -meta"
     return replace(
         spec,
-        meta=meta | ({TAGS_KEY: "\n".join(own.selectable_tags)} if own.tags else {}),
+        meta=meta | (tags_label(own.selectable_tags) if own.tags else {}),
         health="starting" if link.awaits_registration and spec.health == "passing" else spec.health,
         warnings=(*spec.warnings, "; ".join(link.hint)) if link.hint else spec.warnings,
         hints=spec.hints | hints,
