@@ -1,4 +1,4 @@
-"""Frees the ID of a unit's entry for its application's own registration. See `mesh.workloads.lifecycle.registrations`."""
+"""Frees the ID of a unit's entry for its application. See `mesh.workloads.lifecycle.registrations`."""
 
 from typing import TypeVar
 

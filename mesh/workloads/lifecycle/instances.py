@@ -184,9 +184,10 @@ class HostInstances:
     def place(self, workload_id: str, spec: WorkloadSpec, chosen: Instance | None) -> Instance:
         """Put a run at the result of `choose`. It replaces an exited run there, and takes over its hold."""
         run = InstanceRecord(name=spec.name or workload_id, labels=spec.labels, takes_calls=bool(spec.ports))
-        instance, former = chosen or self._add(spec.service, run), self.registered.get(workload_id)
+        former = self.registered.get(workload_id)
         if former and (former.record.labels or {}).get(NAME_KEY) == run.name and self._is_replaced(former, run.name):
             run = replace(run, name="")  # a late update must not take the name back
+        instance = chosen or self._add(spec.service, run)
         crash = former.record.crash if former and not former.has_exited else None  # it can overtake its run's update
         if former is not None and former is not instance:
             instance.spec, instance.reached = former.spec, former.reached
