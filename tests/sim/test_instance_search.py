@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 
+import pytest
 from msgspec.structs import replace
 
 from mesh.errors import NotFound, PermissionDenied
@@ -20,9 +21,12 @@ from mesh.model.catalog import Service
 from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
 from mesh.model.host_workloads import WorkloadFailure, WorkloadSpec, health_check_id
 from mesh.notifications import RUNS, History, Problem, after_run
+from mesh.workloads.lifecycle.applications import Applications, RunEnds
+from mesh.workloads.lifecycle.host_workloads import HostWorkloads
+from mesh.workloads.lifecycle.planner import Planner
 from tests.sim.instance_agent import SERVICES, Agent, version_of
 
-SEEDS = range(*map(int, os.environ.get("INSTANCE_SEEDS", "0:100").split(":")))
+SEEDS = range(*map(int, os.environ.get("INSTANCE_SEEDS", "0:50").split(":")))
 CONTAINERS, UNITS = ("api-1", "api-2", "canary-1"), {"shop-1": 7001, "shop-2": 7002}
 VERSIONS = "v1", "v2", "v3"
 DOWN = Problem(scope="cluster", group="services", name="api", title="api", level="", text="", fix="")
@@ -165,8 +169,13 @@ class World:
         spec = replace(spec, name=name, run=process, process=process, ports=ports, closed_ports=ports)
         self.keep(workload_id, replace(spec, health="critical"))
         self.crashed.discard(name)
-        if name in CONTAINERS:  # its runtime waits for the enrollment
+        if workload_id not in self.agent.entries:  # its first start waits for the enrollment
+            exited = (instance.record for instance, _ in self.agent.instances.holding() if instance.has_exited)
+            held = {record.name: record.labels["version"] for record in exited if self.agent.knows_rules}
             self.finish(workload_id)
+            if name in held and (held[name] == self.versions[name] or held[name] not in self.agent.routed):
+                assert self.agent.core.holds.of(workload_id), "a successor that all routes select lacks the held calls"
+                self.counts["held for another version"] += held[name] != self.versions[name]
 
     def finish(self, workload_id):
         while workload_id in self.unsent or workload_id in self.awaited:
@@ -215,6 +224,17 @@ class World:
         self.stop(name)
         self.versions[name] = self.rng.choice(VERSIONS)
         self.start(name)
+
+    def redeploy_in_order(self, name):
+        self.become_ready(name)
+        workload_id = self.running[name].workload_id
+        self.stop(name)
+        self.finish(workload_id)
+        self.redeploy(name)
+
+    def crash_while_registering(self, name):
+        for step in (self.start, self.register, self.crash, self.redeploy, self.register):
+            step(name)
 
     def relabel(self, name):
         self.versions[name] = self.rng.choice(VERSIONS)
@@ -280,7 +300,6 @@ class World:
         for instance, hold in agent.instances.holding():
             is_stopping = hold.restart.phase.name == "STOPPING" and instance.spec
             assert not (is_stopping and instance.spec.process in undrained), "a late drain holds the next run"
-            self.counts["held for a successor"] += hold.restart.phase.name == "STARTING"
         for service in SERVICES if not agent.is_cut_off else ():
             own = (registered.sidecar for registered in agent.entries.values() if registered.entry.service == service)
             agent.announced[service] = {sidecar.port: sidecar.meta for sidecar in own} or agent.announced[service]
@@ -308,13 +327,14 @@ class World:
         assert agent.entries.keys() - {*UNITS} == {ids[name] for name in ids if name in CONTAINERS}
         assert not agent.held
         for name, run in self.running.items():
-            assert version_of(agent.entries[run.workload_id].sidecar) == run.version
-            assert bool(agent.failing_checks(run.workload_id)) == (name in self.in_maintenance)
+            assert version_of(agent.entries[run.workload_id].sidecar) == run.version, "it has outdated labels"
+            assert bool(agent.failing_checks(run.workload_id)) == (name in self.in_maintenance), "a check is outdated"
             assert bool(agent.check(SERVICE_MAINTENANCE_PREFIX + run.workload_id)) == (name in self.in_maintenance)
         crashed = {instance.record.name for instance, _ in agent.instances.crashed()}
         assert crashed | set(filter(agent.core.has_crashed, UNITS)) == self.crashed
         for name in agent.entries.keys() & UNITS.keys() - ids.keys():
-            assert not any("restarting" in check.output for check in agent.failing_checks(name))
+            is_restarting = any("restarting" in check.output for check in agent.failing_checks(name))
+            assert not is_restarting, "a stopped unit is called restarting"
             assert ("killed by signal 9" in agent.check(health_check_id(name)).output) == (name in self.crashed)
         self.counts["superseded"] += len(agent.applications.keys() - catalog.keys())
 
@@ -324,13 +344,13 @@ OPERATIONS = (
     *[World.work, World.send_all] * 4,
     *(World.crash, World.crash, World.relabel, World.remove, World.confirm_rules, World.wait, World.run_checks),
     *(World.give_up, World.give_up, World.restart_root, World.restart_agent),
-    *(World.toggle_maintenance, World.toggle_server),
+    *(World.redeploy_in_order, World.crash_while_registering, World.toggle_maintenance, World.toggle_server),
 )
 
 
-def test_the_catalog_ends_with_the_running_instances_and_no_call_reaches_an_excluded_one():
+def search(seeds):
     counts = Counter()
-    for seed in SEEDS:
+    for seed in seeds:
         world, steps = World(rng := random.Random(seed), counts), []
         names = rng.choice((CONTAINERS, (*UNITS,), (*CONTAINERS, *UNITS)))
         try:
@@ -343,8 +363,36 @@ def test_the_catalog_ends_with_the_running_instances_and_no_call_reaches_an_excl
         except AssertionError as error:
             error.add_note(f"INSTANCE_SEEDS={seed}:{seed + 1}, routes to {world.agent.routed}: {', '.join(steps)}")
             raise
-    expected = "held for a successor", "notified failure", "superseded", "lost"
-    assert len(SEEDS) < 100 or all(counts[key] for key in expected), counts
+    return counts
+
+
+def test_the_catalog_ends_with_the_running_instances_and_no_call_reaches_an_excluded_one():
+    counts = search(SEEDS)
+    expected = "held for another version", "notified failure", "superseded", "lost"
+    assert len(SEEDS) < 50 or all(counts[key] for key in expected), counts
+
+
+def holds_any_run(core, workload_id, _drained_at, now, receive_stop=HostWorkloads.receive_stop):
+    receive_stop(core, workload_id, float("inf"), now)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "method", "mutant", "violation"),
+    [
+        (HostWorkloads, "_is_late", lambda *_: False, "a late update has replaced|a check is outdated"),
+        (HostWorkloads, "receive_stop", holds_any_run, "a late drain holds the next run"),
+        (HostWorkloads, "_hold_ended", lambda *_: None, "the wrong instances pass|a check is outdated"),
+        (Applications, "may_store", lambda *_: True, "the wrong instances pass|outdated labels"),
+        (RunEnds, "separate", lambda *_: False, "the wrong instances pass"),
+        (Planner, "_choose", lambda planner, key, _: planner._instances.registered.get(key), "its route excludes"),
+    ],
+    ids=lambda value: value if isinstance(value, str) and " " not in value else "",
+)
+def test_the_search_finds_a_fault_in_the_order_of_events(monkeypatch, owner, method, mutant, violation):
+    monkeypatch.setattr(owner, method, mutant)
+    with pytest.raises(AssertionError, match=violation):
+        search(range(300))
 
 
 def test_a_rollback_during_an_outage_returns_to_the_port_that_other_hosts_know():

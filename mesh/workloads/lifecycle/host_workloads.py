@@ -285,7 +285,7 @@ class HostWorkloads:
             case AddMark():
                 workload.marks[write.check_id] = write
             case ResumeMaintenance():
-                workload.resumes_maintenance = False
+                workload.resumed_maintenance = ""
             case Supersede():
                 text = (
                     f"unlisting {write.service.service_id}, which {workload_id} has replaced with {write.successor_id}"

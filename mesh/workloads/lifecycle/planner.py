@@ -73,6 +73,8 @@ class Planner:
     def next_write(self, workload: Workload, now: float) -> Write | None:
         """Return the next write, or None if the entries are up to date. Raises InvalidRequest without a free port."""
         registered, workload.attempt = self._host.registered(workload.id), None
+        if workload.resumed_maintenance and registered:  # until then, a removal would take it for ended
+            return ResumeMaintenance(workload_id=workload.id, reason=workload.resumed_maintenance)
         if workload.predecessor and (registered or not workload.pending):
             return self._deregister(workload.predecessor)
         if workload.is_removed or not (registered or workload.pending):
@@ -86,8 +88,6 @@ class Planner:
             return self._marks(workload, registered, None)
         if instance.spec.is_listening and not instance.hold and HANDSHAKES_KEY in registered.sidecar.meta:
             self._emit(SetHandshakes(workload_id=workload.id, value=""))
-        if workload.resumes_maintenance:
-            return ResumeMaintenance(workload_id=workload.id, reason=instance.record.maintenance)
         if workload.needs_record and self._host.is_serving(workload.id):
             return StoreRecord(workload_id=workload.id)
         return self._health(workload, instance.spec) or self._marks(workload, registered, instance.spec)
@@ -208,7 +208,7 @@ class Planner:
                 self._emit(FailCheck(check_id=check_id, output=f"The {attempt.spec.kind} is starting"))
         self._holds.publish(workload.id, now)
         if attempt.is_first and instance.record.maintenance:
-            workload.resumes_maintenance = True
+            workload.resumed_maintenance = instance.record.maintenance
             text = f"{attempt.spec.name} stays in maintenance until `mesh maint -disable -service={workload.id}`"
             self._emit(Log(text=text, is_warning=True))
 

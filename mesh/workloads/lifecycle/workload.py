@@ -41,7 +41,7 @@ class Workload:
     link: Link = field(default_factory=Link)
     rejected: Attempt | None = None  # one that no request has caused; it is repeated only after a change
     predecessor: str = ""  # the exited workload whose port it has taken over
-    resumes_maintenance: bool = False
+    resumed_maintenance: str = ""  # the reason, until its check is registered
     needs_record: bool = False
     reported: tuple[CheckResult, ...] = ()
     marks: dict[str, AddMark] = field(default_factory=dict)  # by check ID
