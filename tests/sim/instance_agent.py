@@ -250,20 +250,23 @@ class Agent:
 
     def handle(self, workload_id, wanted):
         """Return the task for a request from root's process, which has just arrived."""
-        sequence = self.core.next_sequence()
         if isinstance(wanted, WorkloadSpec):
-            return self.enroll(workload_id, Enrollment(spec=wanted, sequence=sequence, token="", rights=ALLOW_ALL))
+            next(task := self.enroll(workload_id, wanted))
+            return task
         if isinstance(wanted, WorkloadFailure):
-            self.core.receive_failure(workload_id, wanted, sequence, self.now)
+            self.core.receive_failure(workload_id, wanted, self.now)
         else:
-            self.core.receive_removal(workload_id, sequence, self.now)
+            self.core.receive_removal(workload_id, self.now)
         self.flush()
         return self.apply(workload_id)
 
-    def enroll(self, workload_id, update):
-        yield  # for the claim of its name
-        if self.core.receive_update(workload_id, update, self.now) is Update.CONFIRMATION:
-            return
+    def enroll(self, workload_id, spec):
+        with self.core.arriving(workload_id) as sequence:
+            yield
+            yield  # for the claim of its name
+            update = Enrollment(spec=spec, sequence=sequence, token="", rights=ALLOW_ALL)
+            if self.core.receive_update(workload_id, update, self.now) is Update.CONFIRMATION:
+                return
         yield from self.apply(workload_id)
         if update.error:
             raise update.error

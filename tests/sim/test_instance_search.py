@@ -380,7 +380,7 @@ def holds_any_run(core, workload_id, _drained_at, now, receive_stop=HostWorkload
 @pytest.mark.parametrize(
     ("owner", "method", "mutant", "violation"),
     [
-        (HostWorkloads, "_is_late", lambda *_: False, "a late update has replaced|a check is outdated"),
+        (HostWorkloads, "_overtake", lambda *_: None, "a late update has replaced|a check is outdated"),
         (HostWorkloads, "receive_stop", holds_any_run, "a late drain holds the next run"),
         (HostWorkloads, "_hold_ended", lambda *_: None, "the wrong instances pass|a check is outdated"),
         (Applications, "may_store", lambda *_: True, "the wrong instances pass|outdated labels"),

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from itertools import starmap
 from typing import Final
 
@@ -81,15 +82,15 @@ class Workloads:
 
     # ---- requests
 
-    def next_sequence(self) -> int:
-        """Return the sequence number for `enroll` of a request that has just arrived."""
-        return self._core.next_sequence()
+    def arriving(self, workload_id: str) -> AbstractContextManager[int]:
+        """Return the context for an update that has just arrived. It yields the sequence number for `enroll`."""
+        return self._core.arriving(workload_id)
 
     async def enroll(
-        self, workload_id: str, spec: WorkloadSpec, token: str, rights: AclAuthorizer, sequence: int = 0
+        self, workload_id: str, spec: WorkloadSpec, token: str, rights: AclAuthorizer, sequence: int
     ) -> WorkloadStatus:
         """Register or update a workload, and wait until its sidecar serves. Raises MeshError."""
-        update = Enrollment(spec=spec, sequence=sequence or self.next_sequence(), token=token, rights=rights)
+        update = Enrollment(spec=spec, sequence=sequence, token=token, rights=rights)
         return await self._enrollments.enroll(workload_id, update)
 
     async def register_application(self, service: Service, store: Callable[[], Awaitable[None]]) -> None:
@@ -103,13 +104,13 @@ class Workloads:
 
     async def remove(self, workload_id: str) -> None:
         """Deregister a workload if it exists, once no call waits for its successor, and forget its failure."""
-        self._core.receive_removal(workload_id, self.next_sequence(), trio.current_time())
+        self._core.receive_removal(workload_id, trio.current_time())
         await self._enrollments.finish_removal(workload_id)
 
     async def report_failure(self, workload_id: str, failure: WorkloadFailure) -> None:
         """Deregister a workload, and record its failure until it is enrolled or removed."""
         require_id(workload_id)
-        self._core.receive_failure(workload_id, failure, self.next_sequence(), trio.current_time())
+        self._core.receive_failure(workload_id, failure, trio.current_time())
         await self._enrollments.finish_removal(workload_id)
 
     # ---- records

@@ -1,6 +1,7 @@
 """The statuses of this host's workloads, from which root's process derives their rules and their names."""
 
 from typing import Final, cast
+from weakref import WeakKeyDictionary
 
 import msgspec
 import trio
@@ -28,6 +29,7 @@ from mesh.proxyconfig.captured import captured_addresses
 from mesh.proxyconfig.neighbours import served_neighbours
 from mesh.proxyconfig.unavailable import serving_addresses, unavailable_ports
 from mesh.workloads.lifecycle.host_workloads import HostWorkloads
+from mesh.workloads.lifecycle.instances import Instance
 
 _RANGE_FULL: Final = "new names may not resolve, because no address is left; set connect.virtual_ip_cidr_v4 to a /16"
 _OTHER_FAMILY: Final = (
@@ -49,7 +51,7 @@ class Statuses:
         self._core = core
         self._host = host
         self._listed: dict[str, WorkloadStatus] = {}  # by folded ID, as `all` last found them
-        self._served: dict[str, _Served] = {}  # by folded ID
+        self._served: WeakKeyDictionary[Instance, _Served] = WeakKeyDictionary()
 
     def all(self) -> tuple[WorkloadStatus, ...]:
         """Return all workloads, sorted by ID. One that causes an internal error keeps its previous status."""
@@ -62,17 +64,19 @@ class Statuses:
                     status = self.of(workload_id)
                 if status is not None:
                     found[fold(status.id)] = status
-        self._listed, self._served = found, {key: self._served[key] for key in self._served.keys() & found.keys()}
+        self._listed = found
         found = {key: _failure_status(*failure) for key, failure in self._core.failures.items()} | found
         return tuple(found[key] for key in sorted(found))
 
     def _served_by(self, workload_id: str, config: SidecarConfig) -> _Served:
-        served = self._served.get(key := fold(workload_id))
+        instance = self._core.instances.registered.get(workload_id)
+        served = self._served.get(instance) if instance else None
         if served is None or served.config is not config:
             served = _Served(
                 config=config, neighbours=[*served_neighbours(config)], captured=captured_addresses(config)
             )
-            self._served[key] = served
+            if instance:
+                self._served[instance] = served
         return served
 
     def of(self, workload_id: str) -> WorkloadStatus | None:

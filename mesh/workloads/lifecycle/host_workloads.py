@@ -1,15 +1,16 @@
 """The order of events in the lives of a host's workloads.
 
 Requests are handled concurrently, and each can wait for a server, for DNS or for callers. So each takes a sequence
-number when it arrives. An update or a removal is ignored if a later one has overtaken it, and the later steps of a
-request apply only while its update or its run is still the current one.
+number when it arrives. An update is ignored if a later update or a removal has overtaken it. The later steps
+of a request apply only while its update or its run is still the current one.
 
 An event changes only the wanted state, and adds the workloads that it concerns to `due`. For each of those, the driver
 executes `next_write` until that returns None, and reports each result. Only one write is in flight on a host, because
 two runs must not choose the same port. After each call, the driver also executes `effects`.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from enum import Enum, auto
 from itertools import count
 from typing import Final
@@ -51,7 +52,6 @@ from mesh.workloads.lifecycle.registrations import Link, linked_spec
 from mesh.workloads.lifecycle.workload import Workload
 
 FAILURES_MAX: Final = 256
-REMOVALS_MAX: Final = 4096  # remembered, for the updates that they have overtaken
 
 
 class Update(Enum):
@@ -74,8 +74,7 @@ class HostWorkloads:
         self._host = host
         self._sequence = count(AGENT_START + 1)
         self._workloads: dict[str, Workload] = {}
-        self._removed_at: dict[str, int] = {}  # sequence numbers, oldest first
-        self._requested_at: dict[str, int] = {}  # of the latest update of each of `_workloads`
+        self._in_flight: dict[str, dict[int, bool]] = {}  # whether each update is overtaken, by ID and sequence number
         self._unserved: set[str] = set()  # the workloads that wait for their sidecars
         self._portless: set[str] = set()  # the units with `-port auto` that have no port yet
 
@@ -89,19 +88,32 @@ class HostWorkloads:
             self._workloads[workload_id] = Workload(id=workload_id)
         return self._workloads[workload_id]
 
-    def _is_late(self, workload_id: str, sequence: int) -> bool:
-        return sequence < max(self._requested_at.get(workload_id, 0), self._removed_at.get(workload_id, 0))
+    @contextmanager
+    def arriving(self, workload_id: str) -> Iterator[int]:
+        """Number an update that has just arrived, and notice the later requests that overtake it."""
+        updates = self._in_flight.setdefault(workload_id, {})
+        updates[sequence := self.next_sequence()] = False
+        try:
+            yield sequence
+        finally:
+            del updates[sequence]
+            if not updates:
+                del self._in_flight[workload_id]
+
+    def _overtake(self, workload_id: str, sequence: int) -> None:
+        updates = self._in_flight.get(workload_id, {})
+        updates |= {earlier: True for earlier in updates if earlier < sequence}
 
     # ---- requests from root's process
 
     def receive_update(self, workload_id: str, update: Enrollment, now: float) -> Update:
         """Take over the state of a run. It is rejected if `update.error` is set once its writes have run."""
         spec, known = update.spec, self._workloads.get(workload_id)
-        if self._is_late(workload_id, update.sequence):
+        if self._in_flight[workload_id][update.sequence]:
             if known and known.latest and known.latest.spec.run == spec.run:
                 known.latest.run_began_at = min(known.latest.run_began_at, update.sequence)
             return Update.LATE
-        self._requested_at[workload_id] = update.sequence
+        self._overtake(workload_id, update.sequence)
         if known and self._take_digest(known, update):
             return Update.CONFIRMATION
         workload, registered = self._workload(workload_id), self._host.registered(workload_id)
@@ -166,16 +178,11 @@ class HostWorkloads:
             self.holds.signal(instance, instance.spec, now)
             self.due[workload_id] = None
 
-    def receive_removal(self, workload_id: str, sequence: int, now: float) -> None:
+    def receive_removal(self, workload_id: str, now: float) -> None:
         """End a run, and forget its failure. It stays registered while calls wait for its successor."""
-        if self._is_late(workload_id, sequence):
-            return
         self.failures.pop(fold(workload_id), None)
         self.instances.withdraw_crash(workload_id)
-        self._removed_at.pop(workload_id, None)
-        self._removed_at[workload_id] = sequence
-        if len(self._removed_at) > REMOVALS_MAX:
-            del self._removed_at[next(iter(self._removed_at))]
+        self._overtake(workload_id, self.next_sequence())
         workload = self._workload(workload_id)
         workload.pending, workload.accepted, workload.is_removed = None, None, True
         if instance := self.instances.registered.get(workload_id):
@@ -185,12 +192,10 @@ class HostWorkloads:
             self.instances.receive_exit(workload_id)
             self.holds.observe(instance, None, now)
 
-    def receive_failure(self, workload_id: str, failure: WorkloadFailure, sequence: int, now: float) -> None:
+    def receive_failure(self, workload_id: str, failure: WorkloadFailure, now: float) -> None:
         """End a run, and record its failure until it is enrolled or removed."""
-        if self._is_late(workload_id, sequence):
-            return
         self.holds.end(workload_id, NOT_ENROLLED, now)
-        self.receive_removal(workload_id, sequence, now)
+        self.receive_removal(workload_id, now)
         if failure.crashed:
             crash = Crash(report_id=workload_id, reason=failure.reason)
             self.instances.receive_crash(failure.service, failure.name, crash)
@@ -267,7 +272,6 @@ class HostWorkloads:
         elif workload and not self._host.registered(workload_id):
             del self._workloads[workload_id]
             self._portless.discard(workload_id)
-            self._requested_at.pop(workload_id, None)
         return None
 
     def receive_written(self, workload_id: str, write: Write, now: float) -> None:

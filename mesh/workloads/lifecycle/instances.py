@@ -130,7 +130,7 @@ class HostInstances:
         owners = [instance for instance in self.of_service(service) if instance.record.port == run.port]
         if (instance := self.registered.get(workload_id)) is None:
             instance = next((owner for owner in owners if not owner.workload_id), None) or self._add(service, run)
-            self._occupy(instance, workload_id, run)
+            self._occupy(instance, workload_id, self._named(instance, run))
         for owner in owners:  # when all ports are reserved, one is allocated again
             owner.record = replace(owner.record, port=0)
         instance.record = replace(instance.record, port=run.port)
@@ -185,8 +185,7 @@ class HostInstances:
         """Put a run at the result of `choose`. It replaces an exited run there, and takes over its hold."""
         run = InstanceRecord(name=spec.name or workload_id, labels=spec.labels, takes_calls=bool(spec.ports))
         former = self.registered.get(workload_id)
-        if former and (former.record.labels or {}).get(NAME_KEY) == run.name and self._is_replaced(former, run.name):
-            run = replace(run, name="")  # a late update must not take the name back
+        run = self._named(former, run) if former else run
         instance = chosen or self._add(spec.service, run)
         crash = former.record.crash if former and not former.has_exited else None  # it can overtake its run's update
         if former is not None and former is not instance:
@@ -196,9 +195,11 @@ class HostInstances:
         self._prune(spec.service)
         return instance
 
-    def _is_replaced(self, instance: Instance, name: str) -> bool:
-        others = (other for other in self.of_service(instance.service) if other is not instance)
-        return any(other.record.name == name for other in others)
+    def _named(self, instance: Instance, run: InstanceRecord) -> InstanceRecord:
+        """Return a run without its name if a later run has taken that from its instance."""
+        had_name = not instance.record.name and (instance.record.labels or {}).get(NAME_KEY) == run.name
+        is_taken = any(other.record.name == run.name for other in self.of_service(instance.service))
+        return replace(run, name="") if had_name and is_taken else run
 
     def move_back(self, current: Instance, service: str, port: int) -> Instance:
         """Return a run to the port at which it is still registered, because its new registration was rejected."""

@@ -121,15 +121,15 @@ class AgentWorkloadsApi(Endpoints):
         return json_response(WorkloadBatchResult(workloads=statuses, errors=errors, awaited=awaited))
 
     async def _update(self, request: ApiRequest, workload_id: str, spec: WorkloadSpec) -> WorkloadStatus:
-        sequence = self._workloads.next_sequence()  # a later request may overtake this one during a claim
         workload_definition(workload_id, spec, TRANSPARENT_PORT)  # a claim is permanent, so validate first
-        await self._workloads.require_record_or_server(workload_id, spec.service)
-        if spec.project and not self._workloads.is_enrolled(workload_id, spec):
-            recorded = self._workloads.recorded_project(workload_id, spec.service)
-            await self._claim_project(request, spec.service, spec.project, recorded)
-        rights = await self._claim(request, required_names(spec.service, spec.meta), spec.kind)
-        with isolate_request(f"workload {workload_id}", "enrolling it"):
-            return await self._workloads.enroll(workload_id, spec, request.token, rights, sequence)
+        with self._workloads.arriving(workload_id) as sequence:  # a later request may overtake it during a claim
+            await self._workloads.require_record_or_server(workload_id, spec.service)
+            if spec.project and not self._workloads.is_enrolled(workload_id, spec):
+                recorded = self._workloads.recorded_project(workload_id, spec.service)
+                await self._claim_project(request, spec.service, spec.project, recorded)
+            rights = await self._claim(request, required_names(spec.service, spec.meta), spec.kind)
+            with isolate_request(f"workload {workload_id}", "enrolling it"):
+                return await self._workloads.enroll(workload_id, spec, request.token, rights, sequence)
 
     @route(
         "PUT /v1/agent/workloads/egress",
