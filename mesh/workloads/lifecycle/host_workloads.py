@@ -126,7 +126,7 @@ class HostWorkloads:
             workload.registration = None
         if workload.accepted:
             workload.accepted.is_confirmed = False
-        workload.pending, workload.is_removed = update, False
+        workload.received, workload.pending, workload.is_removed = update, update, False
         workload.has_released_claim &= spec.port_access == "leaving"
         (self._portless.add if spec.registers_port and not spec.ports else self._portless.discard)(workload_id)
         if spec.health == "critical" and registered:  # no write in flight may delay this
@@ -174,7 +174,8 @@ class HostWorkloads:
     def receive_stop(self, workload_id: str, drained_at: int, now: float) -> None:
         """Hold the calls of a drained workload whose callers cannot move, unless its next run has begun meanwhile."""
         workload, instance = self._workloads.get(workload_id), self.instances.registered.get(workload_id)
-        if workload and workload.latest and workload.latest.run_began_at < drained_at and instance and instance.spec:
+        is_same_run = workload and workload.received and workload.received.run_began_at < drained_at
+        if is_same_run and instance and instance.spec:
             self.holds.signal(instance, instance.spec, now)
             self.due[workload_id] = None
 

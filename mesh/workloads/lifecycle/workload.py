@@ -27,7 +27,8 @@ class Workload:
 
     id: str
     # ---- requests
-    pending: Enrollment | None = None  # the latest update, until it is accepted or rejected
+    received: Enrollment | None = None  # the latest update
+    pending: Enrollment | None = None  # the same, until it is accepted or rejected
     accepted: Enrollment | None = None
     is_removed: bool = False
     drained_at: int = 0  # a sequence number
