@@ -10,7 +10,7 @@ import trio
 
 from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.workers.views import WorkerViews
-from agent.host.workloads.driver import Driver
+from agent.host.workloads.driver import RESTART_POLL_S, Driver
 from agent.host.workloads.enrollments import Callers
 from agent.host.workloads.host_view import AgentView
 from agent.system.error_isolation import is_backing_off
@@ -26,6 +26,7 @@ LAST_CALLS_S: Final = 0.4  # for the requests in flight at the last instance, wh
 _LAST_CONNECTIONS_S: Final = 0.15  # for a login that has just begun; a busy connection may never end
 _LAST_POLL_S: Final = 0.03
 WORKERS_S: Final = 2.0  # for the workers to begin a hold; usually they need milliseconds
+_REPORTS_PER_S: Final = 100  # of all holds
 _READING: Final = "reading its held calls"
 
 
@@ -73,6 +74,7 @@ class Drains:
         """Poll the workers about each hold. A busy worker must not delay `Driver.follow_restarts`."""
         while True:
             await self._driver.wait_for_holds()
+            await trio.sleep(max(0.0, len(self._core.instances.holding()) / _REPORTS_PER_S - RESTART_POLL_S))
             for instance, _ in self._core.instances.holding():
                 if not is_backing_off(f"workload {instance.workload_id}", _READING):
                     with self._driver.isolate(instance.workload_id, _READING):
