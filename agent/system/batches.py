@@ -51,3 +51,8 @@ class Batches(Generic[ItemT, ResultT]):
         if isinstance(batch.outcome, Exception):
             raise batch.outcome
         return batch.outcome[0]
+
+    async def wait_for_current(self) -> None:
+        """Wait until the callers so far have their results."""
+        async with self._turn:
+            pass

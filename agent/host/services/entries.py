@@ -15,6 +15,7 @@ from mesh.acl.tenants import UNLIMITED, Grant, Tenant
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.check import Check, CheckDefinition
+from mesh.model.host_workloads import KIND_KEY
 from mesh.model.owners import registered_owner
 from mesh.model.reserved import is_server_service
 
@@ -45,6 +46,17 @@ class ServiceEntry(msgspec.Struct, frozen=True):
         the token's full set of permissions, which is kept only in memory.
         """
         return ServiceEntry(replace(self.stored, grant=grant), self.source, rights.actual if rights else self.rights)
+
+    def continuing(self, former: "ServiceEntry | None") -> "ServiceEntry":
+        """Return this entry with the `Service` object of the former one, if a workload's new run changes only checks.
+
+        The sidecars' manager then reads nothing again. That would cost each restart time for every name in the mesh.
+        """
+        service = self.stored.service
+        if former is None or not (service.proxy.is_host_workload if service.proxy else KIND_KEY in service.meta):
+            return self
+        stored = replace(former.stored, checks=self.stored.checks, registered_at_s=self.stored.registered_at_s)
+        return replace(self, stored=stored) if (stored, former.source) == (self.stored, self.source) else self
 
     def left_to(self, check: "CheckEntry", source: Source, token: str) -> "CheckEntry":
         """Return the entry for an existing check when this service is registered again without that check.

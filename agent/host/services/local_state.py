@@ -370,7 +370,9 @@ class LocalState:
                 definition, source, token, registrant, replace_checks=replace_checks
             )
             grant, widened = self.tenants.authorize([service_tenant(one) for one in services.values()], rights)
-            services = {key: one.granted(grant, rights) for key, one in services.items()}
+            services = {
+                key: entry.granted(grant, rights).continuing(self._services.get(key)) for key, entry in services.items()
+            }
             services |= {key: self._services[key].granted(wider) for key, wider in widened.items()}
             changes = [change for entry in services.values() for change in self._service_changes(entry)]
             moved = [key for key, entry in checks.items() if entry.with_service and self._has_own_file(key)]

@@ -47,6 +47,7 @@ _SUCCESSOR_POLL_S: Final = SUCCESSOR_S / 4
 _SYNC_RETRY_S: Final = 0.25, 10.0
 _PAIR_S: Final = 0.0003  # between two lists, for each pair of neighbours, because their cost grows with those
 _UNIT_S: Final = 0.003  # likewise for each unit, and also between two batches
+_LIST_PAUSES_MAX: Final = 3  # more, while the agent works on a batch
 _LIST_WAIT: Final = "20s"  # less than the client's timeout
 
 
@@ -200,6 +201,8 @@ class AgentLink:
             self.changed = trio.Event()
             pairs = sum(len(status.neighbours) for status in listed.workloads)
             await trio.sleep(max(self._pause_s(), min(_RETRY_S, _PAIR_S * pairs)))
+            with trio.move_on_after(_LIST_PAUSES_MAX * self._pause_s()):
+                await self._batches.wait_for_current()  # the list would be outdated when it arrives
 
     def _pause_s(self) -> float:
         return min(_RETRY_S, _UNIT_S * sum(status.kind == "unit" for status in self.statuses.values()))

@@ -4,16 +4,20 @@ import pytest
 import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from agent.common.definitions import ServiceDefinition, check_definition, service_definition
 from agent.host.services import local_files
 from agent.host.services.entries import truncate_output
 from agent.host.services.local_state import HOLD_S, LocalState
 from agent.host.sidecars.departures import OUTBOUND_S
+from agent.host.sidecars.registrations import Registrations
+from agent.host.workloads.definition import workload_definition
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, NotFound, StorageFailed
 from mesh.model.catalog import Service
 from mesh.model.check import NODE_MAINTENANCE_ID, SIDECAR_LISTENING_NAME, CheckDefinition
+from mesh.model.host_workloads import WorkloadSpec
 from mesh.proxyconfig.gateway_settings import is_managed
 from tests.support.agents.clusters import until
 
@@ -444,3 +448,17 @@ async def test_sidecars_in_configuration_files_keep_their_ports_across_restarts(
     assert await start("api", "db", "web") == {"db": 21000, "web": 21001, "api": 21002}  # the range is full
     assert await start("web") == {"web": 21001}
     assert await start("db", "web") == {"db": 21000, "web": 21001}
+
+
+@pytest.mark.parametrize(
+    ("fields", "token", "is_read_again"),
+    [({}, "a", False), ({}, "b", True), ({"address": "127.0.0.2"}, "a", True), ({"meta": {"v": "2"}}, "a", True)],
+)
+async def test_a_new_run_of_a_unit_changes_its_sidecar_only_with_its_definition_or_token(fields, token, is_read_again):
+    state, spec = local_state(), WorkloadSpec(service="api", kind="unit", ports=(80,), run="1")
+    await state.add_service(workload_definition("api", spec, 15100), token="a")
+    registrations = Registrations(state)
+    registrations.look()
+    await state.add_service(workload_definition("api", replace(spec, run="2", **fields), 15100), token=token)
+    assert bool(registrations.look()) == is_read_again
+    assert state.definition("workload:api").notes == "2"
