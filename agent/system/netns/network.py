@@ -38,9 +38,6 @@ _GENERATION: Final = 1  # NFTA_GEN_ID
 _GET_ELEMENTS: Final = 10 << 8 | 13  # NFT_MSG_GETSETELEM
 _ELEMENTS: Final = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
 _INET: Final = bytes((1, 0, 0, 0))  # nfgenmsg with NFPROTO_INET
-_CHANGING_ELEMENTS: Final = re.compile(
-    r"\n\t\telements = \{[^},]* expires [^}]*\}|\t# count \d+|(?<=type cgroupsv2)\n\t\telements = \{[^}]*\}"
-)
 
 
 class Network:
@@ -185,7 +182,8 @@ class Network:
 
     def _list(self) -> str:
         """Return the table without the elements that packets have added for a while, and without cgroups."""
-        return _CHANGING_ELEMENTS.sub("", list_table(self._table))
+        listing = re.sub(r"(?<=type cgroupsv2)\n\t\telements = \{[^}]*\}", "", list_table(self._table))
+        return re.sub(r"\n\t\telements = \{[^},]* expires [^}]*\}|\t# count \d+", "", listing)
 
     async def _call(self, function: Callable[[], T]) -> T:
         return await call_inside(self.descriptor, function, _LIMITER)
