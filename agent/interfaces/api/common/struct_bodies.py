@@ -17,8 +17,9 @@ def struct_schema(kind: type) -> dict[str, Any]:
     for field in schema["properties"].values():
         field.pop("description", None)
         field["type"] = [field.get("type", "string")]
-        if "$ref" in field.get("items", ()):
-            field["items"] = {"type": "object"}
+        for members in ("items", "additionalProperties"):
+            if "$ref" in field.get(members, ()):
+                field[members] = {"type": "object"}
     return schema
 
 
