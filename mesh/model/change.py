@@ -29,6 +29,12 @@ class Change(msgspec.Struct, frozen=True):
     service: str = ""
     entry: tuple[str, str] = ("", "")
     scopes: tuple[str, ...] = ()  # of the entry, before and after the change
+    instance: str = ""  # the service, node and address of the instance whose ID is in `subject`
+
+    @property
+    def title(self) -> str:
+        """The name of the changed object for people. An instance's ID is often a UUID."""
+        return self.instance or self.subject
 
 
 class ServiceSince(msgspec.Struct, frozen=True):
@@ -45,12 +51,13 @@ class Journal(msgspec.Struct, frozen=True):
     """The recent cluster changes that one server has recorded, oldest first.
 
     `since` holds each service's health status and the time of its last status change. `index` is the Raft index that
-    the journal reflects.
+    the journal reflects. `removed` has the services that have left the catalog, with the Unix time of that.
     """
 
     index: int = 0
     changes: tuple[Change, ...] = ()
     since: dict[str, ServiceSince] = {}  # by service name
+    removed: dict[str, float] = {}  # by case-folded name
 
 
 def concerns(change: Change, service: str) -> bool:

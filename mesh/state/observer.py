@@ -18,12 +18,14 @@ from mesh.model.kubernetes_services import instance_version
 from mesh.model.scopes import scopes_of
 from mesh.model.slices import Sliced
 from mesh.model.summary import OUTPUT_LENGTH_MAX, ServiceSummary
-from mesh.names import fold, qualified_name
+from mesh.names import bracketed, fold, qualified_name
 from mesh.state.catalog import Catalog
 from mesh.state.store import Store
 
 KEPT_S = 3600.0
 CHANGES_MAX = 1000
+REMOVED_KEPT_S = 2 * KEPT_S  # longer than agents report the edges of a service
+REMOVED_MAX = 5000
 ABSENCE_S = 300.0  # an agent that leaves and restarts removes its services from the catalog for a while
 
 KeyT = TypeVar("KeyT")
@@ -59,6 +61,7 @@ class Observer:
         self._changes: deque[Change] = deque(maxlen=CHANGES_MAX)
         self._since: dict[str, ServiceSince] = {}
         self._absent: dict[str, tuple[float, ServiceSince]] = {}  # unhealthy services, with the time of their removal
+        self._removed: dict[str, float] = {}  # oldest first
         self._has_begun = False
         self._catalog_indexes: tuple[int, ...] = ()
         self._rule_indexes: tuple[int, ...] = ()
@@ -73,6 +76,7 @@ class Observer:
         """Merge the journal of another server, to cover the time before this server started."""
         self._changes = deque((*journal.changes, *self._changes), maxlen=CHANGES_MAX)
         self._since = dict(journal.since) | self._since
+        self._removed = dict(journal.removed) | self._removed
 
     def note(self, change: Change) -> None:
         """Add an event to the journal directly, for changes that comparing the replicated state does not reveal."""
@@ -81,7 +85,13 @@ class Observer:
     def journal(self, index: int, now_s: float) -> Journal:
         """Return the journal: the last hour's cluster changes, and when each service's health last changed."""
         recent = tuple(change for change in self._changes if change.at_s > now_s - KEPT_S)
-        return Journal(index, recent, dict(self._since))
+        return Journal(index, recent, dict(self._since), self._still_removed(now_s))
+
+    def _still_removed(self, now_s: float) -> dict[str, float]:
+        """Return the latest removals of services that have not been registered again."""
+        present = set(map(fold, self._shown)) if self._removed else set()
+        rows = [(name, at_s) for name, at_s in self._removed.items() if name not in present]
+        return {name: at_s for name, at_s in rows[-REMOVED_MAX:] if at_s > now_s - REMOVED_KEPT_S}
 
     def prepare(self, store: Store) -> Sliced[None]:
         """Remember the catalog one node at a time, so that the first `look` is short. The store may change."""
@@ -130,7 +140,9 @@ class Observer:
                 self._absent[name] = now_s, known
         if not self._has_begun:  # an adopted journal may list services that no longer exist
             self._since = {name: self._since[name] for name in shown}
+        self._removed |= {fold(name): now_s for name in sorted(self._shown.keys() - shown.keys())}
         self._shown = shown
+        self._removed = self._still_removed(now_s)
 
     def _take_catalog(self, catalog: Catalog, now_s: float, *, is_restored: bool) -> list[Change]:
         """Remember the nodes whose indexes have changed, and return their changes: of nodes, instances, then checks."""
@@ -149,16 +161,11 @@ class Observer:
             name = new.node.node if new else old.node.node if old else key
             if old is None or new is None:
                 nodes.append(Change(now_s, "node", name, "left" if new is None else "joined", node=name))
-            for _, before, after in _differences(old.services if old else {}, new.services if new else {}):
-                row = after or before
-                former, version = (instance_version(of.meta, of.tags) if of else None for of in (before, after))
-                if row is not None and row.kind != SIDECAR_KIND and former != version:
-                    subject, text = f"{row.service_id} on {name}", "deregistered" if after is None else "registered"
-                    text += f" with version {version}" if version else ""
-                    instances.append(Change(now_s, "instance", subject, text, node=name, service=row.service))
-            for _, was, check in _differences(old.checks, new.checks) if old and new else ():
-                if was is not None and check is not None and was.status != check.status:
-                    checks.append(_check_change(check, now_s))
+            instances += _instance_changes(old, new, now_s)
+            if old and new:
+                for _, was, check in _differences(old.checks, new.checks):
+                    if was is not None and check is not None and was.status != check.status:
+                        checks.append(_check_change(check, new, now_s))
         return nodes + instances + checks
 
     def _rule_changes(self, store: Store, now_s: float) -> Iterator[Change]:
@@ -211,8 +218,39 @@ def _action(rule: Intention) -> str:
     return rule.action or "L7 permissions"
 
 
-def _check_change(check: Check, now_s: float) -> Change:
+def _instance_changes(old: _NodeRows | None, new: _NodeRows | None, now_s: float) -> Iterator[Change]:
+    """Yield a node's registrations and deregistrations. Omit the latter if a new ID has taken over the address."""
+    rows = new or old
+    assert rows is not None
+    node, services = rows.node, new.services if new else {}
+    current: set[str] | None = None
+    for _, before, after in _differences(old.services if old else {}, services):
+        row = after or before
+        former, version = (instance_version(of.meta, of.tags) if of else None for of in (before, after))
+        if row is None or row.kind == SIDECAR_KIND or former == version:
+            continue
+        instance = _describe_instance(row, node)
+        if after is None and row.port:
+            current = current or {_describe_instance(service, node) for service in services.values()}
+            if instance in current:
+                continue
+        subject, text = f"{row.service_id} on {node.node}", "deregistered" if after is None else "registered"
+        text += f" with version {version}" if version else ""
+        yield Change(now_s, "instance", subject, text, node=node.node, service=row.service, instance=instance)
+
+
+def _describe_instance(row: Service, node: Node) -> str:
+    name = f"sidecar of {row.proxy.destination_service_name}" if row.kind == SIDECAR_KIND and row.proxy else row.service
+    address = row.address or node.address
+    if row.port:
+        address = f"{bracketed(address)}:{row.port}"
+    return f"{name} on {node.node} ({address})"
+
+
+def _check_change(check: Check, rows: _NodeRows, now_s: float) -> Change:
     output = check.output.strip().partition("\n")[0][:OUTPUT_LENGTH_MAX]
     text = f"check '{check.name or check.check_id}' turned {check.status}" + (f": {output}" if output else "")
     subject = f"{check.service_id} on {check.node}" if check.service_id else check.node
-    return Change(now_s, "check", subject, text, check.status, node=check.node, service=check.service_name)
+    row = rows.services.get(fold(check.service_id))
+    instance = _describe_instance(row, rows.node) if row else ""
+    return Change(now_s, "check", subject, text, check.status, check.node, check.service_name, instance=instance)

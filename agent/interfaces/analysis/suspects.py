@@ -133,7 +133,7 @@ def _changes(suspect: Suspect, changes: Sequence[Change], authorizer: AclAuthori
     deployed = {c.node: c for c in reversed(likeliest) if c.kind == "instance" and c.text != "deregistered"}
     listed = [change for change in likeliest if deployed.get(change.node, change) is change][:NAMED_MAX]
     for change in sorted(listed, key=lambda change: -change.at_s):
-        yield {"At": _time(change.at_s), "Text": f"{change.subject} {change.text}"}
+        yield {"At": _time(change.at_s), "Text": f"{change.title} {change.text}"}
 
 
 def _time(unix_s: float) -> str:

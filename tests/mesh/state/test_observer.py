@@ -9,7 +9,7 @@ from mesh.model.command import ConfigEntrySet, Deregister, EntriesApply, Intenti
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.resources.document import Document, entry_of
-from mesh.state.observer import ABSENCE_S, CHANGES_MAX, KEPT_S, Observer
+from mesh.state.observer import ABSENCE_S, CHANGES_MAX, KEPT_S, REMOVED_KEPT_S, Observer
 from mesh.state.store import Store
 
 
@@ -182,3 +182,38 @@ def test_an_instance_with_a_new_version_is_a_change(server):
     assert server.apply(Register(Node("Host-1", "10.0.0.1"), service)) == [
         ("instance", "api-1 on Host-1", "registered with version v2")
     ]
+
+
+def at_port(service_id: str, port: int = 8083, status: str = "passing") -> Register:
+    check = Check("Host-1", f"service:{service_id}", "http", status, service_id=service_id)
+    return Register(Node("Host-1", "10.0.0.1"), Service(service="Geo", service_id=service_id, port=port), (check,))
+
+
+def test_a_change_names_an_instance_by_its_service_node_and_address(server):
+    server.apply(at_port("7F3A-41"))
+    server.apply(at_port("7F3A-41", status="critical"))
+    server.apply(Deregister("Host-1", service_id="7F3A-41"))
+    assert [change.title for change in server.told] == ["Geo on Host-1 (10.0.0.1:8083)"] * 3
+
+
+def test_an_instance_that_restarts_with_a_new_id_is_not_reported_as_deregistered(server):
+    server.apply(at_port("first"), at_port("other", 8084))
+    server.apply(at_port("second"))
+    assert server.apply(Deregister("Host-1", service_id="first")) == []
+    assert len(server.apply(Deregister("Host-1", service_id="other"))) == 1
+
+
+def test_a_service_is_removed_from_its_last_deregistration_until_it_returns(server):
+    def removed(observer=server.observer, later_s=0.0):
+        return list(observer.journal(server.index, server.now + later_s).removed)
+
+    server.apply(at_port("first"), at_port("other", 8084))
+    server.apply(Deregister("Host-1", service_id="first"))
+    assert removed() == []
+    server.apply(Deregister("Host-1", service_id="other"))
+    restarted = Observer()
+    restarted.adopt(server.observer.journal(server.index, server.now))
+    restarted.look(server.store, server.now)
+    assert (removed(later_s=KEPT_S), removed(restarted), removed(later_s=REMOVED_KEPT_S)) == (["geo"], ["geo"], [])
+    server.apply(at_port("third"))
+    assert removed() == []

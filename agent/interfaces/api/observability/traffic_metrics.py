@@ -165,7 +165,7 @@ class HistoryChange(TypedDict):
 
     At: Annotated[str, "The time of the change"]
     What: Annotated[ChangeKind, "The kind of object that changed"]
-    Subject: Annotated[str, "The object that changed"]
+    Subject: Annotated[str, "The object that changed. An instance is named by its service, node and address."]
     Text: Annotated[str, "A description of the change"]
     Status: Annotated[str, "The new status, for a check"]
 
@@ -311,7 +311,7 @@ class TrafficMetricsApi(Endpoints):
                 {
                     "At": rfc3339(one.at_s),
                     "What": one.kind,
-                    "Subject": one.subject,
+                    "Subject": one.title,
                     "Text": one.text,
                     "Status": one.status,
                 }
