@@ -295,3 +295,23 @@ def test_a_connection_pool_and_the_versions_of_its_service_are_shown(browser, tm
             assert re.fullmatch(r"db: 3 open, .*B/s; 15, 16", visit.page.locator(".centre").get_attribute("title"))
             assert visit.page.locator("mesh-graph path.tcp").count() == 1
             visit.wait_text("Bytes per minute")
+
+
+def test_rows_and_boxes_have_the_same_order_whatever_the_load(browser, agent):
+    pairs = [("web", name) for name in ("cart", "geo", "mail", "tax")] + [("cart", "redis"), ("geo", "blobs")]
+    seen = []
+    with browser.visit(agent.url) as visit:
+        for seed in range(3):
+            rng = random.Random(seed)
+            rng.shuffle(pairs)
+            calls = {name: metrics(rng.randrange(99, 900), 50 * (name in ("mail", "tax"))) for _, name in pairs}
+            edges = [{"Source": source, "Destination": name, **calls[name]} for source, name in pairs]
+            services = [{"Name": name, **counts} for name, counts in calls.items()]
+            serve(visit, "traffic", {"At": AT, "Missing": [], "Edges": edges, "Services": services})
+            visit.open("topology")
+            assert visit.cells("Calls", "Destination") == ["mail", "tax", "redis", "blobs", "cart", "geo"]
+            places = "all => all.map((box) => [box.dataset.name, box.style.left, box.style.top])"
+            visit.page.locator("mesh-graph .node").first.wait_for()
+            links = visit.page.locator(".verdict h2 a").all_inner_texts()
+            seen.append((visit.page.locator("mesh-graph .node").evaluate_all(places), links))
+    assert seen == [seen[0]] * 3

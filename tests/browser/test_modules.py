@@ -31,6 +31,7 @@ def test_every_service_has_its_own_position_in_any_call_graph(page, seed):
     edges = [[rng.choice(names), rng.choice(names)] for _ in range(3 * len(names))]  # circles and calls to oneself too
     places = _layout(page, names, edges)
     assert set(places) == set(names)
+    assert _layout(page, rng.sample(names, len(names)), edges[::-1]) == places
     columns = {}
     for place in places.values():
         columns.setdefault(place["column"], []).append(place["row"])

@@ -35,7 +35,7 @@ SORT_FLAG = click.option(
     "-sort",
     type=click.Choice(tuple(SORTS)),
     default="worst",
-    help="Order of the rows. `worst` puts failing traffic first.",
+    help="Order of the rows. `worst` puts failing traffic first, and then sorts by name.",
 )
 WINDOW_FLAG = click.option(
     "-window",

@@ -59,8 +59,12 @@ class Table(NamedTuple):
     rows: tuple[Row, ...]
 
 
+def _urgency(row: Row) -> tuple[int, int]:
+    return -row.suspicion, -("faint", "", "warning", "failing").index(row.level)
+
+
 SORTS: Final[Mapping[str, Callable[[Row], tuple[object, ...]]]] = {
-    "worst": lambda row: (_urgency(row), -row.signals.failed_at_least, -row.signals.denied, -row.signals.rate),
+    "worst": _urgency,  # without counts, so that rows keep their order between refreshes
     "rate": lambda row: (-row.signals.rate, -row.signals.sent_rate - row.signals.received_rate),
     "p99": lambda row: (-(row.signals.p99_ms or -1.0), -(row.signals.p50_ms or -1.0)),
     "name": lambda row: (),
@@ -148,10 +152,6 @@ def sort_rows(rows: Sequence[Row], sort: str, wanted: str = "") -> tuple[Row, ..
     """
     chosen = [row for row in rows if any(fold(wanted) in fold(name) for name in row.names)]
     return tuple(sorted(chosen, key=lambda row: (SORTS[sort](row), row.names)))
-
-
-def _urgency(row: Row) -> tuple[int, int]:
-    return -row.suspicion, -("faint", "", "warning", "failing").index(row.level)
 
 
 def _connection_headings(traffic: Traffic) -> tuple[str, ...]:

@@ -163,3 +163,10 @@ def test_the_title_counts_one_row_in_the_singular() -> None:
     live = LiveTable(sort="worst", shown="edges")
     live.take(Traffic(60, (), EDGES[:1], ()), Overview(()))
     assert live.lines(80, 20)[0].text == "1 edge, by worst"
+
+
+@pytest.mark.parametrize("requests", [(600, 900), (900, 600)])
+def test_rows_keep_their_order_when_the_load_changes(requests):
+    edges = tuple(edge("web", name, count, 1) for name, count in zip("ab", requests, strict=True))
+    rows = sort_rows(edges_table(Traffic(60, (), edges, ())).rows, "worst")
+    assert [row.names[1] for row in rows] == ["a", "b"]

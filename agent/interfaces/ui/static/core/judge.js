@@ -134,5 +134,5 @@ export function troubles(services, traffic) {
     }); // prettier-ignore
   }
   const place = (/** @type {Trouble} */ { suspect, begins }) => (suspect ? Suspects.indexOf(suspect) : Suspects.length + Number(!begins));
-  return found.sort((one, other) => place(one) - place(other) || rank(one.tone) - rank(other.tone) || (other.calls?.Failed ?? 0) - (one.calls?.Failed ?? 0));
+  return found.sort((one, other) => place(one) - place(other) || rank(one.tone) - rank(other.tone) || rank(ofCalls(one.calls)) - rank(ofCalls(other.calls)) || one.service.localeCompare(other.service));
 }

@@ -13,9 +13,13 @@ const ROWS_MAX = 40; // per column; further nodes overflow into extra columns
 const SWEEPS = 10;
 const KEPT_SHARE = 0.5; // if a smaller share of the nodes has a position, the layout starts over
 
-/** @param {string[]} names @param {Edge[]} edges @param {Map<string, Place>} [before] @returns {Map<string, Place>} */
-export function layout(names, edges, before = new Map()) {
-  const near = neighbours(names, edges);
+/**
+ * Place the nodes. The result does not depend on the order of the arguments' items, which follows the traffic.
+ * @param {string[]} nodes @param {Edge[]} edges @param {Map<string, Place>} [before] @returns {Map<string, Place>}
+ */
+export function layout(nodes, edges, before = new Map()) {
+  const names = [...nodes].sort();
+  const near = neighbours(names, [...edges].sort());
   const known = names.filter((name) => before.has(name));
   if (known.length && known.length >= KEPT_SHARE * names.length) return withNewcomers(names, near, before);
   const columns = ordered(columnsOf(names, near), near);

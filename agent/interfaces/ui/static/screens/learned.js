@@ -33,18 +33,24 @@ function label({ Method, Path }) {
 export function failingRoutes(page, service, isSlow) {
   /** @type {Route[]} */
   const routes = page.answers[`routes ${service}`]?.Routes ?? [];
-  const failing = routes.filter((one) => (isSlow ? one.ExtraMs : rank(ofCalls(one)) < 2)).map(label);
+  const failing = inOrder(routes).filter((one) => (isSlow ? one.ExtraMs : rank(ofCalls(one)) < 2)).map(label);
   const more = failing.length > NAMED && ` and ${failing.length - NAMED} more`;
   return failing.length > 0 && failing.length < routes.length && h("p", null, isSlow ? "Slow routes: " : "Failing routes: ", name(failing.slice(0, NAMED).join(", ")), more);
 }
 
-/** Render the routes in the API's order: the failing ones, then the slowest. @param {Page} page @param {string} service */
+/** Order routes by name, after those that fail or have slowed down, and before the rest's row. @param {Route[]} routes */
+function inOrder(routes) {
+  const place = (/** @type {Route} */ route) => (rank(ofCalls(route)) < 2 ? 0 : route.ExtraMs ? 1 : route.Path === "/**" ? 3 : 2);
+  return [...routes].sort((one, other) => place(one) - place(other) || one.Path.localeCompare(other.Path) || one.Method.localeCompare(other.Method));
+}
+
+/** Render the API's first routes, which are the failing and the slowest ones. @param {Page} page @param {string} service */
 export function learnedRoutes(page, service) {
   const { Routes = [], Missing = [], PathsHidden = false } = page.answers[`routes ${service}`] ?? {};
   if (!Routes.length) return null;
   if (PathsHidden) return h("p", { key: "routes", class: "quiet" }, "To see the routes, sign in with the role reader, or with write access to this service.");
   /** @type {Route[]} */
-  const rows = page.state.allRoutes ? Routes : Routes.slice(0, SHOWN);
+  const rows = inOrder(page.state.allRoutes ? Routes : Routes.slice(0, SHOWN));
   return h("section", { key: "routes" },
     section("Requests by route", rows, [
       { title: "Route", cell: (one) => name(label(one)) },

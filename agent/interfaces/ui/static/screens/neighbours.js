@@ -48,11 +48,14 @@ export function egressRead(service) {
 export function neighbours(page, calls, troubles, centre) {
   const text = (/** @type {Call} */ call) => `${call.Source} ${call.Destination}`;
   const path = onPaths(calls, troubles);
-  const rows = [...calls, ...externalCalls(page, calls)].sort((one, other) => Number(path.has(other)) - Number(path.has(one)) || worstFirst(one, other));
+  const external = externalCalls(page, calls);
+  const urgency = (/** @type {Call} */ call) => (path.has(call) ? -1 : severity(call));
+  const rows = [...calls, ...external].sort((one, other) => urgency(one) - urgency(other) || byName(one, other));
   const found = matching(page, rows, text);
   const count = namesIn(found).length;
   const isPart = count > WHOLE_MAX && !page.query.has("all");
-  const graph = graphOf(page, choose(found, isPart ? PART : ALL), troubles, centre);
+  const busiest = [...found].sort((one, other) => urgency(one) - urgency(other) || magnitude(other) - magnitude(one));
+  const graph = graphOf(page, choose(busiest, isPart ? PART : ALL), troubles, centre);
   return h(
     "div",
     { class: graph.nodes.length > NODES_FEW ? "neighbours" : "neighbours few" },
@@ -60,8 +63,8 @@ export function neighbours(page, calls, troubles, centre) {
       "section",
       { "aria-label": "Service graph" },
       count > WHOLE_MAX && extent(page, graph.nodes.length, count, isPart),
-      // A new element starts a new layout.
-      h("mesh-graph", { key: `${isPart} ${page.query.get("filter")}`, role: "group", "aria-label": "Graph of the calls in the table", graph }),
+      // A new element starts a new layout. That must not depend on whether the external hosts were read first.
+      h("mesh-graph", { key: `${isPart} ${external.length > 0} ${page.query.get("filter")}`, role: "group", "aria-label": "Graph of the calls in the table", graph }),
       legend(graph),
       found.filter((call) => call.Denied).slice(0, DENIED_SHOWN).map((call) => h("p", { class: "quiet" }, allowCommand(call.Source, call.Destination))),
     ),
@@ -94,11 +97,19 @@ function externalCalls(page, calls) {
   return [...found.values()];
 }
 
+/** Return a sort key that puts calls with a problem first. Counts are no part of it, as they change with each poll. @param {Call} call */
+function severity(call) {
+  return Math.min(rank(ofCalls(call)), rank(call.Denied || isCut(call) ? "warning" : "well"));
+}
+
 /** @param {Call} one @param {Call} other */
-function worstFirst(one, other) {
-  const severity = (/** @type {Call} */ call) => Math.min(rank(ofCalls(call)), rank(isCut(call) ? "warning" : "well"));
-  const load = (/** @type {Call} */ call) => call.Rate + (call.Open ?? 0);
-  return severity(one) - severity(other) || other.Denied - one.Denied || load(other) - load(one);
+function byName(one, other) {
+  return one.Source.localeCompare(other.Source) || one.Destination.localeCompare(other.Destination) || one.Protocol.localeCompare(other.Protocol);
+}
+
+/** Return the load's power of two, so that small changes do not replace the services in a partial graph. @param {Call} call */
+function magnitude(call) {
+  return Math.ceil(Math.log2(1 + call.Rate + (call.Open ?? 0)));
 }
 
 /** @param {Page} page @param {string} one */
