@@ -11,9 +11,9 @@ Any other service would get requests of the team's choice with the gateway's ide
 Each Secret of a route needs the permission for that Secret or for its namespace.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -40,7 +40,6 @@ from mesh.model.folders import folder_of, marked
 from mesh.model.workload_identity import ACL_PREFIX, acl_name
 from mesh.names import ServiceRef, fold, is_service_wildcard, qualified_name, split_qualified_name
 from mesh.resources.document import MESH_CONFIG, Document, document_of, entry_of
-from mesh.resources.expansion import TEAM_WORK_MAX, compiling_work, reading_work
 from mesh.resources.gateway_api.backends import backend_references, is_hostname, is_service
 from mesh.resources.gateway_api.parents import ROUTE_KINDS, gateway_parents, service_parents
 from mesh.resources.ingress.annotations import PREFIX
@@ -84,14 +83,6 @@ def require_operator(rights: AclAuthorizer, reason: str) -> None:
         raise PermissionDenied(f"{rights.denial('mesh', 'write', suggests=not is_team)}\nReason: {reason}")
 
 
-def require_little_work(rights: AclAuthorizer, work: int) -> None:
-    """Raise PermissionDenied if the resources of one request need more work than a caller without mesh:write gets."""
-    if work > TEAM_WORK_MAX:
-        require_operator(
-            rights, "the resources have too many hosts, rules or values for one request; apply them in parts"
-        )
-
-
 def depends_on_other_entries(rights: AclAuthorizer, command: Command) -> bool:
     """Return whether a write to any other config entry or resource can change the decision about this one."""
     is_routing = isinstance(command, ConfigEntrySet) and command.entry.kind in ROUTING_KINDS
@@ -106,10 +97,6 @@ def without_resources(stored: Entries, rights: AclAuthorizer, command: EntriesAp
     for entry in written:  # a batch has no check-and-set for each entry, so the stored one cannot justify a bypass
         require_intentions_kept(ConfigTable(), rights, entry.kind, entry.name, entry)
     resources = [entry for entry in command.written if entry.kind == RESOURCE]
-    work = 0
-    for document in map(document_of, resources):  # an older agent has not limited it
-        work += max(reading_work(document.spec) + compiling_work(document), 0)
-        require_little_work(rights, work)
     require_resources(stored, rights, resources, (name for kind, name in command.deleted if kind == RESOURCE))
     require_redirects(stored, rights, command.written)
     return replace(command, written=written, deleted=tuple(key for key in command.deleted if key[0] != RESOURCE))
@@ -233,41 +220,50 @@ def require_redirects(stored: Entries, rights: AclAuthorizer, written: Sequence[
     before, after = _Routing(stored), _Routing({**stored, **{entry.key: entry for entry in relevant}})
     exposed = after.reached((_GATEWAY,))
     for entry in relevant:
-        former = stored.get(entry.key)
-        for source, targets in _hops(entry).items():
-            if source not in exposed:
-                continue
-            had = (source,) if source != _GATEWAY else _hops(former).get(source, ()) if former else ()
-            added = after.reached(targets) - before.reached(had) - set(targets if entry.kind == RESOURCE else ())
-            for name in sorted(name for name in added if not rights.actual.allows("service", "write", name)):
+        (sources, targets), former = _hops(entry), stored.get(entry.key)
+        if exposed.isdisjoint(sources):
+            continue
+        foreign = after.reached(targets) - set(targets if entry.kind == RESOURCE else ())
+        foreign = {name for name in foreign if not rights.actual.allows("service", "write", name)}
+        former_targets = _hops(former).targets if former and _GATEWAY in _hops(former).sources else ()
+        for source in (source for source in sources if foreign and source in exposed):
+            for name in sorted(foreign - before.reached(former_targets if source == _GATEWAY else (source,))):
                 if not rights.allows("service", "write", name):
                     reason = "a gateway's route would lead to that service through a router, splitter or resolver"
                     raise PermissionDenied(f"{rights.denial('service', 'write', name)}\nReason: {reason}")
+
+
+class _Hops(NamedTuple):
+    """The services whose calls an entry routes, or `_GATEWAY`, and the services to which it routes them."""
+
+    sources: tuple[str, ...]
+    targets: tuple[str, ...]
 
 
 class _Routing:
     """The services to which the routes of gateways and of each service lead."""
 
     def __init__(self, entries: Entries) -> None:
-        self._next: dict[str, list[str]] = {}
-        for entry in entries.values():
-            for source, targets in _hops(entry).items():
-                self._next.setdefault(source, []).extend(targets)
+        self._next: dict[str, list[_Hops]] = {}
+        for hops in map(_hops, entries.values()):
+            for source in hops.sources:
+                self._next.setdefault(source, []).append(hops)
 
     def reached(self, services: Iterable[str]) -> set[str]:
         """Return these services and all to which their routes lead."""
         found = set(services)
-        pending = list(found)
+        pending, followed = list(found), set[int]()
         while pending:
-            new = set(self._next.get(pending.pop(), ())) - found
-            found |= new
-            pending += new
+            for hops in self._next.get(pending.pop(), ()):
+                if id(hops) not in followed:  # a route with many hosts is followed once
+                    followed.add(id(hops))
+                    pending += set(hops.targets) - found
+                    found.update(hops.targets)
         return found
 
 
-def _hops(entry: ConfigEntry) -> Mapping[str, tuple[str, ...]]:
-    """Return the services to which an entry routes, by the service whose calls it routes, or by `_GATEWAY`."""
-    cache: dict[str, Mapping[str, tuple[str, ...]]] = entry.__dict__
+def _hops(entry: ConfigEntry) -> _Hops:
+    cache: dict[str, _Hops] = entry.__dict__
     if "hops" not in cache:
         sources: Iterable[str] = ()
         targets: Iterable[str] = ()
@@ -280,7 +276,7 @@ def _hops(entry: ConfigEntry) -> Mapping[str, tuple[str, ...]]:
                 route = document_of(entry)
                 called = filter(None, _services(route, with_providers=True))
                 sources, targets = list(_sources(route)), list(_catalog_names(called))
-        cache["hops"] = dict.fromkeys(map(fold, sources), tuple(map(fold, targets)))
+        cache["hops"] = _Hops(tuple(dict.fromkeys(map(fold, sources))), tuple(map(fold, targets)))
     return cache["hops"]
 
 

@@ -1,8 +1,8 @@
 """The limits on the work that a resource causes, estimated from its text before it is translated.
 
 Lists multiply: every rule is copied for each host, and a `trafficPolicy` for each subset. The unit of work is a route's
-destination. Copies count against the limits of `mesh.traffic.expansion`, whoever writes them. A caller without
-mesh:write also has `TEAM_WORK_MAX` for all work, including that of single lists. Stored resources are exempt.
+destination. Copies count against the limits of `mesh.traffic.expansion`, whoever writes them. A single list
+counts for nothing, because the size of a request limits it. Stored resources are exempt.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -13,15 +13,10 @@ from mesh.resources.document import MESH_CONFIG, Document, once_per_version
 from mesh.resources.ingress.annotations import PREFIX
 from mesh.resources.istio.binding import applies_to_sidecars
 from mesh.resources.istio.destination_rule import added_policies
-from mesh.traffic.expansion import DESTINATIONS_MAX
+from mesh.traffic.expansion import COPIES_MAX, COPIES_PER_DESTINATION, DESTINATIONS_MAX
 from mesh.traffic.fields import LenientTable, Table
 
-TEAM_WORK_MAX: Final = 2000  # of one request; a unit takes about 0.3 ms of a server's CPU time
-_FREE_WORK: Final = 10  # of each resource, so that only its size limits a folder of small ones
-_VALUES_PER_UNIT: Final = 8  # that are parsed and validated
-_COPIES_PER_UNIT: Final = 50  # of values that are already parsed
 _CHARACTERS_PER_VALUE: Final = 64
-_SERVICE_WORK: Final = 5  # for each service, a sidecar is rendered and a discovery chain is checked
 _PAIR_VALUES: Final = 5  # the cost of a pair of items that is looked up, or that becomes an object
 _ITEM_VALUES: Final = {"server-alias": 30, "cors-allow-origin": 8}  # an alias gets every path, and an origin a match
 
@@ -44,37 +39,18 @@ def added_destinations(document: Document) -> int:
     added = sum(_added_size(document, *fields) for fields in _FIELDS.get(document.kind, ()))
     if document.kind == "DestinationRule":
         added = added_policies(document.table)
-    copied, limit = 0, DESTINATIONS_MAX * _COPIES_PER_UNIT
+    copied, limit = 0, COPIES_MAX
     for field, factors, count in _copies(document):
         copied += count
         if copied > limit:
             text = f"the {factors} multiply to {copied} values, more than the limit of {limit}; split the resource"
             raise InvalidField(field, text)
-    return max(added, copied // _COPIES_PER_UNIT)
+    return max(added, copied // COPIES_PER_DESTINATION)
 
 
 def copied_values(document: Document) -> int:
     """Count the values that the products of a resource's lists add to those that it has."""
     return sum(count for _field, _factors, count in _copies(document))
-
-
-def reading_work(spec: object) -> int:
-    """Estimate the work of validating a spec, which may have any form. The result is negative for a small one."""
-    return _size(spec) // _VALUES_PER_UNIT - _FREE_WORK
-
-
-def compiling_work(document: Document) -> int:
-    """Estimate the work of compiling and checking a resource that fits its schema."""
-    spec = LenientTable(document.spec)
-    work = copied_values(document) // _COPIES_PER_UNIT
-    for fields in _FIELDS.get(document.kind, ()):
-        work += _routing_work(document, *fields)
-    if document.kind == "DestinationRule":
-        work += _policy_work(spec)
-    if document.kind == "Ingress":
-        backends = _ingress_backends(spec)
-        work += 2 * len(backends) + 2 * len(set(backends))
-    return work
 
 
 def _added_size(document: Document, hosts: str, rules: str, matches: str, destinations: str) -> int:
@@ -94,37 +70,6 @@ def _rule_counts(rule: Table, matches: str, destinations: str) -> tuple[int, int
     return _length(rule, matches), _length(rule, destinations)
 
 
-def _routing_work(document: Document, hosts: str, rules: str, matches: str, destinations: str) -> int:
-    spec = LenientTable(document.spec)
-    if not (listed := spec.tables(rules)):
-        return 0
-    targets = [target for rule in listed for target in (*rule.tables(destinations), *rule.tables("mirrors"))]
-    called = {
-        (target.text("name"), target.text("namespace"), target.table("destination").text("host")) for target in targets
-    }
-    is_istio = document.kind == "VirtualService"
-    if is_istio:  # its matches share one rule
-        per_host = len(listed) + len(targets) + sum(_length(rule, matches) for rule in listed) // 4
-    else:
-        per_host = len(listed) + sum(_length(rule, matches) * _length(rule, destinations) for rule in listed)
-    own_work = _SERVICE_WORK if not is_istio or applies_to_sidecars(spec) else 0
-    return _length(spec, hosts) * (own_work + per_host) + 2 * len(called)
-
-
-def _policy_work(spec: LenientTable) -> int:
-    """Count the policies that are rendered: for the service, each subset, and each of their ports."""
-    whole = spec.table("trafficPolicy")
-    shared_ports = len(whole.tables("portLevelSettings"))
-    policies = (subset.table("trafficPolicy") for subset in spec.tables("subsets"))
-    ports = (shared_ports + len(own.tables("portLevelSettings")) for own in policies if own.plain() or whole.plain())
-    return shared_ports + sum(1 + count for count in ports)
-
-
-def _ingress_backends(spec: LenientTable) -> list[str]:
-    paths = (path for rule in spec.tables("rules") for path in rule.table("http").tables("paths"))
-    return [path.table("backend").table("service").text("name") for path in paths]
-
-
 @once_per_version
 def _copies(document: Document) -> tuple[tuple[str, str, int], ...]:
     count = _COUNTERS.get(document.kind)
@@ -138,7 +83,7 @@ def _route_copies(document: Document) -> _Copies:
         for rule in spec.tables(field):
             size, of_matches = _size(rule.plain()), _size(rule.plain().get(matches))
             # A mirror is a destination. Except in Istio's HTTP routes, each match becomes a rule of its own.
-            size += _COPIES_PER_UNIT * len(rule.tables("mirrors"))
+            size += COPIES_PER_DESTINATION * len(rule.tables("mirrors"))
             once += size
             expanded += of_matches + (size - of_matches) * (1 if field == "http" else _length(rule, matches))
         places = _length(spec, hosts) * _length(spec, "hostnames")
@@ -189,7 +134,8 @@ def _ingress_copies(document: Document) -> _Copies:
         for name, text in document.annotations.items()
     )
     spec = LenientTable(document.spec)
-    yield "spec.rules", "paths and annotations", max(len(_ingress_backends(spec)) - 1, 0) * items
+    paths = sum(len(rule.table("http").tables("paths")) for rule in spec.tables("rules"))
+    yield "spec.rules", "paths and annotations", max(paths - 1, 0) * items
     hosts = _length(spec, "rules") + document.annotations.get(f"{PREFIX}server-alias", "").count(",")
     yield "spec.tls", "hosts and items of `tls`", (hosts - 1) * (_length(spec, "tls") - 1) // 3  # only a lookup
 

@@ -16,7 +16,15 @@ from mesh.model.remotes import Origin
 from mesh.names import fold
 from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.consul import header_edits_of, retry_policy_of, route_match_of, timeouts_of
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, forward_all, prepend_rules, traffic_config
+from mesh.traffic.effective import (
+    PROXY_DEFAULTS,
+    Entries,
+    ServiceConfig,
+    TrafficConfig,
+    forward_all,
+    prepend_rules,
+    traffic_config,
+)
 from mesh.traffic.entries.defaults import ProxyDefaults
 from mesh.traffic.entries.routing import Route, Split
 from mesh.traffic.external_hosts import display_name, is_external
@@ -186,7 +194,8 @@ class _Compiler:
         """`datacenter` is the caller's. `called` is that of the targets that name none, if it is another."""
         self._service = service
         self._config = config
-        self._own = config.service(service)
+        self._services: dict[str, ServiceConfig] = {}
+        self._own = self._service_config(service)
         self._datacenter = datacenter
         self._called = called or datacenter
         self._targets: dict[str, ChainTarget] = {}
@@ -198,7 +207,7 @@ class _Compiler:
 
     def backend(self, target: str) -> Chain:
         protocol = self._name_targets((target,)).protocol
-        tls = self._config.service(self._resolved[target].service).backend_tls
+        tls = self._service_config(self._resolved[target].service).backend_tls
         own = self._targets[target]
         own = replace(own, instances=tuple(map(_in_namespace, own.instances)))
         return self._with_policies(Chain(self._service, protocol, own, backend_tls=tls))
@@ -216,6 +225,12 @@ class _Compiler:
         )
         return TracedChain(chain, sources, self._policies())
 
+    def _service_config(self, label: str) -> ServiceConfig:
+        """Return a service's configuration. It is cached, because each of its subsets would merge all the others."""
+        if label not in self._services:
+            self._services[label] = self._config.service(label)
+        return self._services[label]
+
     def _rule_sources(self, position: int, rule: Rule) -> tuple[Source, ...]:
         routes = self._own.routes
         if position < len(routes.origins):
@@ -228,7 +243,7 @@ class _Compiler:
         """Yield the canaries that changed the targets of a rule."""
         if isinstance(original.action, Forward) and original.action != rule.action:
             for service in dict.fromkeys(one.target.rpartition(".")[2] for one in original.action.targets):
-                if (shift := self._config.service(service).shift) and shift.source:
+                if (shift := self._service_config(service).shift) and shift.source:
                     yield shift.source
 
     def _complete_chain(self, chain: Chain) -> Chain:
@@ -236,7 +251,7 @@ class _Compiler:
         split = self._connection_split(chain)
         names = (chain.target.name, *target_names(chain.routes))
         services = dict.fromkeys(name.rpartition(".")[2] for name in names)
-        shifts = {service: shift.value for service in services if (shift := self._config.service(service).shift)}
+        shifts = {service: shift.value for service in services if (shift := self._service_config(service).shift)}
         if shifts:
             self._name_targets(name for service, shift in shifts.items() for name in shift.targets(service))
             routes = apply_shifts(
@@ -263,7 +278,7 @@ class _Compiler:
         """Return the TCP and TLS rules, or else `split`, with the canaries' shifts. The default is `target`."""
         own = tuple(rule for routes in self._own.tcp_routes for rule in routes.rules) or split
         services = dict.fromkeys(name.rpartition(".")[2] for name in (target, *tcp_target_names(own)))
-        shifts = {fold(service): shift.value for service in services if (shift := self._config.service(service).shift)}
+        shifts = {fold(service): shift.value for service in services if (shift := self._service_config(service).shift)}
         if not any(shift.connections for shift in shifts.values()):
             return own
         # Callers and ports that no rule names also use `target`, so a last rule stands for them. After TLS rules,
@@ -278,13 +293,13 @@ class _Compiler:
         selected = {
             fold(name): found
             for name, target in self._resolved.items()
-            if (found := self._config.service(target.service).selected_policies)
+            if (found := self._service_config(target.service).selected_policies)
         }
         retries = self._own.resources.needs_http is not None and any(policy.retry for policy in policies.values())
         inherited = frozenset(
             fold(name)
             for name, target in self._resolved.items()
-            if fold(name) not in self._own.target_overrides and self._config.service(target.service).inherits_policies
+            if fold(name) not in self._own.target_overrides and self._service_config(target.service).inherits_policies
         )
         chain = replace(chain, policies=policies, selected=selected, inherited=inherited)
         return replace(chain, is_protocol_declared=is_declared, retries_requests=retries)
@@ -322,7 +337,7 @@ class _Compiler:
         """Return the policy of each target, and the service-traffic entry's policies for targets that no route uses."""
         found = dict(self._own.target_overrides)
         for name, target in self._resolved.items():
-            destination = None if target.peer else self._config.service(target.service)
+            destination = None if target.peer else self._service_config(target.service)
             if policy := self._own.target_policy(name, destination, target.subset):
                 found[fold(name)] = policy
         return found
@@ -382,7 +397,7 @@ class _Compiler:
         own = graph.targets[node.target]
         name = remote_label(f"{own.subset}.{own.service}" if own.subset else own.service, self._origin(own))
         if name not in self._targets:
-            body = self._config.service(own.service).resolver
+            body = self._service_config(own.service).resolver
             others = (graph.targets[target] for target in node.failover)
             instances = map(self._instances, (own, *others))
             self._targets[name] = ChainTarget(
@@ -404,7 +419,7 @@ class _Compiler:
         origin = self._origin(target)
         if origin.peer:
             return instances_in(origin, target.service, self._config)
-        config = self._config.service(target.service)
+        config = self._service_config(target.service)
         subset = config.subsets[target.subset].value if target.subset else Subset()
         group = instances_in(origin, config.service.name, self._config)
         if config.shift is not None and (shift := config.shift.value).has_ended:

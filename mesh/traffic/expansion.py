@@ -11,16 +11,23 @@ from typing import Final
 from mesh.errors import ConfigError, Located
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
-from mesh.traffic.effective import Entries
+from mesh.traffic.effective import Entries, TrafficConfig
 from mesh.traffic.entries.defaults import ServiceDefaults
 from mesh.traffic.entries.routing import Route, ServiceResolver, ServiceRouter, ServiceSplitter, Split
 from mesh.traffic.graph import NESTED_MAX, related_services
+from mesh.traffic.neutral import target_names
+from mesh.traffic.service_resources import parse_target
+from mesh.traffic.tcp_route import tcp_target_names
 
 DESTINATIONS_MAX: Final = 5000  # per service: every route, split and failover target that a request could take
 ADDED_DESTINATIONS_MAX: Final = 50_000  # per write request, over all services
+COPIES_PER_DESTINATION: Final = 50  # values, such as headers, whose copies cost as much as a destination
+COPIES_MAX: Final = DESTINATIONS_MAX * COPIES_PER_DESTINATION
 FAILOVER_TARGETS_MAX: Final = 64
 OVERRIDES_MAX: Final = 1000
 
+_REDIRECT_VALUES: Final = 20  # the cost of following one, in copied values
+_HASH_POLICY_VALUES: Final = 4
 _ROUTER, _SPLITTER, _RESOLVER = _KINDS = ("service-router", "service-splitter", "service-resolver")
 
 
@@ -44,6 +51,7 @@ def check_chain_sizes(written: Iterable[tuple[str, str]], before: Entries, after
     if not changed:
         return
     old, new, added = _Sizes(before), _Sizes(after), 0
+    old_copies, new_copies = _Copies(before), _Copies(after)
     for service in _with_callers(changed, after):
         size = new.of_chain(service)
         growth = size - old.of_chain(service)
@@ -52,8 +60,32 @@ def check_chain_sizes(written: Iterable[tuple[str, str]], before: Entries, after
                 f'discovery chain "{service}" would have {size} destinations, more than the limit of '
                 f"{DESTINATIONS_MAX}: use fewer routes, nested splitters or failover targets"
             )
-        added += max(0, min(growth, size - new.listed(service)))
+        copies = new_copies.of_chain(service)
+        new_values = copies - old_copies.of_chain(service)
+        if new_values > 0 and copies > COPIES_MAX:
+            raise ConfigError(
+                f'in discovery chain "{service}", the routes and their splits\' headers, hash policies and redirects '
+                f"multiply to {copies} values, more than the limit of {COPIES_MAX}: use fewer of them"
+            )
+        added += max(0, min(growth, size - new.listed(service)), new_values // COPIES_PER_DESTINATION)
     require_few_added(added)
+
+
+def check_failover_growth(service: str, before: TrafficConfig, after: TrafficConfig) -> None:
+    """Raise ConfigError if the targets of a service's resources get too many failover targets from resolvers."""
+    count = _inherited_failovers(service, after)
+    if count > DESTINATIONS_MAX and count > _inherited_failovers(service, before.seen_from(after.caller_namespace)):
+        raise ConfigError(
+            f'the routes of "{service}" would have {count} failover targets, more than the limit of '
+            f"{DESTINATIONS_MAX}: use fewer subsets, destinations or failover targets"
+        )
+
+
+def _inherited_failovers(service: str, config: TrafficConfig) -> int:
+    own, sizes = config.service(service), _Sizes(config.entries)
+    tcp_rules = (rule for routes in own.tcp_routes for rule in routes.rules)
+    targets = map(parse_target, {*target_names(own.routes.table), *tcp_target_names(tcp_rules)})
+    return sum(sizes.of_resolver(fold(destination.name)) - 1 for destination, _subset in targets)
 
 
 def require_few_added(added: int) -> None:
@@ -104,6 +136,9 @@ class _Sizes:
             size += self._resolver_size(to, 0) if destination.service_subset else self._splitter_size(to, 0)
         return size
 
+    def of_resolver(self, service: str) -> int:
+        return self._resolver_size(service, 0)
+
     def _splitter_size(self, service: str, depth: int) -> int:
         if depth > NESTED_MAX:  # compiling the chain rejects deeper nesting and cycles
             return 1
@@ -131,3 +166,49 @@ class _Sizes:
 
     def _splits(self, service: str) -> tuple[Split, ...]:
         return ServiceSplitter.of(self._entries.get((_SPLITTER, service))).splits
+
+
+class _Copies:
+    """A calculator of the values that a chain's destinations copy from the splitters and resolvers on their way."""
+
+    def __init__(self, entries: Entries) -> None:
+        self._entries = entries
+        self._splitters: dict[str, tuple[int, int]] = {}
+        self._resolvers: dict[str, int] = {}
+
+    def of_chain(self, service: str) -> int:
+        copies = self._of_splitter(service, 0)[1]
+        for route in ServiceRouter.of(self._entries.get((_ROUTER, service))).routes:
+            to = fold(route.destination.service) or service
+            copies += self._of_resolver(to) if route.destination.service_subset else self._of_splitter(to, 0)[1]
+        return copies
+
+    def _of_splitter(self, service: str, depth: int) -> tuple[int, int]:
+        """Return the number of splits once nested splitters are flattened, and the values that they copy."""
+        if depth > NESTED_MAX:
+            return 1, 0
+        if service not in self._splitters:
+            self._splitters[service] = 1, 0
+            count = copies = 0
+            for split in ServiceSplitter.of(self._entries.get((_SPLITTER, service))).splits:
+                to = fold(split.service) or service
+                ends = to == service or split.service_subset
+                leaves, below = (1, self._of_resolver(to)) if ends else self._of_splitter(to, depth + 1)
+                edits = split.request_headers, split.response_headers
+                count += leaves
+                copies += below + leaves * sum(len(edit.add) + len(edit.set) + len(edit.remove) for edit in edits)
+            self._splitters[service] = (count, copies) if count else (1, self._of_resolver(service))
+        return self._splitters[service]
+
+    def _of_resolver(self, service: str) -> int:
+        path, to = list[str](), service
+        while to not in self._resolvers:  # redirects have no maximum depth, so this cannot recurse
+            body = ServiceResolver.of(self._entries.get((_RESOLVER, to)))
+            self._resolvers[to] = _HASH_POLICY_VALUES * len(body.load_balancer.hash_policies)
+            if redirect := fold(body.redirect.service):
+                path.append(to)
+                to = redirect
+        copies = self._resolvers[to]
+        for redirected in reversed(path):
+            self._resolvers[redirected] = copies = copies + _REDIRECT_VALUES
+        return self._resolvers[service]

@@ -10,7 +10,7 @@ Protocols and subsets come from the effective configuration. Functions also acce
 import math
 import struct
 from collections.abc import Iterable
-from functools import cache
+from functools import cached_property
 
 import msgspec
 
@@ -165,12 +165,13 @@ def _related_services(entry: ConfigEntry) -> frozenset[str]:
 def services_in_chain(service: str, entries: Entries) -> frozenset[str]:
     """Return the case-folded names of all services whose config entries affect the discovery chain of `service`."""
     service = fold(service)
-    names = [service]
+    names, seen = [service], {service}
     for kind in ("service-router", "service-splitter", "service-resolver"):
         for name in names:  # the loop appends to the list
             entry = entries.get((kind, name))
             if entry is not None and (kind != "service-router" or name == service):
-                names += related_services(entry) - frozenset(names)
+                names += related_services(entry) - seen
+                seen |= related_services(entry)
     return frozenset(names)
 
 
@@ -196,7 +197,7 @@ class _Compiler:
     def __init__(self, service: str, config: TrafficConfig, datacenter: str, overrides: Overrides) -> None:
         self._service = service
         self._config = config
-        self._service_config = cache(config.service)
+        self._services: dict[str, ServiceConfig] = {}
         self._datacenter = datacenter
         self._overrides = overrides
         self._protocol = ""
@@ -231,6 +232,11 @@ class _Compiler:
             subset, _dot, service = name.rpartition(".")
             keys[name] = self._resolver(self._target(service, subset))
         return self._graph(start), keys
+
+    def _service_config(self, label: str) -> ServiceConfig:
+        if label not in self._services:
+            self._services[label] = self._config.service(label)
+        return self._services[label]
 
     def _graph(self, start: str) -> Graph:
         return Graph(
@@ -319,11 +325,13 @@ class _Compiler:
         discovery chain already depends on that service, as in Consul. Otherwise the two could be unrelated. It is
         never used for a target that was named by its label.
         """
-        if target.id in self._labelled or (
-            target.peer and fold(target.service) not in services_in_chain(self._service, self._config.entries)
-        ):
+        if target.id in self._labelled or (target.peer and fold(target.service) not in self._services_in_chain):
             return TrafficConfig().service(target.service)
         return self._service_config(target.service)
+
+    @cached_property
+    def _services_in_chain(self) -> frozenset[str]:
+        return services_in_chain(self._service, self._config.entries)
 
     def _follow_redirects(self, target: Target) -> Target:
         """Return the target after following redirects and applying the default subset."""

@@ -4,7 +4,10 @@ As in Consul, three groups of services are checked: the service that the entry c
 refer to that service, and the services with L7 intentions.
 """
 
-from collections.abc import Iterable, Set
+import re
+from collections.abc import Hashable, Iterable, Mapping, Set
+from functools import cached_property
+from typing import TypeVar
 
 from mesh.errors import ConfigError, concerning
 from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, SERVICE_INTENTIONS, ConfigEntry
@@ -12,20 +15,25 @@ from mesh.model.intention import WILDCARD
 from mesh.model.ports import AUTO
 from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.traffic.chain import Chain, compile_chain
+from mesh.traffic.consul import CHAIN_KINDS
 from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, changed_keys, may_carry_http, traffic_config
 from mesh.traffic.entries.gateways import IngressEntry
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.entries.security import ExportedServices
+from mesh.traffic.expansion import check_failover_growth
 from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import Graph, Resolver, compile_graph, protocol_of, related_services, services_in_chain
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.rule_checks import reject_if
-from mesh.traffic.service_resources import parse_service, parse_target
+from mesh.traffic.service_resources import ServiceResources, parse_service, parse_target
 
 Key = tuple[str, str]  # kind and name
 
+ItemT = TypeVar("ItemT")
+
 EXPORTED = "exported-services"
 
+_PLAIN_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")  # not external, not a wildcard, and valid in any field
 _BRANCHING = ("service-router", "service-splitter", "service-resolver")
 
 
@@ -42,7 +50,7 @@ def check_change(
     `key` is the entry's (kind, name). `before` and `after` include the gateway entries. `http_rules` holds the names of
     the services that have L7 intentions after the change. The error messages are Consul's.
     """
-    _Change(key, traffic_config(before), traffic_config(after), tuple(http_rules), datacenter).check()
+    ChangeCheck(traffic_config(before), traffic_config(after), datacenter).check_entry(key, http_rules)
 
 
 def check_effects(
@@ -52,20 +60,7 @@ def check_effects(
 
     `http_rules` holds the names of the services with L7 intentions, which must keep an HTTP-based protocol.
     """
-    before, after = traffic_config(before), traffic_config(after)
-    changed = {name for _kind, name in changed_keys(before.entries, after.entries)}
-    changed |= changed_keys(before.resources, after.resources)
-    is_general = any(before.entries.get(key) != after.entries.get(key) for key in (CLUSTER_DEFAULTS, PROXY_DEFAULTS))
-    for service, names in sorted(_routed_services(after, (*_BRANCHING, SERVICE_TRAFFIC)).items()):
-        if is_general or not changed.isdisjoint(names):
-            is_changed = fold(parse_service(service).name) in changed
-            with concerning(fold(parse_service(service).name), *sorted(names)):
-                _check_chains(service, names, before, after, datacenter, is_changed=is_changed)
-    for service in sorted(changed.intersection(map(fold, http_rules))):
-        protocol = protocol_of(service, after)
-        problem = f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
-        with concerning(service):
-            reject_if(not may_carry_http(protocol), problem)
+    ChangeCheck(traffic_config(before), traffic_config(after), datacenter).check_effects(http_rules)
 
 
 def _routed_services(config: TrafficConfig, kinds: Iterable[str]) -> dict[str, frozenset[str]]:
@@ -77,91 +72,157 @@ def _routed_services(config: TrafficConfig, kinds: Iterable[str]) -> dict[str, f
     return found
 
 
-def _check_chains(
-    service: str, names: Set[str], before: TrafficConfig, after: TrafficConfig, datacenter: str, *, is_changed: bool
-) -> None:
-    """Raise ConfigError if a service's chain is invalid for callers in any namespace.
-
-    A chain that was already invalid is ignored, unless the service itself has changed.
-    """
-    for view in after.distinct_views(names):
-        namespace = view.caller_namespace
-        try:
-            compile_chain(service, view, datacenter=datacenter)
-        except ConfigError as error:
-            if is_changed or _has_chain(service, before.seen_from(namespace), datacenter):
-                callers = f"for callers in the namespace {namespace}: " if namespace else ""
-                raise ConfigError(f"{callers}{error}") from None
+def _index(named: Iterable[tuple[ItemT, Iterable[str]]]) -> dict[str, list[ItemT]]:
+    """Return the items by each of their names."""
+    found: dict[str, list[ItemT]] = {}
+    for item, names in named:
+        for name in names:
+            found.setdefault(name, []).append(item)
+    return found
 
 
-class _Change:
-    def __init__(
-        self, key: Key, before: TrafficConfig, after: TrafficConfig, http_rules: tuple[str, ...], datacenter: str
-    ) -> None:
-        self._kind, self._name = key
+class ChangeCheck:
+    """The checks of one write. They compile each chain once, however many of the written entries affect it."""
+
+    def __init__(self, before: TrafficConfig, after: TrafficConfig, datacenter: str) -> None:
         self._before = before
         self._after = after
         self._entries = after.entries
-        self._http_rules = tuple(fold(name) for name in http_rules if name != WILDCARD)
         self._datacenter = datacenter
-        self._graphs: dict[str, Graph | None] = {}
+        self._graphs: dict[str, Graph | ConfigError] = {}
+        self._chains: dict[tuple[Hashable, str], Chain] = {}  # by `chain_key` and the callers' namespace
+        self._valid: set[Hashable] = set()  # the chains that are valid for all callers, by `chain_key`
+        self._checked_exports: set[str] = set()
+        self._checked_listeners: set[tuple[str, bool]] = set()
 
-    def check(self) -> None:
-        if self._kind in (INGRESS, TERMINATING) and (self._kind, self._name) in self._entries:
-            self._check_gateway_name()
-        exported = exported_services(self._entries)
-        if self._kind == EXPORTED:
-            for service in exported:
+    def check_entry(self, key: Key, http_rules: Iterable[str]) -> None:
+        """Check one of the changed entries, as `check_change` does."""
+        kind, name = key
+        if kind in (INGRESS, TERMINATING) and key in self._entries:
+            self._check_gateway_name(kind, name)
+        if kind == EXPORTED:
+            for service in sorted(self._exported):
                 self._check_export(service)
             return
-        services, gateways = self._affected_services()
-        for service in sorted(services, key=lambda service: (service != self._name, service)):
-            graph = self._graph(service)
-            if service in exported and graph is not None:
+        services, gateways = self._affected_services(kind, name)
+        for service in sorted(services, key=lambda service: (service != name, service)):
+            graph = self._graph(service, name)
+            if service in self._exported and graph is not None and service not in self._checked_exports:
                 self._check_export(service)
                 self._check_exported_targets(graph)
+                self._checked_exports.add(service)
         for gateway in gateways:
-            self._check_listeners(gateway, strictly=self._kind == INGRESS)
-        if self._kind != INGRESS:
-            self._check_rules()
-        self._check_neutral()
+            if (gateway.name, kind == INGRESS) not in self._checked_listeners:
+                self._check_listeners(gateway, name, strictly=kind == INGRESS)
+                self._checked_listeners.add((gateway.name, kind == INGRESS))
+        if kind != INGRESS:
+            self._check_rules(http_rules, name)
+        self._check_neutral(kind, name)
 
-    def _affected_services(self) -> tuple[set[str], list[ConfigEntry]]:
-        """Return the services and the ingress gateways that the changed entry affects."""
-        if self._kind == SERVICE_INTENTIONS:
+    def check_effects(self, http_rules: Iterable[str]) -> None:
+        """Check the change as a whole, as the function `check_effects` does."""
+        before, after = self._before, self._after
+        changed = {name for _kind, name in changed_keys(before.entries, after.entries)}
+        changed |= changed_keys(before.resources, after.resources)
+        is_general = any(
+            before.entries.get(key) != after.entries.get(key) for key in (CLUSTER_DEFAULTS, PROXY_DEFAULTS)
+        )
+        for service, names in sorted(_routed_services(after, (*_BRANCHING, SERVICE_TRAFFIC)).items()):
+            if is_general or not changed.isdisjoint(names):
+                own_name = fold(parse_service(service).name)
+                with concerning(own_name, *sorted(names)):
+                    self._check_chains(service, names, is_changed=own_name in changed)
+        for service in sorted(changed.intersection(map(fold, http_rules))):
+            protocol = protocol_of(service, after)
+            problem = (
+                f'service "{service}" has protocol "{protocol}", which is incompatible with L7 intentions permissions'
+            )
+            with concerning(service):
+                reject_if(not may_carry_http(protocol), problem)
+
+    def chain(self, service: str, view: TrafficConfig) -> Chain:
+        """Return a service's chain after the change, or that of another with the same `chain_key`."""
+        key = chain_key(service, view), view.caller_namespace
+        if key not in self._chains:
+            check_failover_growth(service, self._before, view)
+            self._chains[key] = compile_chain(service, view, datacenter=self._datacenter)
+        return self._chains[key]
+
+    @cached_property
+    def _exported(self) -> frozenset[str]:
+        return frozenset(exported_services(self._entries))
+
+    @cached_property
+    def _referring_entries(self) -> Mapping[str, list[ConfigEntry]]:
+        return _index((entry, related_services(entry)) for entry in self._entries.values())
+
+    @cached_property
+    def _neutral_services(self) -> Mapping[str, frozenset[str]]:
+        return _routed_services(self._after, (SERVICE_TRAFFIC,))
+
+    @cached_property
+    def _neutral_callers(self) -> Mapping[str, list[str]]:
+        return _index(self._neutral_services.items())
+
+    def _check_chains(self, service: str, names: Set[str], *, is_changed: bool) -> None:
+        """Raise ConfigError if a service's chain is invalid for callers in any namespace.
+
+        A chain that was already invalid is ignored, unless the service itself has changed.
+        """
+        key, is_valid = chain_key(service, self._after), True
+        if key in self._valid:
+            return
+        for view in self._after.distinct_views(names):
+            namespace = view.caller_namespace
+            try:
+                self.chain(service, view)
+            except ConfigError as error:
+                if is_changed or _has_chain(service, self._before.seen_from(namespace), self._datacenter):
+                    callers = f"for callers in the namespace {namespace}: " if namespace else ""
+                    raise ConfigError(f"{callers}{error}") from None
+                is_valid = False
+        if is_valid:
+            self._valid.add(key)
+
+    def _affected_services(self, kind: str, name: str) -> tuple[set[str], list[ConfigEntry]]:
+        """Return the services and the ingress gateways that a changed entry affects."""
+        if kind == SERVICE_INTENTIONS:
             return set(), []
-        if self._kind == INGRESS:
-            written = self._entries.get((INGRESS, self._name))
+        if kind == INGRESS:
+            written = self._entries.get((INGRESS, name))
             return set(), [] if written is None else [written]
-        if self._kind in GENERAL_KINDS:
-            services = {name for kind, name in self._entries if kind in _BRANCHING}
+        if kind in GENERAL_KINDS:
+            services = {service for its_kind, service in self._entries if its_kind in _BRANCHING}
             return services, [entry for entry in self._entries.values() if entry.kind == INGRESS]
-        related = [entry for entry in self._entries.values() if self._name in related_services(entry)]
-        services = {self._name, *(fold(entry.name) for entry in related if entry.kind != INGRESS)}
+        related = self._referring_entries.get(name, ())
+        services = {name, *(fold(entry.name) for entry in related if entry.kind != INGRESS)}
         return services, [entry for entry in related if entry.kind == INGRESS]
 
-    def _check_gateway_name(self) -> None:
-        other = TERMINATING if self._kind == INGRESS else INGRESS
-        if (other, self._name) in self._entries:
+    def _check_gateway_name(self, kind: str, name: str) -> None:
+        other = TERMINATING if kind == INGRESS else INGRESS
+        if (other, name) in self._entries:
             raise ConfigError(
-                f'cannot create a "{self._kind}" config entry with name "{self._name}", a "{other}" config entry with '
+                f'cannot create a "{kind}" config entry with name "{name}", a "{other}" config entry with '
                 "that name already exists"
             )
 
-    def _graph(self, service: str) -> Graph | None:
+    def _graph(self, service: str, changed: str) -> Graph | None:
         """Return the service's discovery chain as it would be after the change. Raise ConfigError if it is invalid.
 
-        Return None instead if the chain was already invalid and the changed entry belongs to another service.
+        Return None instead if the chain was already invalid and `changed`, the entry's name, is another service.
         Concurrent writes can leave such an invalid chain.
         """
         if service not in self._graphs:
             try:
                 self._graphs[service] = compile_graph(service, self._after, datacenter=self._datacenter)
-            except ConfigError:
-                if service == self._name or self._was_valid(service):
+            except ConfigError as error:
+                if service == changed or self._was_valid(service):
                     raise
-                self._graphs[service] = None
-        return self._graphs[service]
+                self._graphs[service] = error
+        graph = self._graphs[service]
+        if isinstance(graph, ConfigError) and service == changed:
+            raise graph
+        return graph if isinstance(graph, Graph) else None
 
     def _was_valid(self, service: str) -> bool:
         try:
@@ -200,7 +261,7 @@ class _Change:
                 f'discovery chain targets like "{key}"',
             )
 
-    def _check_listeners(self, gateway: ConfigEntry, *, strictly: bool) -> None:
+    def _check_listeners(self, gateway: ConfigEntry, changed: str, *, strictly: bool) -> None:
         """Raise ConfigError if a service of an ingress gateway has a different protocol than its listener.
 
         If `strictly` is false, a TCP listener may also have HTTP services that have no router or splitter.
@@ -209,7 +270,7 @@ class _Change:
             wanted = listener.protocol
             for service in listener.services:
                 name = service.name
-                graph = self._graph(name) if name != WILDCARD else None
+                graph = self._graph(name, changed) if name != WILDCARD else None
                 if graph is None or graph.protocol in ("", wanted):  # the protocol of a peer's service is unknown
                     continue
                 plain = isinstance(graph.nodes[graph.start], Resolver)
@@ -221,26 +282,58 @@ class _Change:
                         f'protocol "{wanted}"'
                     )
 
-    def _check_rules(self) -> None:
-        for service in self._http_rules:
-            graph = self._graph(service)
+    def _check_rules(self, http_rules: Iterable[str], changed: str) -> None:
+        for service in (fold(name) for name in http_rules if name != WILDCARD):
+            graph = self._graph(service, changed)
             if graph is not None and not may_carry_http(graph.protocol):
                 raise ConfigError(
                     f'service "{service}" has protocol "{graph.protocol}", which is incompatible with L7 intentions '
                     "permissions"
                 )
 
-    def _check_neutral(self) -> None:
+    def _check_neutral(self, kind: str, name: str) -> None:
         """Raise ConfigError if the change breaks a service-traffic entry or a resource, as removing a subset can."""
-        for service, names in _routed_services(self._after, (SERVICE_TRAFFIC,)).items():
-            if self._kind in GENERAL_KINDS or self._name in names:
-                key = SERVICE_TRAFFIC, service
-                is_changed = self._before.entries.get(key) != self._entries.get(key)
-                _check_chains(service, names, self._before, self._after, self._datacenter, is_changed=is_changed)
-        is_written = self._kind == SERVICE_TRAFFIC and (self._kind, self._name) in self._entries
-        if is_written and _has_chain(self._name, self._after, self._datacenter):
-            chain = compile_chain(self._name, self._after, datacenter=self._datacenter)
+        for service in self._neutral_services if kind in GENERAL_KINDS else self._neutral_callers.get(name, ()):
+            key = SERVICE_TRAFFIC, service
+            is_changed = self._before.entries.get(key) != self._entries.get(key)
+            self._check_chains(service, self._neutral_services[service], is_changed=is_changed)
+        if (
+            kind == SERVICE_TRAFFIC
+            and (kind, name) in self._entries
+            and _has_chain(name, self._after, self._datacenter)
+        ):
+            chain = self.chain(name, self._after)
             _check_policies(chain, _future_targets(chain, self._after, self._datacenter))
+
+
+def chain_key(label: str, config: TrafficConfig) -> Hashable:
+    """Return a key that services share only if their chains differ in nothing but the service's name.
+
+    That is so for the hosts of a VirtualService that have no settings of their own. Any other key is the label.
+    """
+    found = config.service(label).resources
+    service = found.service
+    only_routes = ServiceResources(
+        service,
+        found.virtual_services,
+        tcp_routes=found.tcp_routes,
+        needs_http=found.needs_http,
+        inherited=found.inherited,
+    )
+    has_entry = any((kind, fold(service.name)) in config.entries for kind in (*CHAIN_KINDS, SERVICE_TRAFFIC))
+    if (
+        has_entry
+        or found != only_routes
+        or not (found.virtual_services or found.tcp_routes)
+        or not _PLAIN_NAME.fullmatch(service.name)
+    ):
+        return label
+    shared = (
+        *(host.rules for routes in found.virtual_services for host in routes.table.hosts),
+        *found.tcp_routes,
+        *found.inherited,
+    )
+    return service.namespace, found.needs_http, tuple(map(id, shared))
 
 
 def _has_chain(service: str, config: TrafficConfig, datacenter: str) -> bool:

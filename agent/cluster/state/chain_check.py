@@ -3,7 +3,7 @@
 Two concurrent writes can still produce an invalid state together. Sidecars then keep their previous configuration.
 """
 
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from itertools import chain
 from typing import TypeVar
 
@@ -45,7 +45,7 @@ from mesh.traffic.expansion import check_chain_sizes
 from mesh.traffic.external_hosts import wildcards_over
 from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import by_name
-from mesh.traffic.graph_change import EXPORTED, Key, check_change, check_effects
+from mesh.traffic.graph_change import EXPORTED, ChangeCheck, Key, chain_key, check_change
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.ports import PortLevelPolicy
 from mesh.traffic.rule_checks import reject_if
@@ -88,13 +88,26 @@ def _check_entry_served(key: Key, config: EffectiveConfig, datacenter: str) -> N
     reject_if(problem, f"{logs.where}: {problem}")
 
 
-def _check_resources_served(name: str, config: EffectiveConfig, datacenter: str) -> None:
-    """Raise ConfigError if workers would reject what resources specify for a service, for any caller."""
-    for one in config.resources.get(name, ()):
-        if one.route_sets or one.destinations or one.shifts:
-            label = service_label(one.service)
-            for view in config.distinct_views((name,)):
-                _check_served(label, (label,), EffectiveConfig(), view, datacenter)
+def _check_resources_served(
+    names: Iterable[str], config: EffectiveConfig, change: ChangeCheck, datacenter: str
+) -> None:
+    """Raise ConfigError if workers would reject what resources specify for these services, for any caller."""
+    here = _example_sidecar("example", {}, EffectiveConfig(), datacenter).surroundings
+    checked: set[Hashable] = set()
+    for name in sorted(names):
+        for found in config.resources.get(name, ()):
+            label = service_label(found.service)
+            if (found.route_sets or found.destinations or found.shifts) and (
+                key := chain_key(label, config)
+            ) not in checked:
+                checked.add(key)
+                with concerning(name):
+                    for view in config.distinct_views((name,)):
+                        compiled = change.chain(label, view)
+                        upstream = UpstreamRender(
+                            _as_http(compiled.service), UpstreamInputs(compiled), compiled, here, []
+                        )
+                        check_outbound(upstream.listener(LOOPBACK, 1))
 
 
 def _check_policies_served(rule: Translation, datacenter: str) -> None:
@@ -118,31 +131,34 @@ def _check_served(
     service: str, called: Sequence[str], own: EffectiveConfig, known: EffectiveConfig, datacenter: str
 ) -> None:
     """Render and validate a sidecar of `service` that has the settings in `own` and the chains in `known`."""
-    proxy = Proxy(
-        service,
-        # Validate the routes regardless of the service's current protocol.
-        upstreams=tuple(
-            Upstream(name, local_bind_port=1, config={ProxySettings.protocol.key: "http"}) for name in called
-        ),
-    )
-    sidecar = Service("sidecar", "sidecar", port=1, proxy=with_defaults(proxy, own))
-    config = render(
-        SidecarInputs(
-            host=HostInputs(datacenter, LOOPBACK, default_allow=False),
-            service=sidecar,
-            application_port=1,
-            roots=CaRoots(),
-            certificate_chain_pem="",
-            private_key_pem="",
-            intentions=(),
-            config=own,
-            upstreams={name: UpstreamInputs(compile_chain(name, known, datacenter=datacenter)) for name in called},
-        )
-    ).config
+    upstreams = {name: UpstreamInputs(compile_chain(name, known, datacenter=datacenter)) for name in called}
+    config = render(_example_sidecar(service, upstreams, own, datacenter)).config
     if config.inbound is not None:
         check_inbound(config.inbound)
     for listener in config.outbound:
         check_outbound(listener)
+
+
+def _example_sidecar(
+    service: str, upstreams: Mapping[str, UpstreamInputs], own: EffectiveConfig, datacenter: str
+) -> SidecarInputs:
+    proxy = Proxy(service, upstreams=tuple(map(_as_http, upstreams)))
+    return SidecarInputs(
+        host=HostInputs(datacenter, LOOPBACK, default_allow=False),
+        service=Service("sidecar", "sidecar", port=1, proxy=with_defaults(proxy, own)),
+        application_port=1,
+        roots=CaRoots(),
+        certificate_chain_pem="",
+        private_key_pem="",
+        intentions=(),
+        config=own,
+        upstreams=upstreams,
+    )
+
+
+def _as_http(service: str) -> Upstream:
+    """Return an upstream whose routes are validated regardless of the service's current protocol."""
+    return Upstream(service, local_bind_port=1, config={ProxySettings.protocol.key: "http"})
 
 
 async def check_chains(backend: Backend, key: Key, entry: ConfigEntry | None, *, datacenter: str) -> None:
@@ -216,21 +232,20 @@ async def check_apply(
         for name, one in applied.items():
             with concerning(fold(name)):
                 notes[name] = (*conflicts(one, after), *scope_notes(one, after), *of_hosts.get(one.source, ()))
-        http_rules = _needing_http(rules, after)
+        http_rules, change = _needing_http(rules, after), ChangeCheck(before, after, datacenter)
         for key in entries:
             with concerning(key[1]):
-                check_change(key, before, after, http_rules=http_rules, datacenter=datacenter)
+                change.check_entry(key, http_rules)
         for of_service in filter(None, written_rules):
             with concerning(fold(of_service[0].destination)):
                 for service in _needing_http(of_service, after):
-                    key = SERVICE_INTENTIONS, fold(service)
-                    check_change(key, before, after, http_rules=(service,), datacenter=datacenter)
+                    change.check_entry((SERVICE_INTENTIONS, fold(service)), (service,))
                 _check_descriptions(of_service)
                 _check_permissions(of_service, wanted)
         for kind, name in gone:
             if kind == JWT_PROVIDER:
                 _check_unused(rules, name)
-        check_effects(before, after, http_rules=http_rules, datacenter=datacenter)
+        change.check_effects(http_rules)
         for key in entries:
             if key[0] in _SERVED and key in after.entries:
                 with concerning(key[1]):
@@ -238,9 +253,7 @@ async def check_apply(
         for name, one in applied.items():
             with concerning(fold(name)):
                 _check_policies_served(one, datacenter)
-        for name in sorted(changes(before, after).services):
-            with concerning(name):
-                _check_resources_served(name, after, datacenter)
+        _check_resources_served(changes(before, after).services, after, change, datacenter)
         return notes
 
     try:

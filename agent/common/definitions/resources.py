@@ -4,7 +4,7 @@ All errors are collected in one pass, each with its line and column.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, reduce
 from typing import TYPE_CHECKING, Any, cast
@@ -45,7 +45,7 @@ from mesh.resources import consul_crds
 from mesh.resources.annotations import read_annotations
 from mesh.resources.document import MESH_CONFIG, Document, entry_of
 from mesh.resources.envelope import envelope_faults
-from mesh.resources.expansion import added_destinations, compiling_work, reading_work
+from mesh.resources.expansion import added_destinations
 from mesh.resources.foreign import converter_advice
 from mesh.resources.gateway_api.gateway_schemas import CLUSTER_SCOPED, NAMESPACE
 from mesh.resources.gateway_api.parents import stored_spec, with_defaults
@@ -138,12 +138,7 @@ def name_of(kind: str, name: str) -> str:
 
 
 def read_resources(
-    texts: Mapping[str, bytes],
-    *,
-    names_only: bool = False,
-    namespace: str = "",
-    needs_usable_tls: bool = False,
-    admit_work: Callable[[int], None] | None = None,
+    texts: Mapping[str, bytes], *, names_only: bool = False, namespace: str = "", needs_usable_tls: bool = False
 ) -> Reading:
     """Parse YAML or JSON manifests, and return the valid resources and config entries together with all errors.
 
@@ -151,12 +146,8 @@ def read_resources(
     name of each document are read. `namespace`, if given, is added to resources that have none, and must match that of
     the others. With `needs_usable_tls`, an invalid certificate is an error instead of a note: only a controller has to
     store what Kubernetes has. Raises ConfigError if the input as a whole is too large.
-
-    `admit_work` gets the estimated work of all resources so far before that work is done, and may raise to prevent it.
     """
-    reader = _Reader(
-        names_only=names_only, namespace=namespace, needs_usable_tls=needs_usable_tls, admit_work=admit_work
-    )
+    reader = _Reader(names_only=names_only, namespace=namespace, needs_usable_tls=needs_usable_tls)
     size = sum(map(len, texts.values()))
     if size > TEXT_BYTES_MAX:
         raise ConfigError(
@@ -206,11 +197,7 @@ class _Piece(msgspec.Struct, frozen=True):
 class _Reader:
     """A parser that collects the documents, errors and notes of several files."""
 
-    def __init__(
-        self, *, names_only: bool, namespace: str, needs_usable_tls: bool, admit_work: Callable[[int], None] | None
-    ) -> None:
-        self._admit_work = admit_work
-        self._work = 0
+    def __init__(self, *, names_only: bool, namespace: str, needs_usable_tls: bool) -> None:
         self._names_only = names_only
         self._needs_usable_tls = needs_usable_tls and not names_only
         self._namespace = namespace
@@ -248,10 +235,6 @@ class _Reader:
         self._count += count
         if self._count > DOCUMENTS_MAX:
             raise _too_many_error()
-
-    def _charge(self, work: int) -> None:
-        if self._admit_work is not None:
-            self._admit_work(self._work + work)
 
     def _read_piece(self, piece: _Piece, *, may_be_list: bool) -> None:
         self._aliases.refill(len(piece.source))
@@ -501,7 +484,6 @@ class _Reader:
         except InvalidRequest as error:
             self._reject_at(piece, at, subject, str(error))
             return
-        self._charge(work := reading_work(spec))
         validated = validate_schema(kind.spec, spec)
         for fault in validated.faults:
             self._reject_at(piece, (*at, *fault.keys), subject, fault.text)
@@ -515,8 +497,6 @@ class _Reader:
         root = at if kind is MESH_SETTINGS else ()  # the paths in other kinds' errors start at the manifest
         try:
             self._added += added_destinations(document)
-            self._work += max(work + compiling_work(document), 0)
-            self._charge(0)
             services = tuple(sorted({fold(one.name) for one in translate(document).services}))
         except ConfigError as error:
             line, column = _position_of(piece.source, root + _keys_in(error.path, validated.value, at[len(root) :]))

@@ -1,5 +1,6 @@
 """Manifests with long lists, generated from the schemas of their kinds."""
 
+import json
 from collections.abc import Iterator, Mapping
 
 from mesh.resources.gateway_api.schemas import FILTER_TYPES
@@ -72,6 +73,20 @@ def with_lists(kind: Kind, lengths: Mapping[Path, int], *, same: bool = False, a
     if any("externalAuth" in path for path in lengths) or at_gateway:
         _attach_to_gateways(kind, spec)
     return {"apiVersion": kind.api_versions[0], "kind": kind.manifest_name, "metadata": {"name": "shop"}, "spec": spec}
+
+
+def longest_list(kind: Kind, path: Path, size: int, items_max: int) -> str:
+    """Return the JSON of a manifest in which one list has as many items as fit in `size` bytes, within 3 %."""
+    count = 50
+    for _guess in range(2):
+        count = min(count * size // len(compact(with_lists(kind, {path: count}))), items_max)
+    while len(text := compact(with_lists(kind, {path: count}))) > size:
+        count = count * 97 // 100
+    return text
+
+
+def compact(manifest: dict) -> str:
+    return json.dumps(manifest, separators=(",", ":"))
 
 
 def _attach_to_gateways(kind: Kind, spec: dict) -> None:

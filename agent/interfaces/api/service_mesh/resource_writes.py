@@ -9,9 +9,7 @@ import trio
 from agent.cluster.state.backend import Backend
 from agent.common.config.keys import WRITE_BYTES_MAX
 from agent.common.definitions.resources import Reading, read_resources
-from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import ConfigError, InvalidRequest, shortened
-from mesh.gateways.resource_access import require_little_work
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import Intention
@@ -25,14 +23,12 @@ FAULTS_MAX = 50  # the maximum number of errors in one response
 LARGE_READS: Final = trio.CapacityLimiter(1)  # threads share one core, and each read can hold hundreds of MiB
 
 
-async def read_body(body: bytes, *, names_only: bool = False, rights: AclAuthorizer | None = None) -> Reading:
+async def read_body(body: bytes, *, names_only: bool = False) -> Reading:
     """Parse the resource manifests in a request body. A body larger than 16 KiB is parsed in a thread.
 
-    Raise InvalidRequest if the manifests exceed the limits for a single apply request, and PermissionDenied if they
-    would cause more work than a caller with `rights` may.
+    Raise InvalidRequest if the manifests exceed the limits for a single apply request.
     """
-    admit_work = None if rights is None else partial(require_little_work, rights)
-    read = partial(read_resources, {"": body}, names_only=names_only, admit_work=admit_work)
+    read = partial(read_resources, {"": body}, names_only=names_only)
     try:
         if len(body) <= READ_AT_ONCE_BYTES:
             return read()
@@ -41,11 +37,9 @@ async def read_body(body: bytes, *, names_only: bool = False, rights: AclAuthori
         raise InvalidRequest(str(error)) from None
 
 
-async def parse_proposed(
-    body: bytes, *, names_only: bool = False, rights: AclAuthorizer | None = None
-) -> list[ConfigEntry]:
+async def parse_proposed(body: bytes, *, names_only: bool = False) -> list[ConfigEntry]:
     """Parse the manifests in a request body into config entries. Raise InvalidRequest if any manifest is invalid."""
-    reading = await read_body(body, names_only=names_only, rights=rights)
+    reading = await read_body(body, names_only=names_only)
     if reading.faults:
         raise InvalidRequest(format_errors([str(fault) for fault in reading.faults]))
     return [accepted.entry for accepted in reading.accepted]

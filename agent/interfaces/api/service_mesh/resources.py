@@ -257,7 +257,7 @@ class ResourcesApi(StateFamily):
     async def _put(self, request: ApiRequest) -> ApiResponse:
         is_lenient, cas_index = request.params.flag("warn-only"), request.params.unsigned("cas")
         folder = FolderApply.of(request)
-        reading = await read_body(_admitted_body(request), rights=request.rights)
+        reading = await read_body(_admitted_body(request))
         if reading.faults and not is_lenient:
             raise InvalidRequest(format_errors([str(fault) for fault in reading.faults]))
         if any(fault.controls_access for fault in reading.faults):
@@ -603,7 +603,7 @@ class ResourcesApi(StateFamily):
         if not _reads_own(request) or request.params.datacenter():  # a token can have other permissions there
             request.rights.require("mesh", "read")
             return self._backend(request), await parse_proposed(request.body)
-        proposed = await parse_proposed(_admitted_body(request), rights=request.rights)
+        proposed = await parse_proposed(_admitted_body(request))
         await self._stored_for_team(request, proposed, is_deletion=False)
         return with_all_resources(self._backend(request), self._agents_own), proposed
 

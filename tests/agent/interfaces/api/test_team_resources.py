@@ -19,11 +19,12 @@ from agent.interfaces.api.service_mesh.resources import ResourcesApi
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import PermissionDenied
-from mesh.gateways.resource_access import require_operator, require_resources, without_resources
+from mesh.gateways.resource_access import TEAM_KINDS, require_operator, require_resources, without_resources
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants
 from mesh.model.command import AclModeSet, AclSet, EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.query import ListConfigEntries, ReadOptions
+from mesh.resources.kinds import ALL_KINDS
 from tests.support.agents.clusters import world
 from tests.support.gateways.gateway_api import gateway, listener, namespace, read, resource, route, to
 from tests.support.gateways.ingresses import HOST, ingress, ingress_class, path, with_tls
@@ -36,8 +37,10 @@ from tests.support.resources.egress_manifests import (
     virtual_service,
 )
 from tests.support.resources.ext_authz import custom, external_auth, providers
+from tests.support.resources.long_lists import lists_of, longest_list
 from tests.support.state.acl_states import rights, rules
 from tests.support.state.described_responses import client_of
+from tests.tools.record_release import run_in_release
 
 pytestmark = pytest.mark.slow
 
@@ -90,8 +93,9 @@ async def send(server, nursery):
     async with client_of(api, routes) as http:
 
         async def send(who, *manifests, method="PUT", path="/v1/resources"):
-            content = "\n---\n".join(map(json.dumps, manifests))
-            return await http.request(method, path, headers={"X-Consul-Token": token_of(who)}, content=content)
+            content = "\n---\n".join(item if isinstance(item, str) else json.dumps(item) for item in manifests)
+            headers = {"X-Consul-Token": token_of(who)}
+            return await http.request(method, path, headers=headers, content=content, timeout=None)
 
         yield send
 
@@ -741,21 +745,45 @@ async def test_an_override_that_0_8_stored_is_reported_until_an_operator_applies
         assert "is ignored" not in (await send("operator", **analysis)).text
 
 
-async def test_a_team_has_a_limit_on_work_but_can_replace_what_is_stored(send, server):
-    def routes(hosts):
-        spec = {
-            "hosts": [f"shop{number}" for number in range(hosts)],
-            "http": [{"route": [{"destination": {"host": "shop"}}]}],
-        }
-        return manifest("VirtualService", "shop", spec)
+RELEASED_LIMITS = """
+from agent.interfaces.api.service_mesh.resources import TEAM_BYTES_MAX
+from mesh.traffic.expansion import DESTINATIONS_MAX
+print(TEAM_BYTES_MAX, DESTINATIONS_MAX)
+"""
+RELEASED_READER = """
+import json, sys
+from agent.common.definitions.resources import read_resources
+print(json.dumps([bool(read_resources({"": text.encode()}).accepted) for text in json.load(sys.stdin)]))
+"""
+SCHEMAS = {kind.name: kind for kind in ALL_KINDS if kind.name in TEAM_KINDS}
 
-    for target in ("/v1/resources", "/v1/resources?dry-run"):
-        assert "too many hosts, rules or values" in await denial(send, "shop", routes(300), path=target)
-    analysis = {"method": "POST", "path": "/v1/resources/analysis"}
-    assert "too many hosts, rules or values" in await denial(send, "shop", routes(300), **analysis)
-    from_older_agent = EntriesApply((read_resources({"": json.dumps(routes(300)).encode()}).accepted[0].entry,))
-    with pytest.raises(PermissionDenied, match="too many hosts"):
-        without_resources({}, rights("service:write:shop*"), from_older_agent)
-    await applied(send, "operator", routes(300))
-    await applied(send, "shop", routes(2))
-    await applied(send, "shop", *(virtual_service(f"shop-{number}", "shop") for number in range(250)))
+
+def longest_in_0_8(lists):
+    """Return a manifest for each kind and path, with a list as long as 0.8.0 allows a team, if 0.8.0 accepts it."""
+    limits = [int(limit) for limit in run_in_release("174bd849", RELEASED_LIMITS).split()]
+    texts = {(kind, path): longest_list(SCHEMAS[kind], path, *limits) for kind, path in lists}
+    accepted = json.loads(run_in_release("174bd849", RELEASED_READER, json.dumps([*texts.values()]).encode()))
+    return {key: text for (key, text), is_accepted in zip(texts.items(), accepted, strict=True) if is_accepted}
+
+
+async def test_a_team_applies_as_many_hosts_and_rules_as_in_0_8(send):
+    lists = {
+        ("VirtualService", ("hosts",)): 5000,
+        ("VirtualService", ("http",)): 1000,
+        ("HTTPRoute", ("parentRefs",)): 1000,
+        ("HTTPRoute", ("rules",)): 1000,
+        ("DestinationRule", ("subsets",)): 2000,
+    }
+    texts = longest_in_0_8(lists)
+    for (kind, (field,)), least in lists.items():
+        text = texts[kind, (field,)]
+        assert len(json.loads(text)["spec"][field]) >= least
+        await applied(send, "shop", text)
+        await applied(send, "shop", text, method="DELETE")
+
+
+@pytest.mark.full_size
+@pytest.mark.parametrize("kind", SCHEMAS)
+def test_every_single_list_may_be_as_long_as_in_0_8(kind):
+    texts = longest_in_0_8((kind, path) for path in lists_of(SCHEMAS[kind].spec))
+    assert not {key: faults for key, text in texts.items() if (faults := read_resources({"": text.encode()}).faults)}
