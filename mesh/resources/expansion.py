@@ -13,10 +13,10 @@ from mesh.resources.document import MESH_CONFIG, Document, once_per_version
 from mesh.resources.ingress.annotations import PREFIX
 from mesh.resources.istio.binding import applies_to_sidecars
 from mesh.resources.istio.destination_rule import added_policies
-from mesh.traffic.expansion import COPIES_MAX, COPIES_PER_DESTINATION, DESTINATIONS_MAX
+from mesh.resources.names import OPERATOR_NAMESPACES
+from mesh.traffic.expansion import CHARACTERS_PER_VALUE, COPIES_MAX, COPIES_PER_DESTINATION, DESTINATIONS_MAX
 from mesh.traffic.fields import LenientTable, Table
 
-_CHARACTERS_PER_VALUE: Final = 64
 _PAIR_VALUES: Final = 5  # the cost of a pair of items that is looked up, or that becomes an object
 _ITEM_VALUES: Final = {"server-alias": 30, "cors-allow-origin": 8}  # an alias gets every path, and an origin a match
 
@@ -105,6 +105,9 @@ def _port_copies(document: Document) -> _Copies:
     per_port = _PAIR_VALUES * (_length(spec, "hosts") + _length(spec, "addresses"))
     per_port += _size(document.spec.get("endpoints")) + _size(document.spec.get("subjectAltNames"))
     yield "spec.ports", "ports, hosts, addresses and endpoints", (_length(spec, "ports") - 1) * per_port
+    if document.namespace not in OPERATOR_NAMESPACES:  # if it contests a host, each address and port is ranked
+        pairs = (_length(spec, "hosts") - 1) * (_length(spec, "addresses") - 1)
+        yield "spec.addresses", "hosts, addresses and ports", _PAIR_VALUES * pairs * _length(spec, "ports")
 
 
 def _log_copies(document: Document) -> _Copies:
@@ -154,10 +157,10 @@ _COUNTERS: Final[Mapping[str, Callable[[Document], _Copies]]] = {
 def _size(value: object) -> int:
     """Count the values in JSON. A long string counts as several."""
     if isinstance(value, dict):
-        return 1 + sum(len(str(name)) // _CHARACTERS_PER_VALUE + _size(member) for name, member in value.items())
+        return 1 + sum(len(str(name)) // CHARACTERS_PER_VALUE + _size(member) for name, member in value.items())
     if isinstance(value, list | tuple):
         return 1 + sum(map(_size, value))
-    return 1 + len(value) // _CHARACTERS_PER_VALUE if isinstance(value, str) else 1
+    return 1 + len(value) // CHARACTERS_PER_VALUE if isinstance(value, str) else 1
 
 
 def _length(fields: Table, name: str) -> int:

@@ -9,7 +9,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from mesh.errors import ConfigError, Located
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.token_requirement import alternatives, negate_requirement
 from mesh.names import fold
 from mesh.traffic.effective import Entries, TrafficConfig
 from mesh.traffic.entries.defaults import ServiceDefaults
@@ -22,12 +23,14 @@ from mesh.traffic.tcp_route import tcp_target_names
 DESTINATIONS_MAX: Final = 5000  # per service: every route, split and failover target that a request could take
 ADDED_DESTINATIONS_MAX: Final = 50_000  # per write request, over all services
 COPIES_PER_DESTINATION: Final = 50  # values, such as headers, whose copies cost as much as a destination
+CHARACTERS_PER_VALUE: Final = 64  # a long string counts as several values
 COPIES_MAX: Final = DESTINATIONS_MAX * COPIES_PER_DESTINATION
 FAILOVER_TARGETS_MAX: Final = 64
 OVERRIDES_MAX: Final = 1000
 
 _REDIRECT_VALUES: Final = 20  # the cost of following one, in copied values
 _HASH_POLICY_VALUES: Final = 4
+_CLAIM_VALUES: Final = 10
 _ROUTER, _SPLITTER, _RESOLVER = _KINDS = ("service-router", "service-splitter", "service-resolver")
 
 
@@ -39,6 +42,19 @@ def long_lists(entry: ConfigEntry) -> Iterator[str]:
     if len(overrides) > OVERRIDES_MAX:
         path = "UpstreamConfig.Overrides"
         yield Located(f"{path} has {len(overrides)} items, more than the limit of {OVERRIDES_MAX}", path)
+    if entry.kind == SERVICE_INTENTIONS and (count := _token_copies(entry)) > COPIES_MAX:
+        text = f"Sources and the conditions of JWT multiply to {count} values, more than the limit of {COPIES_MAX}"
+        yield Located(f"{text}: use fewer sources, providers or claims", "JWT")
+
+
+def _token_copies(entry: ConfigEntry) -> int:
+    """Count the values that the sources of a valid service-intentions entry copy from its JWT requirement."""
+    required, sources = entry.body.get("JWT"), entry.body.get("Sources")
+    if not required or not isinstance(sources, list | tuple):
+        return 0
+    conditions = [condition for group in negate_requirement(alternatives(required, "JWT")) for condition in group]
+    characters = sum(len(condition.name) + len(condition.match.value) for condition in conditions)
+    return (len(sources) - 1) * (_CLAIM_VALUES * (len(conditions) - 1) + characters // CHARACTERS_PER_VALUE)
 
 
 def check_chain_sizes(written: Iterable[tuple[str, str]], before: Entries, after: Entries) -> None:

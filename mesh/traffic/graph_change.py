@@ -283,7 +283,7 @@ class ChangeCheck:
                     )
 
     def _check_rules(self, http_rules: Iterable[str], changed: str) -> None:
-        for service in (fold(name) for name in http_rules if name != WILDCARD):
+        for service in dict.fromkeys(fold(name) for name in http_rules if name != WILDCARD):
             graph = self._graph(service, changed)
             if graph is not None and not may_carry_http(graph.protocol):
                 raise ConfigError(

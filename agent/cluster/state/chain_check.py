@@ -4,6 +4,7 @@ Two concurrent writes can still produce an invalid state together. Sidecars then
 """
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
+from functools import partial
 from itertools import chain
 from typing import TypeVar
 
@@ -273,7 +274,7 @@ async def check_rules(backend: Backend, rules: Iterable[Intention], *, datacente
     stored = await stored_entries(backend)
     key = SERVICE_INTENTIONS, fold(about_requests[0].destination)
     await _check(key, stored, stored, about_requests, await read_qualified_namespaces(backend), datacenter)
-    _check_permissions(about_requests, stored)
+    await offload({}, partial(_check_permissions, about_requests, stored), rows=len(about_requests))
 
 
 def _check_descriptions(rules: Iterable[Intention]) -> None:
@@ -284,9 +285,10 @@ def _check_descriptions(rules: Iterable[Intention]) -> None:
 
 def _check_permissions(rules: Iterable[Intention], stored: Entries) -> None:
     for rule in rules:
-        for problem in rule_problems(source_rules((rule,)), http=True, service=rule.destination):
+        parsed = source_rules((rule,))
+        for problem in rule_problems(parsed, http=True, service=rule.destination):
             raise Refused(problem)
-        for name in providers_in(source_rules((rule,))):
+        for name in providers_in(parsed):
             if (JWT_PROVIDER, fold(name)) not in stored:
                 raise Refused(
                     f"provider specified in intention does not exist. Provider name: {name}; write its {JWT_PROVIDER} "

@@ -26,6 +26,26 @@ def test_a_stored_chain_above_the_limit_can_shrink_but_not_grow():
         check_chain_sizes([("service-resolver", "c")], stored, entries(1000, 10))
 
 
+@pytest.mark.parametrize(
+    "costly",
+    [
+        [ConfigEntry("service-splitter", "b0", body={"Splits": [{"RequestHeaders": {"Remove": ["x"] * 600}}]})],
+        [ConfigEntry("service-resolver", "b0", body={"LoadBalancer": {"HashPolicies": [{"SourceIP": True}] * 600}})],
+        [ConfigEntry("service-resolver", f"b{at}", body={"Redirect": {"Service": f"b{at + 1}"}}) for at in range(40)],
+    ],
+    ids=["headers", "hash policies", "redirects"],
+)
+def test_the_values_that_routes_copy_can_shrink_but_not_grow_past_the_limit(costly):
+    def routed(routes):
+        router = ConfigEntry("service-router", "a", body={"Routes": [{"Destination": {"Service": "b0"}}] * routes})
+        return by_name((router, *costly))
+
+    check_chain_sizes(routed(1), {}, routed(1))
+    check_chain_sizes(routed(600), routed(700), routed(600))
+    with pytest.raises(ConfigError, match="values, more than the limit of 250000"):
+        check_chain_sizes(routed(600), {}, routed(600))
+
+
 def test_a_cycle_is_left_to_the_compiler_to_reject():
     circle = by_name(
         ConfigEntry("service-splitter", one, body={"Splits": [{"Service": to}]}) for one, to in ("ab", "ba")

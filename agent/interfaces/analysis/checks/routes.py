@@ -79,14 +79,14 @@ def _problems(
 ) -> Iterator[tuple[FindingKind, str, str]]:
     name, meant = display_name(service.name), service.namespace or qualified.get(fold(service.name), DEFAULT_NAMESPACE)
     namespaces = {meta_namespace((row.service.meta,)) for row in rows}
-    configured = (*translation.routes, *translation.parts, *translation.tcp_routes, *translation.subsets)
+    configured = translation.routes, translation.parts, translation.tcp_routes, translation.subsets
     if rows and meant not in namespaces:
         yield (
             kinds.WRONG_NAMESPACE,
             f"{name} is in the namespace {min(namespaces)}, not in {meant}",
             namespace_advice(name, min(namespaces)),
         )
-    elif len(namespaces) > 1 and service in configured:
+    elif len(namespaces) > 1 and any(service in settings for settings in configured):
         text = f"{name} has instances in {list_names(namespaces)}, so only callers in {meant} follow this resource"
         yield kinds.SHARED_NAME, text, "other callers reach all instances: give the services different names"
     if older and (effect := _effect_at_older_callers(translation, service, rows)):

@@ -5,11 +5,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Final, Never, TypedDict
 
+import trio
+
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_chains, check_rules, offload
 from agent.cluster.state.intention_default import DefaultAllow
 from agent.common.definitions.certificate_check import require_stored_key
-from agent.common.definitions.config_entry import checked_config_entry, entry_schema
+from agent.common.definitions.config_entry import checked_config_entry, config_entry, entry_schema
 from agent.common.http.permission import PUBLIC, Precheck, by_handler, by_servers, peek, readable
 from agent.common.http.request import (
     NOT_FOUND,
@@ -34,6 +36,7 @@ from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.common.filtering import filter_rows
 from agent.interfaces.api.common.json_forms import JsonObject, config_entry_json
 from agent.interfaces.api.common.warnings import WARNING, warning_headers
+from agent.interfaces.api.service_mesh.resource_writes import LARGE_READS, READ_AT_ONCE_BYTES
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.entries import require_write
@@ -112,7 +115,7 @@ class ConfigApi(StateFamily):
         cas_index = request.params.unsigned("cas")
         try:
             with collect_warnings(lenient=False) as notices:
-                entry = checked_config_entry(request.json())
+                entry = await _read_entry(request)
         except MalformedJson as error:
             raise InvalidRequest(f"Request decoding failed: {error}", code=error.code) from error
         require_write(request.rights, entry.kind, entry.name, entry)  # before revealing any stored state
@@ -247,6 +250,21 @@ class ConfigApi(StateFamily):
         rules = (await self._agents_own.read(MatchIntentions("destination", name), ReadOptions())).value
         own = (rule for rule in rules if fold(rule.destination) == fold(name))
         return list(overruled(own, intentions_of(written) if written else ()))
+
+
+async def _read_entry(request: ApiRequest) -> ConfigEntry:
+    """Decode and validate the entry in a request. A large one is validated in a thread, once it is authorized."""
+    if len(request.body) <= READ_AT_ONCE_BYTES:
+        return checked_config_entry(request.json())
+
+    def read() -> ConfigEntry:
+        body = request.json()
+        with collect_warnings(lenient=False):  # its validation repeats them
+            named = config_entry(body)
+        require_write(request.rights, named.kind, named.name, None)
+        return checked_config_entry(body)
+
+    return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=LARGE_READS)
 
 
 def _is_current(entry: ConfigEntry | None, cas_index: int | None) -> bool:

@@ -2,6 +2,7 @@
 
 import cProfile
 import json
+import random
 from contextlib import suppress
 from itertools import combinations_with_replacement, count
 
@@ -17,8 +18,11 @@ from mesh.resources.document import Document, document_of
 from mesh.resources.expansion import added_destinations, copied_values
 from mesh.resources.kinds import ALL_KINDS, MESH_SETTINGS
 from mesh.resources.translate import translate
+from mesh.traffic import chain, graph_change
 from tests.support.gateways.gateway_api import gateway, listener
 from tests.support.gateways.ingresses import ingress_class
+from tests.support.host.seeds import run_seed
+from tests.support.host.sizes import is_full, sized
 from tests.support.resources.long_lists import lists_of, with_lists
 from tests.support.state.state_backend import MemoryBackend
 
@@ -71,9 +75,13 @@ def measure(monkeypatch):
     ("name", "at_gateway"), [*((name, False) for name in KINDS), ("HTTPRoute", True), ("Ingress", True)]
 )
 async def test_every_product_of_two_lists_is_charged(name, at_gateway, measure):
-    """The mixed difference cancels all work that is linear in each list. What remains is their product."""
+    """The mixed difference cancels all work that is linear in each list. What remains is their product.
+
+    At the small size, the run's seed chooses a tenth of the pairs.
+    """
     kind, uncharged, accepted = KINDS[name], {}, []
-    for first, second in combinations_with_replacement(lists_of(kind.spec), 2):
+    pairs = list(combinations_with_replacement(lists_of(kind.spec), 2))
+    for first, second in random.Random(run_seed()).sample(pairs, sized(len(pairs))):
         if first == second:
             corners = [({first: SHORT}, 1), ({first: LONG}, -2), ({first: 2 * LONG - SHORT}, 1)]
         else:
@@ -87,7 +95,7 @@ async def test_every_product_of_two_lists_is_charged(name, at_gateway, measure):
             uncharged[".".join(first), ".".join(second)] = calls, allowed
         accepted.append(all(result[2] for result, _sign in results))
     assert not uncharged, f"uncharged: {uncharged}"
-    assert 2 * sum(accepted) >= len(accepted)
+    assert 2 * sum(accepted) >= len(accepted) or not is_full()
 
 
 @pytest.mark.parametrize(
@@ -106,6 +114,83 @@ def test_two_long_lists_are_rejected_by_name_but_either_is_accepted(name, first,
     assert fault.text.startswith(f"{field}: ")
     assert "values, more than the limit of 250000" in fault.text
     assert all(read(with_lists(KINDS[name], {path: 600})).accepted for path in paths)
+
+
+def test_the_hosts_addresses_and_ports_of_an_entry_are_a_product_outside_the_operators_namespaces():
+    def faults(namespace, hosts=250, addresses=20, ports=20):
+        entry = with_lists(KINDS["ServiceEntry"], {("hosts",): hosts, ("addresses",): addresses, ("ports",): ports})
+        return [fault.text for fault in read(entry | {"metadata": {"name": "a", "namespace": namespace}}).faults]
+
+    assert "the hosts, addresses and ports multiply" in faults("team")[0]
+    assert not faults("istio-system") + faults("default")
+    assert not faults("team", 5000, 1, 1) + faults("team", 1, 5000, 1) + faults("team", 1, 1, 5000)
+
+
+def test_the_sources_of_intentions_and_the_claims_of_their_jwt_are_a_product():
+    def faults(sources, claims):
+        verified = [{"Path": ["role"], "Value": str(number)} for number in range(claims)]
+        entry = {
+            "Kind": "service-intentions",
+            "Name": "shop",
+            "JWT": {"Providers": [{"Name": "okta", "VerifyClaims": verified}]},
+            "Sources": [{"Name": f"caller{number}", "Action": "allow"} for number in range(sources)],
+        }
+        return [fault.text for fault in read(entry).faults]
+
+    assert "Sources and the conditions of JWT multiply" in faults(2000, 16)[0]
+    assert not faults(2000, 1) + faults(100, 16)
+
+
+def services(count):
+    return [f"shop{number}" for number in range(count)]
+
+
+def routes_to(hosts, destinations):
+    rules = [
+        {"match": [{"uri": {"exact": f"/{number}"}}], "route": [{"destination": destination}]}
+        for number, destination in enumerate(destinations)
+    ]
+    return with_lists(KINDS["VirtualService"], {}) | {"spec": {"hosts": hosts, "http": rules}}
+
+
+async def apply(*manifests):
+    entries = [read(manifest).accepted[0].entry for manifest in manifests]
+    await check_apply(MemoryBackend(), entries, (), datacenter="dc1")
+
+
+@pytest.mark.sources
+@pytest.mark.parametrize(("hosts", "destinations"), [(50, 1), (1, 50)])
+async def test_a_write_compiles_the_rules_of_a_resource_once(hosts, destinations, monkeypatch):
+    compiled = []
+
+    def compile_chain(service, *arguments, **options):
+        compiled.append(service)
+        return chain.compile_chain(service, *arguments, **options)
+
+    monkeypatch.setattr(graph_change, "compile_chain", compile_chain)
+    callers = [f"web{number}" for number in range(hosts)]
+    defaults = [{"Kind": "service-defaults", "Name": name, "Protocol": "http"} for name in services(destinations)]
+    await apply(routes_to(callers, ({"host": name} for name in services(destinations))), *defaults)
+    assert sum(service in callers for service in compiled) == 1
+
+
+async def test_a_host_with_settings_of_its_own_is_checked_apart_from_the_other_hosts():
+    redirect = {"Kind": "service-resolver", "Name": "shop7", "Redirect": {"Service": "db"}}
+    await apply(routes_to(services(7), [{"host": "web"}]), redirect)
+    with pytest.raises(Refused, match="inconsistent protocols"):
+        await apply(routes_to(services(9), [{"host": "web"}]), redirect)
+
+
+async def test_the_subsets_of_routes_and_their_failover_targets_are_a_product():
+    resolver = {
+        "Kind": "service-resolver",
+        "Name": "shop",
+        "Subsets": {name: {} for name in services(100)},
+        "Failover": {"*": {"Datacenters": services(64)}},
+    }
+    await apply(resolver, routes_to(["shop"], [{"host": "shop", "subset": "shop0"}] * 100))
+    with pytest.raises(Refused, match="would have 6400 failover targets"):
+        await apply(resolver, routes_to(["shop"], ({"host": "shop", "subset": name} for name in services(100))))
 
 
 def test_log_entries_and_their_providers_are_a_product_unless_the_entries_can_be_merged():

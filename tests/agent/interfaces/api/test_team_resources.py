@@ -745,6 +745,15 @@ async def test_an_override_that_0_8_stored_is_reported_until_an_operator_applies
         assert "is ignored" not in (await send("operator", **analysis)).text
 
 
+async def test_a_large_config_entry_is_authorized_before_it_is_validated(send):
+    subsets = {f"v{number}": {} for number in range(2000)}
+    resolver = {"Kind": "service-resolver", "Name": "shop", "Subsets": subsets}
+    await applied(send, "shop", resolver, path="/v1/config")
+    invalid = resolver | {"DefaultSubset": "missing"}
+    assert "is not a valid subset" in (await send("shop", invalid, path="/v1/config")).text
+    assert "service:write" in await denial(send, "billing", invalid, path="/v1/config")
+
+
 RELEASED_LIMITS = """
 from agent.interfaces.api.service_mesh.resources import TEAM_BYTES_MAX
 from mesh.traffic.expansion import DESTINATIONS_MAX
