@@ -9,6 +9,8 @@ from collections.abc import Hashable, Iterable, Mapping, Set
 from functools import cached_property
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from mesh.errors import ConfigError, concerning
 from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD
@@ -16,7 +18,15 @@ from mesh.model.ports import AUTO
 from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.consul import CHAIN_KINDS
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, changed_keys, may_carry_http, traffic_config
+from mesh.traffic.effective import (
+    PROXY_DEFAULTS,
+    Entries,
+    TrafficConfig,
+    changed_keys,
+    forward_all,
+    may_carry_http,
+    traffic_config,
+)
 from mesh.traffic.entries.gateways import IngressEntry
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.entries.security import ExportedServices
@@ -25,7 +35,7 @@ from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import Graph, Resolver, compile_graph, protocol_of, related_services, services_in_chain
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.rule_checks import reject_if
-from mesh.traffic.service_resources import ServiceResources, parse_service, parse_target
+from mesh.traffic.service_resources import RouteSet, ServiceResources, parse_service, parse_target
 
 Key = tuple[str, str]  # kind and name
 
@@ -92,6 +102,7 @@ class ChangeCheck:
         self._graphs: dict[str, Graph | ConfigError] = {}
         self._chains: dict[tuple[Hashable, str], Chain] = {}  # by `chain_key` and the callers' namespace
         self._valid: set[Hashable] = set()  # the chains that are valid for all callers, by `chain_key`
+        self._keys: dict[str, Hashable] = {}
         self._checked_exports: set[str] = set()
         self._checked_listeners: set[tuple[str, bool]] = set()
 
@@ -140,9 +151,15 @@ class ChangeCheck:
             with concerning(service):
                 reject_if(not may_carry_http(protocol), problem)
 
+    def chain_key(self, service: str) -> Hashable:
+        """Return a key that services share only if their chains differ in nothing but the service's name."""
+        if service not in self._keys:
+            self._keys[service] = _shared_routes(service, self._after) or service
+        return self._keys[service]
+
     def chain(self, service: str, view: TrafficConfig) -> Chain:
         """Return a service's chain after the change, or that of another with the same `chain_key`."""
-        key = chain_key(service, view), view.caller_namespace
+        key = self.chain_key(service), view.caller_namespace
         if key not in self._chains:
             check_failover_growth(service, self._before, view)
             self._chains[key] = compile_chain(service, view, datacenter=self._datacenter)
@@ -169,7 +186,7 @@ class ChangeCheck:
 
         A chain that was already invalid is ignored, unless the service itself has changed.
         """
-        key, is_valid = chain_key(service, self._after), True
+        key, is_valid = self.chain_key(service), True
         if key in self._valid:
             return
         for view in self._after.distinct_views(names):
@@ -306,34 +323,35 @@ class ChangeCheck:
             _check_policies(chain, _future_targets(chain, self._after, self._datacenter))
 
 
-def chain_key(label: str, config: TrafficConfig) -> Hashable:
-    """Return a key that services share only if their chains differ in nothing but the service's name.
-
-    That is so for the hosts of a VirtualService that have no settings of their own. Any other key is the label.
-    """
+def _shared_routes(label: str, config: TrafficConfig) -> Hashable | None:
+    """Return the routes of a service without its name, or None if it has none, or has other settings too."""
     found = config.service(label).resources
     service = found.service
     only_routes = ServiceResources(
         service,
         found.virtual_services,
+        found.gateway_routes,
         tcp_routes=found.tcp_routes,
         needs_http=found.needs_http,
         inherited=found.inherited,
     )
+    has_routes = found.virtual_services or found.gateway_routes or found.tcp_routes
     has_entry = any((kind, fold(service.name)) in config.entries for kind in (*CHAIN_KINDS, SERVICE_TRAFFIC))
-    if (
-        has_entry
-        or found != only_routes
-        or not (found.virtual_services or found.tcp_routes)
-        or not _PLAIN_NAME.fullmatch(service.name)
-    ):
-        return label
-    shared = (
-        *(host.rules for routes in found.virtual_services for host in routes.table.hosts),
-        *found.tcp_routes,
-        *found.inherited,
-    )
-    return service.namespace, found.needs_http, tuple(map(id, shared))
+    if not has_routes or has_entry or found != only_routes or not _PLAIN_NAME.fullmatch(service.name):
+        return None
+    rules = (host.rules for routes in found.virtual_services for host in routes.table.hosts)
+    shared = tuple(map(id, (*rules, *found.tcp_routes, *found.inherited)))
+    return service.namespace, found.needs_http, shared, _without_name(found.gateway_routes, label)
+
+
+def _without_name(merged: RouteSet | None, label: str) -> Hashable:
+    """Describe Gateway API routes. Each parent has copies of the rules, and some that are named after it."""
+    if merged is None:
+        return None
+    to_itself = forward_all(label)
+    rules = (rule for host in merged.table.hosts for rule in host.rules)
+    unnamed = [None if rule == to_itself else replace(rule, name=rule.name.removeprefix(label)) for rule in rules]
+    return merged.sources, merged.export_to, repr(unnamed)
 
 
 def _has_chain(service: str, config: TrafficConfig, datacenter: str) -> bool:

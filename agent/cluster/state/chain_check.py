@@ -46,7 +46,7 @@ from mesh.traffic.expansion import check_chain_sizes
 from mesh.traffic.external_hosts import wildcards_over
 from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import by_name
-from mesh.traffic.graph_change import EXPORTED, ChangeCheck, Key, chain_key, check_change
+from mesh.traffic.graph_change import EXPORTED, ChangeCheck, Key, check_change
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.ports import PortLevelPolicy
 from mesh.traffic.rule_checks import reject_if
@@ -99,7 +99,7 @@ def _check_resources_served(
         for found in config.resources.get(name, ()):
             label = service_label(found.service)
             if (found.route_sets or found.destinations or found.shifts) and (
-                key := chain_key(label, config)
+                key := change.chain_key(label)
             ) not in checked:
                 checked.add(key)
                 with concerning(name):

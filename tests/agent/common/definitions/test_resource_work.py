@@ -153,14 +153,24 @@ def routes_to(hosts, destinations):
     return with_lists(KINDS["VirtualService"], {}) | {"spec": {"hosts": hosts, "http": rules}}
 
 
+def http_route_to(hosts, destinations):
+    rules = [
+        {"matches": [{"path": {"value": f"/{number}"}}], "backendRefs": [{"name": destination["host"], "port": 80}]}
+        for number, destination in enumerate(destinations)
+    ]
+    parents = [{"group": "", "kind": "Service", "name": host, "port": 80} for host in hosts]
+    return with_lists(KINDS["HTTPRoute"], {}) | {"spec": {"parentRefs": parents, "rules": rules}}
+
+
 async def apply(*manifests):
     entries = [read(manifest).accepted[0].entry for manifest in manifests]
     await check_apply(MemoryBackend(), entries, (), datacenter="dc1")
 
 
 @pytest.mark.sources
+@pytest.mark.parametrize("build", [routes_to, http_route_to])
 @pytest.mark.parametrize(("hosts", "destinations"), [(50, 1), (1, 50)])
-async def test_a_write_compiles_the_rules_of_a_resource_once(hosts, destinations, monkeypatch):
+async def test_a_write_compiles_the_rules_of_a_resource_once(build, hosts, destinations, monkeypatch):
     compiled = []
 
     def compile_chain(service, *arguments, **options):
@@ -170,15 +180,16 @@ async def test_a_write_compiles_the_rules_of_a_resource_once(hosts, destinations
     monkeypatch.setattr(graph_change, "compile_chain", compile_chain)
     callers = [f"web{number}" for number in range(hosts)]
     defaults = [{"Kind": "service-defaults", "Name": name, "Protocol": "http"} for name in services(destinations)]
-    await apply(routes_to(callers, ({"host": name} for name in services(destinations))), *defaults)
+    await apply(build(callers, ({"host": name} for name in services(destinations))), *defaults)
     assert sum(service in callers for service in compiled) == 1
 
 
-async def test_a_host_with_settings_of_its_own_is_checked_apart_from_the_other_hosts():
+@pytest.mark.parametrize("build", [routes_to, http_route_to])
+async def test_a_host_with_settings_of_its_own_is_checked_apart_from_the_other_hosts(build):
     redirect = {"Kind": "service-resolver", "Name": "shop7", "Redirect": {"Service": "db"}}
-    await apply(routes_to(services(7), [{"host": "web"}]), redirect)
+    await apply(build(services(7), [{"host": "web"}]), redirect)
     with pytest.raises(Refused, match="inconsistent protocols"):
-        await apply(routes_to(services(9), [{"host": "web"}]), redirect)
+        await apply(build(services(9), [{"host": "web"}]), redirect)
 
 
 async def test_the_subsets_of_routes_and_their_failover_targets_are_a_product():
