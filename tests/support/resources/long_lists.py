@@ -149,6 +149,14 @@ def _object(schema: Fields, path: Path, lengths: Mapping[Path, int], number: int
         built["to"]["k0"] = 101 - len(built["to"])
     if "subjectAltNames" in built and "trafficPolicy" in path:
         built["mode"] = "SIMPLE"
+    if path[-1] == "matchExpressions" and "values" in built:
+        built["operator"] = "In"
+    if path[-1] == "listeners" and "tls" in built:
+        built["protocol"] = "HTTPS"
+    if path[-1] == "servers" and "tls" in built:
+        built["port"]["protocol"], built["tls"]["mode"] = "HTTPS", "MUTUAL"
+        if not built["tls"].keys() & {"credentialNames", "tlsCertificates"}:
+            built["tls"]["credentialName"] = "shop"
     if path[-1] == "externalAuth":
         built["protocol"] = "GRPC" if "grpc" in built else "HTTP"
     return built
