@@ -13,7 +13,8 @@ IN_CONFIG_MAP: Final = ("data", "mesh")  # the value is YAML in a string
 WRAPPER: Final = "meshConfig"
 # Settings replace the stored ones, so the file of another tool must not be mistaken for them.
 _DISTINCTIVE: Final = MESH_CONFIG.fields.keys() - {"ca", "certificates", "connectTimeout", "ingressClass"}
-_CONFIG_MAP: Final = re.compile(r"(?:istio-system)?/istio(?:-.+)?|(?:mesh-system)?/mesh-config")
+# The Istio add-on of AKS has its own namespace. Any team could create another that ends in `istio-system`.
+_CONFIG_MAP: Final = re.compile(r"(?:istio-system|aks-istio-system)?/istio(?:-.+)?|(?:mesh-system)?/mesh-config")
 _RESTRICTING: Final = ("outboundTrafficPolicy", "COMPLIANCE_POLICY")
 
 
