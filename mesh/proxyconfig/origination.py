@@ -60,7 +60,9 @@ class Origination(NamedTuple):
         if not tls.secret:
             return tls.cas
         own = CredentialRef("Secret", tls.secret, self.namespace)
-        if own not in self.contents or self.contents[own].ca_pem:
+        found = self.contents.get(own)
+        # A Secret whose key is denied is empty, although it may have a CA.
+        if found is None or found.ca_pem or (found.problem and tls.mode == "mutual"):
             return (own,)
         return own, CredentialRef("Secret", tls.secret + _CA_SUFFIX, self.namespace)
 

@@ -145,6 +145,12 @@ def test_files_provide_the_certificates():
     assert "has not been loaded" in tls_of(ENTRY, rule).ca.problem
 
 
+def test_a_denied_secret_is_not_blamed_on_its_companion():
+    rule = tls_rule(HOST, "MUTUAL", credentialName="pay", selector={"app": "web"})
+    found = tls_of(ENTRY, rule, credentials={CredentialRef("Secret", "pay", "default"): Credential(problem="denied")})
+    assert (found.client, found.ca) == (Credential(problem="denied"),) * 2
+
+
 def test_a_secret_without_a_ca_needs_its_companion_and_never_trusts_the_system():
     rule = tls_rule(HOST, "MUTUAL", credentialName="pay", selector={"app": "web"})
     secrets = {CredentialRef("Secret", "pay", "default"): Credential("chain", "key")}
