@@ -22,7 +22,7 @@ from mesh.model.workload_identity import declared_identity
 from mesh.model.workload_ports import original_service
 from mesh.names import ServiceRef, split_qualified_name
 from mesh.resources.istio.authorization import AccessPolicy, at_port, with_policies
-from mesh.resources.names import labels_of
+from mesh.resources.names import Labels, labels_of
 
 _SELECTOR_LABELS: Final = "app", "name", "app.kubernetes.io/name"  # Flagger appends `-primary` to one of them
 
@@ -37,7 +37,7 @@ def widened_originals(workloads: Workloads) -> Iterator[Finding]:
         if not (original := _original_of(proxy)):
             continue
         generated, meta, tags = proxy.destination_service_name, sidecar.meta, sidecar.tags
-        intended = policies_for(original, labels_of(original, _as_original(meta), tags))
+        intended = policies_for(original, _original_labels(original, meta, tags))
         effective = [
             found for name in (generated, original) for found in policies_for(name, labels_of(name, meta, tags))
         ]
@@ -72,9 +72,11 @@ def _original_of(proxy: Proxy) -> str:
     return original if split_qualified_name(original) == (stem, namespace) else ""
 
 
-def _as_original(meta: Mapping[str, str]) -> dict[str, str]:
-    """Return a pod's metadata with the labels of the Deployment that Flagger has copied."""
-    return {**meta, **{label: meta[label].removesuffix("-primary") for label in _SELECTOR_LABELS if label in meta}}
+def _original_labels(original: str, meta: Mapping[str, str], tags: Sequence[str]) -> Labels:
+    """Return a pod's labels as in the Deployment that Flagger has copied. A label with `.` or `/` is a tag."""
+    renamed = {label: meta[label].removesuffix("-primary") for label in _SELECTOR_LABELS if label in meta}
+    own_tags = (tag.removesuffix("-primary") if tag.partition("=")[0] in _SELECTOR_LABELS else tag for tag in tags)
+    return labels_of(original, {**meta, **renamed}, own_tags)
 
 
 def _rules(policies: Sequence[AccessPolicy], port: int) -> tuple[SourceRule, ...]:

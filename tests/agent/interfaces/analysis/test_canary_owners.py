@@ -124,3 +124,19 @@ async def test_mesh_check_reports_a_policy_that_admits_a_caller_whom_the_origina
     found = [finding["Text"] for finding in checked if finding["Code"] == "original-policy-bypassed"]
     text = f"it admits {caller} to back-primary_shop, although the policies of back_shop deny those calls"
     assert found == [text] * bool(caller and is_owned)
+
+
+@pytest.mark.parametrize("label", ["name", "app.kubernetes.io/name"])
+async def test_the_original_policy_is_found_by_each_label_that_flagger_renames(api, label):
+    primary = service("back-primary", HTTP, selector={label: "back-primary"})
+    pods = [replica(name, {label: name}, owner=name) for name in ("stranger", "back-primary")]
+    cluster = Cluster(generated(primary), *pods, account_identity=True, canary_intentions=True)
+    cluster.index.set_canaries([canary()])
+    for key in cluster.index.placements:
+        for sidecar in sidecars_of(cluster, key.name):
+            await api.backend.apply(Register(Node(key.name, "10.0.0.1"), sidecar))
+    closed = CLOSED | {"spec": {"selector": {"matchLabels": {label: "back"}}}}
+    text = "\n---\n".join(map(json.dumps, (closed, FOR_STRANGER)))
+    (await api.http.put("/v1/resources", content=text)).raise_for_status()
+    checked = (await api.http.post("/v1/resources/analysis")).json()
+    assert "original-policy-bypassed" in {finding["Code"] for finding in checked}
