@@ -5,6 +5,7 @@ in the root namespace is an operator's. For any other, the write stores the deci
 that, only these overrides are ignored. The labels of logs are in the mesh-wide settings, which only operators write.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
@@ -14,7 +15,8 @@ from mesh.proxy.istio_metrics import Party
 from mesh.resources.document import Document, once_per_version
 from mesh.resources.names import ROOT_NAMESPACE
 
-# With `_` in place of `.`, because collectors convert the attributes of spans to labels in that way.
+_PUNCTUATION: Final = re.compile(r"[^a-z0-9]+")
+# With `_` in place of punctuation, because collectors convert the attributes of spans to labels in that way.
 _NAMES: Final = frozenset((
     *(f"{side}_{field}" for side in ("source", "destination") for field in Party.__struct_fields__),
     "destination_service", "destination_service_name", "destination_service_namespace", "connection_security_policy",
@@ -33,7 +35,7 @@ HOW_TO_GRANT: Final = f"remove that, or have an operator apply it with `mesh app
 
 def names_workload(label: str) -> bool:
     """Return whether a metric's label or a span's tag names a workload, or the end of the call that reports."""
-    name = label.lower().replace(".", "_")
+    name = _PUNCTUATION.sub("_", label.lower())
     return name in _NAMES or name.startswith(_PREFIXES)
 
 

@@ -61,6 +61,11 @@ def test_the_writer_decides_which_overrides_reach_a_proxy(store, namespace, expe
     assert (settings.metric_overrides[0].labels, settings.span_tags) == expected
 
 
+@pytest.mark.parametrize("tag", ["Service-Name", "destination/workload", "peer service"])
+def test_a_tag_that_a_collector_converts_to_a_workloads_label_is_ignored_too(tag):
+    assert workload(from_kubernetes(relabeling("shop", (tag, "team")))).span_tags == (("team", "x"),)
+
+
 def test_kubectl_is_told_about_an_ignored_override():
     manifest = relabeling("shop")
     (note,) = read_owned(manifest, applied(manifest))[1]
