@@ -227,7 +227,7 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     ] = None
     registered_ports: Annotated[tuple[_Port, ...], Meta(description="The candidates for a unit's `-port auto`")] = ()
     contested_ports: Annotated[
-        tuple[_Port, ...], Meta(description="Its automatic port, if another service has a better claim to that")
+        tuple[_Port, ...], Meta(description="Its automatic or registered ports to which others have a better claim")
     ] = ()
 
 

@@ -93,6 +93,7 @@ class UnitPorts(msgspec.Struct, frozen=True, kw_only=True):
     address: UnitAddress = UnitAddress(dialed=LOOPBACK, is_reachable=True)
     captured: tuple[tuple[str, int], ...] = ()  # see `mesh.model.discovered`
     closes_udp: bool = True  # not at a port that the application has chosen, which may be another program's
+    withheld: tuple[int, ...] = ()  # automatic ports that it may not take, at which only its own sockets are closed
     number: int = 0  # in the names of its sets, and unique on its host
 
     @property
@@ -218,7 +219,11 @@ def _listener_rules(units: Sequence[UnitPorts]) -> Iterator[str]:
 
     They check every packet, because a SYN that replaces a connection in TIME_WAIT is not matched with its listener.
     The last rule skips such sockets, and those of unfinished handshakes: they have no cgroup and no `wildcard`.
+    The first rules do the reverse: they keep all calls from a unit that listens on another program's port.
     """
+    for unit in (unit for unit in units if unit.withheld and unit.cgroup):
+        require_between("port", unit.withheld, 1, 65535)
+        yield f"tcp dport {_set({*unit.withheld})} {_match(unit)} {_REJECT}"
     if ports := {unit.application for unit in units} - {0}:
         yield f"tcp dport != {_set(ports)} return"
         for unit in (one for one in units if one.application):

@@ -133,7 +133,8 @@ def test_an_automatic_port_is_not_another_services_and_is_reported_as_open_until
     root.enroll("taxes", "taxes", **AUTOMATIC)
     for port, user in (7300, "another service"), (root.agent.http, "Mesh itself"):
         register(taxes, "taxes", port)
-        assert root.workloads()["taxes"]["RegisteredPorts"] == []
+        status = root.workloads()["taxes"]
+        assert (status["RegisteredPorts"], status["ContestedPorts"]) == ([], [port])
         assert f"port {port}, which {user} uses" in problems(root, "taxes")
     wait_until(lambda: "is unknown, so it is open" in command(root, "explain", "-from=db", "-to=taxes")[1])
     assert "is unknown, so that is open" in command(root, "check")[1]

@@ -14,7 +14,7 @@ from agent.integrations.workloads.units.tables import TableWriter
 from agent.integrations.workloads.units.unit import open_cgroup
 from agent.system.net.nft import run_nft
 from agent.system.netns.network import Network
-from mesh.workloads.unit_rules import TABLE, UnitPorts, no_cgroup
+from mesh.workloads.unit_rules import TABLE, UnitPorts, no_cgroup, unit_rules
 from mesh.workloads.unit_tables import UnitTables
 from tests.support.host.namespaces import hosts, needs_namespaces
 
@@ -30,6 +30,12 @@ SIDECAR, OUTBOUND, NETWORK, SERVICE = 999, 15100, "240.0.0.0/4", "240.0.0.1"
 CALL = f"""import socket, sys
 with open(sys.argv[1], "w") as members: members.write("0")
 sys.exit(socket.socket().connect_ex(("{SERVICE}", 80)))"""
+
+LISTEN = """import socket, sys
+with open(sys.argv[1], "w") as members: members.write("0")
+listener = socket.create_server((sys.argv[2], 8000))
+print(flush=True)
+sys.stdin.read()"""
 
 
 def can_call(folder):
@@ -89,3 +95,17 @@ async def test_only_the_current_run_reaches_its_sidecar(runs, egress_mode):
         assert await write(cgroup=old_cgroup, is_open=True) == (True, False)
         await writer.remove()
         assert run_nft("list", "tables") == ""
+
+
+def test_a_withheld_port_is_closed_only_at_the_units_own_socket(runs):
+    (folder, cgroup), _ = runs
+    with hosts(2) as (host, caller), host.listen("127.0.0.1", 8000), host.entered():
+        command = [sys.executable, "-IS", "-c", LISTEN, folder / "cgroup.procs", host.address]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as application:
+            application.stdout.readline()
+            caller.connect(host.address, 8000).close()
+            run_nft("-f", "-", script=unit_rules([UnitPorts(cgroup=cgroup, withheld=(8000,))], SIDECAR))
+            host.connect("127.0.0.1", 8000).close()
+            for source in (host, caller):
+                with pytest.raises(ConnectionRefusedError):
+                    source.connect(host.address, 8000)

@@ -49,9 +49,13 @@ class UnitRegistrations:
         return tuple(sorted({service.port for service in here if self._objection(service) is None}))
 
     def contested_ports(self, spec: WorkloadSpec) -> tuple[int, ...]:
-        """Return a unit's automatic port if it must release it to another program's listener."""
-        ports = spec.ports if spec.registers_port else ()
-        return tuple(port for port in ports if is_contested(self._state.tenants, spec.service, port, self._is_host))
+        """Return the ports that a unit may not take, and its own if it must release that to another listener."""
+        if not spec.registers_port:
+            return ()
+        here = filter(self._is_here, self._of_service(spec.service))
+        denied = {service.port for service in here if 0 < service.port < 65536 and self._objection(service)}
+        own = (port for port in spec.ports if is_contested(self._state.tenants, spec.service, port, self._is_host))
+        return tuple(sorted(denied.union(own)))
 
     def _author(self, service: Service) -> Author:
         """Return the author of a registration. One that is not stored yet has no permissions."""

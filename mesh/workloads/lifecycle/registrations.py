@@ -9,7 +9,7 @@ Applications deregister when they stop. The instance's record keeps the last `De
 unlisted and in its subsets until it registers again.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -119,3 +119,11 @@ def registered_port(
     if current in own and current in registered:
         return current
     return min(own.intersection(registered) - foreign, default=0 if current in foreign - own else current)
+
+
+def withheld_ports(port: int, registered: Iterable[int], own: set[int]) -> tuple[int, ...]:
+    """Return the registered ports at which a unit listens although it has not got one, given its resulting `port`.
+
+    Another program or service has them, so they cannot be closed. Calls to the unit's own sockets are rejected instead.
+    """
+    return () if port in own else tuple(sorted(own.intersection(registered)))

@@ -12,6 +12,7 @@ from mesh.workloads.lifecycle.registrations import (
     linked_spec,
     own_registration,
     registered_port,
+    withheld_ports,
 )
 from mesh.workloads.unit_rules import UnitPorts, unit_rules
 
@@ -66,6 +67,19 @@ def test_a_registered_port_needs_the_units_own_listener(current, registered, own
 @pytest.mark.parametrize(("foreign", "port"), [(set(), 5), ({5}, 0)])
 def test_a_port_is_released_only_once_the_other_service_that_has_registered_it_listens(foreign, port):
     assert registered_port(5, (5,), {5}, foreign, contested=(5,)) == port
+
+
+@pytest.mark.parametrize(
+    ("port", "own", "withheld"),
+    [
+        pytest.param(0, {5, 6}, (5,), id="denied or shared"),
+        pytest.param(4, {5}, (5,), id="it keeps the port of its former run"),
+        pytest.param(7, {5, 7}, (), id="a second port"),
+        pytest.param(0, set(), (), id="stopped"),
+    ],
+)
+def test_a_unit_is_closed_at_a_registered_port_that_it_has_not_got(port, own, withheld):
+    assert withheld_ports(port, (5, 7), own) == withheld
 
 
 @pytest.mark.parametrize(

@@ -175,12 +175,12 @@ class Units:
             changed, has_moved = [], False
             for unit, isolation in self._each("reading its listeners", servers):
                 with isolation:
-                    former = unit.address, unit.port
+                    former = unit.address, unit.port, unit.withheld_ports
                     if unit.definition.is_port_registered:
                         unit.adopt_port(tcp, (other.port for other in servers if other is not unit))
                     if unit.scan(tcp):
                         changed.append(unit)
-                    has_moved |= former != (unit.address, unit.port)
+                    has_moved |= former != (unit.address, unit.port, unit.withheld_ports)
             if has_moved:
                 with suppress(MeshError, OSError):  # `repair` logs that
                     await self._apply()  # the rules precede the registration

@@ -25,7 +25,7 @@ from mesh.model.discovered import Address
 from mesh.model.egress import UNROUTED
 from mesh.model.host_workloads import UNIT_ADDRESS, WorkloadFailure, WorkloadKind, WorkloadSpec, WorkloadStatus
 from mesh.workloads.hosts import RANGE_CHANGED
-from mesh.workloads.lifecycle.registrations import registered_port
+from mesh.workloads.lifecycle.registrations import registered_port, withheld_ports
 from mesh.workloads.other_ports import OtherPorts
 from mesh.workloads.unit_address import UnitAddress, unit_address
 from mesh.workloads.unit_failure import UnitFailure
@@ -36,6 +36,10 @@ from mesh.workloads.units import UnitDefinition, hosts_file, workload_id
 HOSTS: Final = Path("/etc/hosts")
 PORTS_FOLDER: Final = RUN_DIR / "units"  # for the rules of a process that starts while the agent is stopped
 EGRESS_FOLDER: Final = Path("/var/lib/mesh-workloads/egress")  # the modes, under the names of the hosts files
+_WITHHELD: Final = (
+    "another program or service has its registered port {}, so calls to the unit there are rejected; "
+    "give the application another port"
+)
 _STAYS_DIRECT: Final = (
     "routes, TLS, learning and intentions skip its external calls, because a relay would bypass its IPAddressDeny="
 )
@@ -89,6 +93,7 @@ class Unit:
         self.captured_digest = 0  # of its rules
         self.registered_ports: tuple[int, ...] = ()
         self._contested_ports: tuple[int, ...] = ()
+        self.withheld_ports: tuple[int, ...] = ()
         self._shares_port = False
         self.is_released = self.is_leaving = False  # its removal opens the port, and then notifies its callers
         self._clean_port = 0  # a closed port that has no connection from before
@@ -97,6 +102,7 @@ class Unit:
         self._stored_ports: UnitPorts | None = None
         with suppress(OSError, msgspec.MsgspecError):
             self._stored_ports = msgspec.json.decode(self.rules_file.read_bytes(), type=UnitPorts)
+            self.withheld_ports = self._stored_ports.withheld
         self.discovery_file = PORTS_FOLDER / f"{self.id}:discovery"
         with suppress(OSError, msgspec.MsgspecError):
             port, self.captured = msgspec.json.decode(self.discovery_file.read_bytes(), type=_Discovery)
@@ -119,12 +125,15 @@ class Unit:
         """Follow the port that it has registered, if its own processes listen there. `taken` are other units' ports."""
         own, foreign = set[int](), set(taken)
         shared_cgroups = 0, *(cgroup.inode for cgroup in self.activators)
-        ports = {self.port, *self.registered_ports}
+        registered = {*self.registered_ports, *self._contested_ports, *self.withheld_ports}
+        ports = {self.port, *registered}
         for listener in (listener for port in ports for listener in (tcp.by_port[port] if tcp else ())):
             is_own = listener.cgroup not in shared_cgroups and self._owns(listener.cgroup)
             (own if is_own else foreign).add(listener.port)
         port = registered_port(self.port, self.registered_ports, own, foreign, self._contested_ports)
         self._set_discovery(port, self.captured)
+        if tcp is not None:
+            self.withheld_ports = () if self.definition.is_port_open else withheld_ports(port, registered, own)
 
     def follow_result(self, state: UnitState) -> None:
         """Take over systemd's result of its latest run."""
@@ -262,6 +271,7 @@ class Unit:
                 *self._egress_warnings(),
                 *self._hosts_warnings(),
                 *self._port_warnings,
+                *map(_WITHHELD.format, self.withheld_ports),
                 *filter(None, [self.drop_in_problem, self._write_problem, address.warning * self.is_listening]),
             ),
         )
@@ -325,6 +335,7 @@ class Unit:
             upstreams=tuple(self.definition.upstreams.values()),
             captured=self.captured,
             closes_udp=not self.definition.is_port_registered,
+            withheld=() if self.is_released else self.withheld_ports,
         )
 
     def store_ports(self, ports: UnitPorts) -> None:
