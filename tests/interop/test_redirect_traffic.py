@@ -357,6 +357,28 @@ def test_only_the_removed_redirection_stays_away(host: Host, stored: Path, is_mi
     assert restore_all(host) == ["cart-sidecar-proxy"]
 
 
+@pytest.mark.parametrize(
+    ("shown", "is_repeated", "is_restored"),
+    [
+        pytest.param("ActiveState=activating\nJob=", False, True, id="waiting for its sidecar"),
+        pytest.param("ActiveState=inactive\nJob=81", False, True, id="waiting for the agent"),
+        pytest.param("ActiveState=inactive\nJob=", False, False, id="stopped between attempts"),
+        pytest.param("ActiveState=failed\nJob=", False, False, id="stopped during an attempt"),
+        pytest.param("ActiveState=inactive\nJob=", True, True, id="installed again by hand"),
+    ],
+)
+def test_the_rules_of_a_unit_that_never_became_active_end_with_it(
+    host: Host, stored: Path, monkeypatch, shown: str, is_repeated: bool, is_restored: bool
+) -> None:
+    monkeypatch.setattr(redirection_records, "run_program", lambda *_command: shown)  # systemctl
+    run(host, "-service=web", "-proxy-uid=998", *_PORTS)
+    run(host, "-service=web", "-restore=early")
+    if is_repeated:
+        run(host, "-service=web", "-proxy-uid=998", *_PORTS)
+    nft(host, "flush ruleset")
+    assert restore_all(host) == redirection_records.recorded() == ["web-sidecar-proxy"] * is_restored
+
+
 def test_a_manual_edit_is_not_undone(host: Host, stored: Path) -> None:
     run(host, "-service=web", "-proxy-uid=998", *_PORTS)
     nft(host, "add element inet mesh-redirect-web-sidecar-proxy excluded_ports { 25 }")

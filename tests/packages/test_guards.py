@@ -250,6 +250,13 @@ def test_a_redirection_returns_until_it_is_removed_or_its_unit_is_stopped():
         host.require("systemctl restart nftables && systemctl reload nftables")
         assert "shop" not in remaining_after_a_flush(host)
 
+        host.require("systemctl stop mesh-redirect@shop && mesh redirect-traffic -service=shop -only-uid=nobody")
+        write(host, "/etc/default/mesh-redirect-shop", "CONSUL_HTTP_ADDR=127.0.0.1:1")
+        host.require("! systemctl start mesh-redirect@shop")
+        lose_rules(host, "nft flush ruleset")
+        host.require("systemctl stop mesh-redirect@shop && rm /etc/default/mesh-redirect-shop")
+        assert "shop" not in remaining_after_a_flush(host)
+
         host.require("systemctl disable --now mesh-redirect@shop && systemctl stop mesh-workloads")
         host.require("mesh redirect-traffic -service=shop -only-uid=nobody")
         lose_rules(host, "nft flush ruleset")

@@ -24,6 +24,13 @@ def install(redirection: Redirection, virtual_network: str) -> None:
             redirection_records.record(redirection.proxy_id, script)
 
 
+def bind(proxy_id: str, service: str) -> None:
+    """End a redirection's restoration when the unit of a service is stopped, or with "" only when it is removed."""
+    with _records() as has_records:
+        if has_records:
+            redirection_records.bind(proxy_id, service and f"mesh-redirect@{service}.service")
+
+
 def remove(proxy_id: str) -> list[str]:
     """Remove one sidecar's redirection, or all if `proxy_id` is empty. Return the IDs of their sidecars."""
     with _records() as has_records:

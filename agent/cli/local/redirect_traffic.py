@@ -138,6 +138,8 @@ def redirect_traffic(
         exclude_outbound_port=tuple(exclude_outbound_port), exclude_outbound_cidr=tuple(exclude_outbound_cidr),
         exclude_inbound_port=tuple(exclude_inbound_port), virtual_ip_cidr=virtual_ip_cidr,
     )  # fmt: skip
+    if restore and service and not dry_run:
+        kept_redirections.bind(proxy_id, service)
     _redirect(proxy_id, flags, restore, output_format, reset=reset, dry_run=dry_run)
 
 
@@ -166,6 +168,7 @@ def _redirect(
         return
     _install(wanted, flags)
     if not restore:  # the units start the restorer themselves, and REDIRECT_FLAGS apply only while they are set
+        kept_redirections.bind(proxy_id, "")
         kept_redirections.start_restorer()
         only, excluded = (_texts(_user_ids(users)) for users in (flags.only_uid, flags.exclude_uid))
         sidecar = flags.proxy_uid and updated.found.proxy_uid  # names may need a directory service, which starts later

@@ -2,10 +2,14 @@
 
 A record is the `nft` script of one table. The command writes it with the table, and deletes it with the table, so a
 table that is missing while its record exists was deleted by another program. A reboot deletes all records.
+
+systemd runs no command when it stops a unit that still waits for its sidecar. A record therefore names the unit that
+has last used it, and ends once that is stopped.
 """
 
 import fcntl
 import json
+import logging
 import os
 import time
 from collections.abc import Iterator
@@ -13,13 +17,17 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from agent.integrations.workloads.systemd import run_program
 from agent.system.files import replace_file
 from agent.system.net.nft import run_nft
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, Refused
 from mesh.redirection import proxy_id_of, table_name
+
+_LOG = logging.getLogger("mesh.workloads")
 
 FOLDER: Final = Path("/run/mesh-redirect")
 _SUFFIX: Final = ".nft"
+_UNIT_SUFFIX: Final = ".unit"
 _LOCK_S: Final = 45.0  # longer than the timeout of nft
 _LOCK_RETRY_S: Final = 0.02
 
@@ -60,9 +68,18 @@ def record(proxy_id: str, script: str) -> None:
     replace_file(_path(proxy_id), script.encode(), durable=False)
 
 
+def bind(proxy_id: str, unit: str) -> None:
+    """Let a sidecar's record last only while a unit runs, or with "" until it is removed. Raises OSError."""
+    if unit:
+        replace_file(_path(proxy_id, _UNIT_SUFFIX), unit.encode(), durable=False)
+    else:
+        _path(proxy_id, _UNIT_SUFFIX).unlink(missing_ok=True)
+
+
 def forget(proxy_id: str) -> None:
     """Delete a sidecar's record, if it exists. Raises OSError."""
     _path(proxy_id).unlink(missing_ok=True)
+    bind(proxy_id, "")
 
 
 def restore(proxy_id: str) -> bool:
@@ -73,8 +90,23 @@ def restore(proxy_id: str) -> bool:
     with locked():
         if proxy_id not in recorded() or _has_rules(table_name(proxy_id)):
             return False
+        if unit := _stopped_unit(proxy_id):
+            _LOG.warning("not restoring the redirection to %s, because %s was stopped", proxy_id, unit)
+            forget(proxy_id)
+            return False
         run_nft("-f", "-", script=_path(proxy_id).read_text())
         return True
+
+
+def _stopped_unit(proxy_id: str) -> str:
+    """Return a record's unit if that is stopped and not about to start. Return "" otherwise, or if that is unknown."""
+    with suppress(OSError, Refused):
+        unit = _path(proxy_id, _UNIT_SUFFIX).read_text()
+        shown = run_program("systemctl", "show", "--property=ActiveState,Job", "--", unit)
+        state = dict(line.partition("=")[::2] for line in shown.splitlines())
+        if state.get("ActiveState") in ("inactive", "failed") and state.get("Job", "") in ("", "0"):
+            return unit
+    return ""
 
 
 def _has_rules(table: str) -> bool:
@@ -87,5 +119,5 @@ def _listed(kind: str, *selection: str) -> list[dict[str, object]]:
     return [item[kind] for item in json.loads(run_nft("-j", "list", *selection))["nftables"] if kind in item]
 
 
-def _path(proxy_id: str) -> Path:
-    return FOLDER / (table_name(proxy_id) + _SUFFIX)
+def _path(proxy_id: str, suffix: str = _SUFFIX) -> Path:
+    return FOLDER / (table_name(proxy_id) + suffix)
