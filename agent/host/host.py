@@ -395,6 +395,7 @@ class Host:
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)
+        sidecars.namespace_verdicts.add(self.observed.follow_namespace)
         return sidecars
 
     def _make_gateways(

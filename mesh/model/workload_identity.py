@@ -16,6 +16,7 @@ from mesh.names import ServiceRef, fold, short_name
 
 NAMESPACE_KEY: Final = "namespace"
 SERVICE_ACCOUNT_KEY: Final = "service-account"
+DENIED_NAMESPACE_KEY: Final = "mesh-denied-namespace"  # an agent adds it to a sidecar whose declaration the CA denied
 DEFAULT_NAMESPACE: Final = "default"
 UNVERIFIED: Final = "(unverified)"  # not a valid name, so no workload can declare it
 

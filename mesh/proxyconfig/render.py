@@ -13,7 +13,7 @@ from mesh.http.receiver import VERBATIM_HEAD_BYTES_MAX
 from mesh.jwt.rules import KeySource
 from mesh.model.kubernetes_services import POD_KEY
 from mesh.model.owners import socket_namespace
-from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
+from mesh.model.workload_identity import DENIED_NAMESPACE_KEY
 from mesh.names import service_spiffe_id
 from mesh.proxy.istio_metrics import Party, Reporter
 from mesh.proxy.istio_metrics.edges import instance_party
@@ -149,7 +149,7 @@ def _own_party(facts: SidecarInputs, service: str) -> Party:
     """Describe the proxy's instance, without a namespace that the CA could not verify."""
     meta = facts.service.meta
     if facts.is_unverified or facts.is_namespace_denied:
-        meta = {**meta, NAMESPACE_KEY: "", SERVICE_ACCOUNT_KEY: ""}
+        meta = {**meta, DENIED_NAMESPACE_KEY: "1"}
     return instance_party(service, meta, facts.service.tags, facts.host.datacenter)
 
 

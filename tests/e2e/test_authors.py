@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from agent.cli.main import cli
+from mesh.proxy.istio_metrics.edges import instance_party
 from tests.e2e.route_samples import ROOT, SETTINGS
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.agents.workloads import Root
@@ -146,6 +147,19 @@ def test_an_automatic_port_is_not_another_services_and_is_reported_as_open_until
     register(db, "db", 7301)  # a later registration opens no port
     status = root.workloads()["taxes"]
     assert (status["RegisteredPorts"], status["ContestedPorts"]) == ([7301], [])
+
+
+def test_callers_name_an_instance_only_in_a_namespace_that_its_token_may_use(root):
+    def party():
+        rows = root.call("GET", "/v1/catalog/connect/till")
+        found = rows and instance_party("till", rows[0]["ServiceMeta"], (), "dc1")
+        return found and (found.app, found.workload_namespace)
+
+    fields = {"Meta": {"namespace": "bank", "app": "billing"}, "Connect": {"SidecarService": {}}}
+    register(application(root, "till", "till-sidecar-proxy"), "till", 7350, **fields)
+    wait_until(lambda: party() == ("till", "default"))
+    register(application(root, "till", "till-sidecar-proxy", "/ns/bank/sa/till"), "till", 7350, **fields)
+    wait_until(lambda: party() == ("billing", "bank"))
 
 
 def test_auto_sidecars_waives_only_the_permission_for_the_sidecars_name(root):

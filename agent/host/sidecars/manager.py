@@ -197,6 +197,7 @@ class SidecarManager:
         self._holds: dict[int, HoldConfig] = {}  # by sidecar port, which a successor takes over
         self._collisions: dict[str, dict[ListenerKey, str]] = {}  # by proxy ID: listeners used by other sidecars
         self.deliveries = Subscribers[[]]()  # notified after each push
+        self.namespace_verdicts = self._renderer.namespace_verdicts
         self._defaults_subscribers = Subscribers[[]]()
         self._outdated: set[str] = set()  # sidecars that may have changed or may need more queries
         self._unrendered: set[str] = set()  # sidecars whose configuration may have changed

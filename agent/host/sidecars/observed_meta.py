@@ -19,6 +19,7 @@ from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.owners import AUDITED, ENVOY_RULES_KEY, socket_namespace
 from mesh.model.ports import application_ports
 from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.model.workload_identity import DENIED_NAMESPACE_KEY
 from mesh.names import fold
 from mesh.redirection import probe_address
 
@@ -26,7 +27,7 @@ SCAN_INTERVAL_S: Final = 10.0  # an application may listen long after its regist
 
 
 class ObservedMeta:
-    """The open ports of plain processes, and the rules of Envoys. `changes` receives a sidecar's folded ID."""
+    """Open ports of plain processes, rules of Envoys, and denied namespaces. `changes` gets a sidecar's folded ID."""
 
     def __init__(self, state: LocalState, external: ExternalProxies) -> None:
         self.changes = Subscribers[[str]]()
@@ -34,14 +35,23 @@ class ObservedMeta:
         self._external = external
         self._open_ports: dict[str, Mapping[str, str]] = {}
         self._envoy_rules: dict[str, Mapping[str, str]] = {}
+        self._denied_namespaces: dict[str, Mapping[str, str]] = {}
         external.subscribe(self._follow_envoy)
         external.subscribe_status(self._follow_envoy)
 
     def added_to(self, service: Service) -> Service:
         """Return a local service as callers and the catalog should see it."""
         key = fold(service.service_id)
-        added = {**self._open_ports.get(key, {}), **self._envoy_rules.get(key, {})}
+        added = {
+            **self._open_ports.get(key, {}),
+            **self._envoy_rules.get(key, {}),
+            **self._denied_namespaces.get(key, {}),
+        }
         return msgspec.structs.replace(service, meta={**service.meta, **added}) if added else service
+
+    def follow_namespace(self, proxy_id: str, denied: str) -> None:
+        """Publish the namespace that the CA denies to a sidecar, or none, so that callers' metrics do not name it."""
+        self._set(self._denied_namespaces, fold(proxy_id), {DENIED_NAMESPACE_KEY: denied} if denied else {})
 
     async def run(self) -> NoReturn:
         """Follow the host's listeners."""

@@ -14,6 +14,7 @@ from agent.cluster.jwks.key_sets import KeySets
 from agent.host.sidecars.inputs import MESH_SERVICES, ClusterInputs
 from agent.host.sidecars.registered import USER_LOGINS, Sidecar, calls_of, health_of, intentions_of, virtual_network
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
+from agent.system.subscribers import Subscribers
 from mesh.ca.leaf import stated_in
 from mesh.effective.config import MESH_WIDE_KEYS
 from mesh.errors import ConfigError
@@ -87,6 +88,7 @@ class CachedRenderer:
         self._rendered: dict[str, Rendered] = {}
         self.partial: set[str] = set()  # the sidecars that keep a part of their previous configuration
         self._originating: set[str] = set()  # the sidecars that follow certificates
+        self.namespace_verdicts = Subscribers[[str, str]]()  # a proxy ID, and the namespace that the CA denies or ""
 
     def last(self, proxy_id: str) -> Rendered:
         """Return the sidecar's latest result, or an empty one if it has not been rendered."""
@@ -97,6 +99,7 @@ class CachedRenderer:
         gone = []
         for proxy_id in proxy_ids:
             gone.append(self._rendered.pop(proxy_id, Rendered()))
+            self.namespace_verdicts.tell(proxy_id, "")
             self.partial.discard(proxy_id)
             self.awaiting_credentials.discard(proxy_id)
             if self._credentials is not None and proxy_id in self._originating:
@@ -146,7 +149,9 @@ class CachedRenderer:
         # Identical inputs give the same configuration. Most changes do not affect most sidecars.
         if len(former.sources) == len(sources) and all(map(operator.is_, former.sources, sources)):
             return former.config
-        result = render(self._sidecar_inputs(sidecar, leaf, roots, credentials), accepted, former.virtual)
+        inputs = self._sidecar_inputs(sidecar, leaf, roots, credentials)
+        self.namespace_verdicts.tell(proxy_id, sidecar.namespace if inputs.is_namespace_denied else "")
+        result = render(inputs, accepted, former.virtual)
         problems = ((display_name(name), chains.problem(name, sidecar.namespace)) for name in sidecar.chained)
         unclear = tuple(
             f"upstream {name} keeps its previous configuration: {problem}" for name, problem in problems if problem

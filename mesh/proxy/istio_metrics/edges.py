@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from mesh.model.authors import operator_part
 from mesh.model.destinations import caller_label, split_label
 from mesh.model.kubernetes_services import POD_KEY, STATEFUL_POD_LABEL, VERSION_LABELS, pod_owner
-from mesh.model.workload_identity import DEFAULT_NAMESPACE, UNVERIFIED, account_of, declared_identity
+from mesh.model.workload_identity import DEFAULT_NAMESPACE, DENIED_NAMESPACE_KEY, UNVERIFIED, account_of, declared_identity
 from mesh.names import ServiceRef, short_name, split_qualified_name
 from mesh.proxy.access_log.conditions import PASSTHROUGH
 from mesh.proxy.istio_metrics import UNKNOWN, Edge, Party, Reporter
@@ -37,7 +37,7 @@ def instance_party(service: str, meta: Mapping[str, str], tags: Sequence[str], c
     Any token may register any metadata. It names a workload only together with a namespace, which the CA verifies.
     In an added sidecar, only the operator's metadata does.
     """
-    identity = declared_identity(service, meta)
+    identity = declared_identity(service, {} if DENIED_NAMESPACE_KEY in meta else meta)
     workload = short_name(identity.name, identity.namespace)
     labels = {tag.partition("=")[0]: tag.partition("=")[2] for tag in tags} | dict(meta)
     operators = operator_part(meta)
