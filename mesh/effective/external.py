@@ -43,9 +43,14 @@ def with_external_hosts(services: ByName, known: Sequence[ExternalPort]) -> ByNa
         definitions = host_definitions(label, entries, layers)
         # The routes and the BackendTLSPolicy of the oldest entry still apply, because they may be what encrypts a call.
         first = sorted(definitions, key=lambda pair: definition_rank(pair[0], ANY_NAMESPACE))
-        parents = [entry for _definition, entry in first if entry.export_to is None][:1] + defined[:1]
-        of_entries = dict.fromkeys(entry_label(entry.entry, entry.namespace) for entry in parents)
-        inherited = tuple(layer for name in (*of_entries, *wider) for layer in services.get(name, ()))
+        of_oldest = [entry_label(entry.entry, entry.namespace) for entry in defined[:1]]
+        of_winner = (
+            replace(layer, newer_entry_in=winner.namespace)
+            for winner in [entry for _definition, entry in first if entry.export_to is None][:1]
+            if (name := entry_label(winner.entry, winner.namespace)) not in of_oldest
+            for layer in services.get(name, ())
+        )
+        inherited = (*of_winner, *(layer for name in (*of_oldest, *wider) for layer in services.get(name, ())))
         service = parse_service(label)
         same_name = found.get(fold(service.name), ())
         own = next((one for one in same_name if fold(one.service.namespace) == service.namespace), None)
@@ -54,7 +59,8 @@ def with_external_hosts(services: ByName, known: Sequence[ExternalPort]) -> ByNa
         oldest = min(defined, key=lambda entry: entry.export_to is not None, default=None)
         changed = _with_inherited(own or ServiceResources(service), inherited, oldest.namespace if oldest else "")
         if is_external(label):
-            changed = replace(changed, definitions=tuple(dict.fromkeys(pair[0] for pair in definitions)))
+            distinct = tuple(dict.fromkeys(pair[0] for pair in definitions))
+            changed = replace(changed, definitions=distinct, operator_namespaces=OPERATOR_NAMESPACES)
         found[fold(service.name)] = (*(one for one in same_name if one is not own), changed)
     return found
 

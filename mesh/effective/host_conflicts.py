@@ -17,6 +17,7 @@ from mesh.resources.names import OPERATOR_NAMESPACES, ROOT_NAMESPACE
 from mesh.traffic.effective import ANY_NAMESPACE, ServiceConfig
 from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.host_precedence import defining_namespace
+from mesh.traffic.host_routes import sources_of
 from mesh.traffic.ports import tls_of
 from mesh.traffic.sources import Source
 
@@ -29,7 +30,7 @@ _ORDER: Final = (
 class HostProblem(msgspec.Struct, frozen=True, kw_only=True):
     """A problem of one external host. `notes` has a sentence for the author of each resource that may know of it."""
 
-    cause: Literal["defined-twice", "displaced-rule", "kept-tls", "unverified"]
+    cause: Literal["defined-twice", "displaced-rule", "kept-tls", "unverified", "ignored-route", "imposed-route"]
     host: str
     text: str
     sources: tuple[Source, ...]
@@ -45,7 +46,8 @@ def host_problems(config: EffectiveConfig) -> Iterator[HostProblem]:
         definitions_of_host = config.service(label).resources.definitions
         for namespace in config.caller_namespaces((label,)):
             if defining_namespace(definitions_of_host, namespace):
-                for problem in _rule_problems(config.seen_from(namespace).service(label), namespace):
+                service = config.seen_from(namespace).service(label)
+                for problem in (*_rule_problems(service, namespace), *_route_problems(service, namespace)):
                     found.setdefault((problem.cause, problem.sources[0]), problem)
         yield from found.values()
 
@@ -133,3 +135,18 @@ def _rule_problems(service: ServiceConfig, caller: str) -> Iterator[HostProblem]
             note = f'this resource {effect} callers in other namespaces; set `exportTo: ["."]` to limit it to its own'
             text = f"{origin} {effect} {callers}"
             yield HostProblem(cause="unverified", host=host, text=text, sources=(origin,), notes={origin: note})
+
+
+def _route_problems(service: ServiceConfig, caller: str) -> Iterator[HostProblem]:
+    """Yield the routes that are ignored for a caller's calls to a host, and those that a team imposes on them."""
+    host, callers = display_name(service.service.name), f"callers in {caller or 'other namespaces'}"
+    for source in (source for routes in service.ignored_routes for source in sources_of(routes)):
+        reason = "because it could send encrypted calls to a port without TLS or to another external host"
+        text = f"{source} is ignored for {host} for {callers}, {reason}"
+        scope = "" if source.namespace in (caller, *OPERATOR_NAMESPACES) else " in other namespaces"
+        note = f"this resource is ignored for {host}{scope}, {reason}"
+        yield HostProblem(cause="ignored-route", host=host, text=text, sources=(source,), notes={source: note})
+    for source in service.imposed_routes:
+        text = f"{source} routes the calls to {host} for {callers}, although the operator defines that host"
+        note = f'this resource also routes the calls of other namespaces to {host}; `exportTo: ["."]` limits it'
+        yield HostProblem(cause="imposed-route", host=host, text=text, sources=(source,), notes={source: note})

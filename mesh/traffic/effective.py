@@ -12,10 +12,11 @@ The result depends on the caller's namespace, because a resource can be limited 
 An external host without routes or a DestinationRule of its own has those of its ServiceEntry, or of a wildcard.
 A DestinationRule is from the first namespace that has a matching one, and there for the most specific host.
 `mesh.traffic.host_precedence` orders the namespaces for an external host.
+`mesh.traffic.host_routes` limits its routes.
 `mesh.effective.workload` has the precedence for the settings of a workload.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Self, TypeVar
@@ -34,6 +35,7 @@ from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.external_hosts import ANY_HOST, display_name, is_external
 from mesh.traffic.fields import Table
 from mesh.traffic.host_precedence import defining_namespace, keeping_tls
+from mesh.traffic.host_routes import AnyRoutes, HostCalls, sources_of
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTraffic, TargetPolicy, service_traffic
 from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import (
@@ -136,11 +138,14 @@ class TrafficConfig:
 
 
 def _host_callers(host: ServiceResources) -> set[str]:
-    """Return the namespaces for which another one may define an external host, or have its DestinationRule."""
+    """Return the namespaces for which another one may define an external host, or have its rule or its routes."""
     if not host.definitions:
         return set()
     rules = [rule for layer in (host, *host.inherited) for rule in layer.destinations]
     namespaces = {*(entry.namespace for entry in host.definitions), *(rule.source.namespace for rule in rules)}
+    routes: list[AnyRoutes] = [item for layer in (host, *host.inherited) for item in layer.route_sets]
+    routes += (item for layer in (host, *host.inherited) for item in layer.tcp_routes)
+    namespaces.update(source.namespace for item in routes for source in sources_of(item))
     exported = [*(entry.export_to for entry in host.definitions), *(rule.export_to for rule in rules)]
     others = {namespace for export_to in exported for namespace in export_to or ()}
     return namespaces | others if len(namespaces | others) > 1 else set()
@@ -265,10 +270,8 @@ class ServiceConfig:
     def tcp_routes(self) -> tuple[TcpRouteSet, ...]:
         """The TCP and TLS routes that the caller can see, in order of precedence. Private routes come first."""
         caller = self._config.caller_namespace
-        seen = (
-            one.tcp_routes for one in self._layers if any(_is_exported(x.export_to, caller) for x in one.tcp_routes)
-        )
-        found = next(seen, ())
+        layers = (layer.tcp_routes for layer in self._route_layers)
+        found = next((routes for routes in layers if any(_is_exported(x.export_to, caller) for x in routes)), ())
         if self.resources.is_shared:
             local = self._config.service(service_label(ServiceRef(self.service.name, caller)))
             found = local.resources.tcp_routes
@@ -350,7 +353,7 @@ class ServiceConfig:
         caller = self._config.caller_namespace
         if self.resources.is_shared:
             yield from self._routes_in_own_namespace()
-        for layer in self._layers:
+        for layer in self._route_layers:
             visible = (one for one in layer.virtual_services if _is_exported(one.export_to, caller))
             yield from sorted(visible, key=lambda x: 2 if x.export_to is None else x.sources[0].namespace != caller)
             if (gateway := layer.gateway_routes) and _is_exported(gateway.export_to, caller):
@@ -359,6 +362,42 @@ class ServiceConfig:
     @property
     def _layers(self) -> tuple[ServiceResources, ...]:
         return (self.resources, *self.resources.inherited)
+
+    @cached_property
+    def _route_layers(self) -> Sequence[ServiceResources]:
+        """The layers with only the routes that may apply. A newer entry's are for the callers that use that entry."""
+        if not self.resources.definitions:
+            return self._layers
+        ignored = self.ignored_routes
+        return [
+            msgspec.structs.replace(
+                layer,
+                virtual_services=tuple(routes for routes in layer.virtual_services if routes not in ignored),
+                gateway_routes=None if layer.gateway_routes in ignored else layer.gateway_routes,
+                tcp_routes=tuple(routes for routes in layer.tcp_routes if routes not in ignored),
+            )
+            if ignored
+            else layer
+            for layer in self._layers
+            if layer.newer_entry_in in ("", self._definer)
+        ]
+
+    @cached_property
+    def ignored_routes(self) -> list[AnyRoutes]:
+        """The routes of an external host that could remove its TLS."""
+        if not self._definer or not any(layer.route_sets or layer.tcp_routes for layer in self._layers):
+            return []
+        caller = self._config.caller_namespace
+        own = (selected for selected in self.selected_policies if selected.source.namespace == caller)
+        views = self.policies, *({"": Sourced(selected.policy, selected.source)} for selected in own)
+        return HostCalls(host=self.resources, caller=caller, definer=self._definer, views=views).ignored_routes()
+
+    @property
+    def imposed_routes(self) -> list[Source]:
+        """The other teams' routes that apply to a host that the operator defines."""
+        sources = *self.routes.sources, *(routes.source for routes in self.tcp_routes)
+        calls = HostCalls(host=self.resources, caller=self._config.caller_namespace, definer=self._definer, views=())
+        return [source for source in sources if calls.is_imposed(source)]
 
     @property
     def backend_tls(self) -> tuple[BackendTls, ...]:

@@ -25,6 +25,7 @@ from mesh.traffic.service_resources import HostDefinition
 from mesh.traffic.sources import Sourced
 
 Policies = Mapping[str, Sourced[TargetPolicy]]  # by subset, with "" for the whole host
+_OTHER_PORTS = 0  # no policy names it
 
 
 def definition_rank(definition: HostDefinition, caller: str) -> tuple[object, ...]:
@@ -68,17 +69,25 @@ def tls_at(policy: TargetPolicy, port: int) -> ClientTls | None:
     return at_port.tls if isinstance(at_port, TlsPolicy) else None
 
 
+def encrypts(policy: TargetPolicy, port: int) -> bool:
+    """Return whether a policy turns on TLS for one port."""
+    tls = tls_at(policy, port)
+    return tls is not None and tls.mode != "disable"
+
+
+def named_ports(policy: TargetPolicy) -> tuple[int, ...]:
+    """Return a number that stands for all other ports, and the ports that have their own settings."""
+    return _OTHER_PORTS, *(policy.by_port if isinstance(policy, PortLevelPolicy) else ())
+
+
 def _strength(tls: ClientTls | None) -> int:
     """Order settings by how surely they encrypt. Without any, endpoints that are sidecars still get mTLS."""
     return 1 if tls is None else 0 if tls.mode == "disable" else 2
 
 
 def _with_tls_of(policy: TargetPolicy, former: TargetPolicy) -> TargetPolicy:
-    ports = (port for source in (policy, former) if isinstance(source, PortLevelPolicy) for port in source.by_port)
-    other_ports = 0  # no policy names it
-    weakened = {
-        port: _strength(tls_at(policy, port)) < _strength(tls_at(former, port)) for port in (other_ports, *ports)
-    }
+    ports = *named_ports(policy), *named_ports(former)
+    weakened = {port: _strength(tls_at(policy, port)) < _strength(tls_at(former, port)) for port in ports}
     if not any(weakened.values()):
         return policy
     by_port: dict[int, TargetPolicy] = {}
@@ -86,5 +95,5 @@ def _with_tls_of(policy: TargetPolicy, former: TargetPolicy) -> TargetPolicy:
         fields = msgspec.structs.asdict(policy_at(policy, (port,)))
         fields.pop("by_port", None)
         by_port[port] = replace(TlsPolicy(**fields), tls=tls_at(former if is_weakened else policy, port))
-    general = by_port.pop(other_ports)
+    general = by_port.pop(_OTHER_PORTS)
     return PortLevelPolicy(**msgspec.structs.asdict(general), by_port=by_port) if by_port else general

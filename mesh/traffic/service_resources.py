@@ -112,6 +112,8 @@ class ServiceResources(msgspec.Struct, frozen=True, dict=True):
     inherited: tuple["ServiceResources", ...] = ()  # from wildcards and a ServiceEntry, the most specific first
     names_subsets: bool = False  # a resource other than a Canary routes to a subset
     definitions: tuple[HostDefinition, ...] = ()  # of an external host
+    operator_namespaces: tuple[str, ...] = ()  # likewise
+    newer_entry_in: str = ""  # the namespace of the entry that they are attached to, unless that is the host's oldest
 
     @property
     def route_sets(self) -> tuple[RouteSet, ...]:

@@ -43,7 +43,7 @@ from mesh.traffic.consul import CHAIN_KINDS
 from mesh.traffic.effective import Entries, is_http_like
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 from mesh.traffic.expansion import check_chain_sizes
-from mesh.traffic.external_hosts import wildcards_over
+from mesh.traffic.external_hosts import is_external, wildcards_over
 from mesh.traffic.gateways import INGRESS, TERMINATING
 from mesh.traffic.graph import by_name
 from mesh.traffic.graph_change import EXPORTED, ChangeCheck, Key, check_change
@@ -207,6 +207,10 @@ def _check_unused(rules: Iterable[Intention], provider: str) -> None:
             )
 
 
+def _concerns_hosts(resource: Translation) -> bool:
+    return resource.source.kind in _HOST_KINDS or any(is_external(service.name) for service in resource.services)
+
+
 async def check_apply(
     backend: Backend, written: Iterable[ConfigEntry], deleted: Iterable[Key], *, datacenter: str
 ) -> dict[str, tuple[str, ...]]:
@@ -229,7 +233,7 @@ async def check_apply(
         require_permissive_allowed(before, after)
         applied = {entry.name: after.translations[entry.name] for entry in new.values() if entry.kind == RESOURCE}
         notes = {}
-        of_hosts = host_notes(after) if any(one.source.kind in _HOST_KINDS for one in applied.values()) else {}
+        of_hosts = host_notes(after) if any(map(_concerns_hosts, applied.values())) else {}
         for name, one in applied.items():
             with concerning(fold(name)):
                 notes[name] = (*conflicts(one, after), *scope_notes(one, after), *of_hosts.get(one.source, ()))

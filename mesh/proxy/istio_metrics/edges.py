@@ -14,7 +14,13 @@ from msgspec.structs import replace
 from mesh.model.authors import operator_part
 from mesh.model.destinations import caller_label, split_label
 from mesh.model.kubernetes_services import POD_KEY, STATEFUL_POD_LABEL, VERSION_LABELS, pod_owner
-from mesh.model.workload_identity import DEFAULT_NAMESPACE, DENIED_NAMESPACE_KEY, UNVERIFIED, account_of, declared_identity
+from mesh.model.workload_identity import (
+    DEFAULT_NAMESPACE,
+    DENIED_NAMESPACE_KEY,
+    UNVERIFIED,
+    account_of,
+    declared_identity,
+)
 from mesh.names import ServiceRef, short_name, split_qualified_name
 from mesh.proxy.access_log.conditions import PASSTHROUGH
 from mesh.proxy.istio_metrics import UNKNOWN, Edge, Party, Reporter

@@ -25,6 +25,14 @@ _KINDS_AND_FIXES = {
         f"set `tls` in a DestinationRule in {ROOT_NAMESPACE}; for plaintext, delete the overridden rule or set its "
         '`exportTo: ["."]`',
     ),
+    "ignored-route": (
+        kinds.HOST_ROUTE_IGNORED,
+        f"route only to ports with TLS, or write the route as a VirtualService in {ROOT_NAMESPACE}",
+    ),
+    "imposed-route": (
+        kinds.HOST_ROUTED_BY_TEAM,
+        f'move the route to {ROOT_NAMESPACE}, or delete it, or set its `exportTo: ["."]`',
+    ),
     "unverified": (
         kinds.HOST_UNVERIFIED,
         f'remove `insecureSkipVerify`, set `exportTo: ["."]`, or write the host\'s DestinationRule in {ROOT_NAMESPACE}',

@@ -38,6 +38,13 @@ def listener_for(proxy, port):
     return next((found for name in (HOST, "*.pay.example") for found in at_port if found.external.host == name), None)
 
 
+def routed_target(listener):
+    """Return the target of a listener's first rule. The manifests have no other conditions than ports."""
+    rules = [rule for host in (listener.routes.hosts if listener.routes else ()) for rule in host.rules]
+    name = next((rule.action.targets[0].target for rule in rules if getattr(rule.action, "targets", ())), None)
+    return next((target for target in listener.targets if target.name == name), listener.target)
+
+
 def gateway_targets(config):
     service = as_proxy(Service("out", "out", "api-gateway", meta=SELECTOR), config)
     inputs = GatewayInputs(facts(service=service, config=config, upstreams={}), lambda _: (), lambda _: Credential())
@@ -74,6 +81,7 @@ def calls(manifests):
                 found |= {
                     f"{namespace} {port} {index}": describe(target, listener) for index, target in enumerate(targets)
                 }
+                found[f"{namespace} {port} routed"] = describe(routed_target(listener), listener)
                 found[f"{namespace} {port} envoy"] = describe_envoy(proxy, listener)
     return found | {f"gateway {target.name}": describe(target) for target in gateway_targets(config)}
 

@@ -9,10 +9,19 @@ import pytest
 
 from agent.interfaces.analysis.checks.external_hosts import check_external_hosts
 from mesh.effective.host_conflicts import host_notes
+from mesh.traffic.external_hosts import host_label
 from tests.agent.host.sidecars import external_calls
 from tests.agent.host.sidecars.external_calls import HOST, PORTS, calls, listener_for, sidecar
 from tests.support.gateways.istio_gateways import Stored
-from tests.support.resources.egress_manifests import destination_rule, service_entry, tls_rule, virtual_service
+from tests.support.resources.egress_manifests import (
+    destination_rule,
+    hostname,
+    manifest,
+    name_of,
+    service_entry,
+    tls_rule,
+    virtual_service,
+)
 from tests.tools.record_release import run_in_release
 
 ROOT, WILDCARD = "istio-system", "*.pay.example"
@@ -73,6 +82,70 @@ def test_a_displaced_entry_keeps_its_port_from_becoming_a_passthrough():
     assert listener_for(sidecar(config, "shop"), 80).protocol == "http"
 
 
+BOTH_PORTS = [{"number": number, "name": f"http-{number}", "protocol": "HTTP"} for number in PORTS]
+MIRROR = service_entry("mirror.example", namespace="team-a")
+
+
+def tls_at_port(namespace, port):
+    settings = [{"port": {"number": port}, "tls": {"mode": "SIMPLE"}}]
+    return destination_rule(HOST, namespace=namespace, trafficPolicy={"portLevelSettings": settings})
+
+
+def entry_route(namespace, port, host=HOST):
+    parent = {"group": "networking.istio.io", "kind": "ServiceEntry", "name": name_of(host)}
+    spec = {"parentRefs": [parent], "rules": [{"backendRefs": [hostname(HOST, port)]}]}
+    return manifest("HTTPRoute", name_of(host), spec, namespace)
+
+
+def host_route(namespace, to="", port=None):
+    route = virtual_service(HOST, to, port=port)
+    return route | {"metadata": route["metadata"] | {"namespace": namespace}}
+
+
+def transports(manifests, caller="shop"):
+    return calls(manifests)[f"{caller} 80 routed"]["transport"]
+
+
+@pytest.mark.parametrize(
+    ("manifests", "expected", "code"),
+    [
+        pytest.param([tls_at_port(ROOT, 80), entry_route(ROOT, 8080)], "tls", "host-route-ignored", id="away from TLS"),
+        pytest.param([tls_at_port(ROOT, 8080), entry_route(ROOT, 8080)], "tls", None, id="to TLS"),
+        pytest.param([entry_route(ROOT, 8080)], "plaintext", None, id="no TLS at all"),
+        pytest.param(
+            [tls_at_port("team-a", 8080), entry_route("team-a", 8080), entry_route(ROOT, 80)],
+            "tls",
+            "host-route-ignored",
+            id="in place of the route to TLS",
+        ),
+    ],
+)
+def test_the_route_of_a_newer_entry_removes_no_encryption(manifests, expected, code):
+    manifests = entry("team-a", ports=BOTH_PORTS), entry(ROOT, ports=BOTH_PORTS), *manifests
+    assert transports(manifests) == expected
+    assert ("host-route-ignored" in findings(*manifests)) == bool(code)
+
+
+def test_the_route_of_a_newer_entry_does_not_apply_to_a_namespace_with_its_own_entry():
+    entries = entry("team-a", ports=BOTH_PORTS), entry(ROOT, ports=BOTH_PORTS)
+    config = Stored(*entries, entry_route(ROOT, 8080)).config
+    sources = [config.seen_from(caller).service(host_label(HOST)).routes.sources for caller in ("shop", "team-a")]
+    assert list(map(bool, sources)) == [True, False]
+
+
+def test_a_teams_route_turns_the_operators_tls_into_plaintext_only_for_itself():
+    manifests = entry(ROOT), tls(ROOT), MIRROR, host_route("team-a", "mirror.example")
+    assert (transports(manifests), transports(manifests, "team-a")) == ("tls", "plaintext")
+    assert list(findings(*manifests)) == ["host-route-ignored"]
+    assert "is ignored" in notes(*manifests)["VirtualService team-a"]
+
+
+def test_a_teams_route_that_encrypts_the_operators_host_stays_and_is_reported():
+    manifests = entry(ROOT, ports=BOTH_PORTS), tls_at_port(ROOT, 8080), host_route("team-a", port=8080)
+    assert transports(manifests) == "tls"
+    assert list(findings(*manifests)) == ["host-routed-by-team"]
+
+
 def findings(*manifests):
     return {finding.code: finding.text for finding in check_external_hosts(Stored(*manifests).config)}
 
@@ -118,9 +191,9 @@ def random_policy(rng):
     return LIMIT | settings
 
 
-def random_manifests(rng):
+def random_manifests(rng, *, has_routes=True):
     """Return entries and rules of several namespaces, in a random order of creation."""
-    found = []
+    found, route_share = [], rng.choice([0, 0.7])
     for namespace in ADDRESSES:
         for host in (HOST, WILDCARD, "*"):
             scope = rng.choice([{}, {}, {}, {"exportTo": ["."]}, {"exportTo": ["shop", ROOT]}])
@@ -130,6 +203,8 @@ def random_manifests(rng):
                 endpoint = {"address": ADDRESSES[namespace], "serviceAccount": "bank"}
                 internal = {"location": "MESH_INTERNAL", "endpoints": [endpoint]} if rng.random() < 0.15 else {}
                 found.append(entry(namespace, host, ports=ports, **scope, **internal))
+                if has_routes and rng.random() < route_share:
+                    found.append(entry_route(namespace, rng.choice(PORTS), host))
             if rng.random() < (0.5 if host == HOST else 0.15):
                 policy = random_policy(rng)
                 if rng.random() < 0.3:
@@ -140,6 +215,8 @@ def random_manifests(rng):
                 found.append(destination_rule(host, namespace=namespace, trafficPolicy=policy, **scope, **subsets))
     if rng.random() < 0.2:
         found.append(virtual_service(HOST, subset="v1"))
+    elif has_routes and rng.random() < 0.2:
+        found.append(host_route(rng.choice([*ADDRESSES]), port=rng.choice(PORTS)))
     rng.shuffle(found)
     return found
 
@@ -147,13 +224,16 @@ def random_manifests(rng):
 @pytest.mark.slow
 def test_no_call_that_0_8_0_encrypted_becomes_plaintext():
     rng = random.Random(random.getrandbits(32))
-    cases = [random_manifests(rng) for _ in range(150)]
+    cases = [random_manifests(rng) for _ in range(250)]
     script = Path(external_calls.__file__).read_text()
     released = json.loads(run_in_release("174bd849", script, json.dumps(cases).encode()))
     encrypted = set()
     for manifests, before in zip(cases, released, strict=True):
         after = calls(manifests)
-        for call in (call for call in before if before[call]["transport"] == "tls"):
+        # With another route, a listener has other targets, so only the one that gets the calls is compared.
+        has_routes = any(resource["kind"] == "HTTPRoute" for resource in manifests)
+        compared = (call for call in before if not has_routes or call.endswith("routed"))
+        for call in (call for call in compared if before[call]["transport"] == "tls"):
             assert after[call]["transport"] != "plaintext", (call, manifests)
             encrypted.add("gateway" if "gateway" in call else "envoy" if "envoy" in call else "sidecar")
     assert encrypted == {"sidecar", "gateway", "envoy"}
@@ -163,7 +243,7 @@ def test_no_call_that_0_8_0_encrypted_becomes_plaintext():
 def test_age_never_decides_the_endpoints():
     rng = random.Random(random.getrandbits(32))
     for _ in range(60):
-        manifests = random_manifests(rng)
+        manifests = random_manifests(rng, has_routes=False)
         first, second = calls(manifests), calls(manifests[::-1])
         assert first.keys() == second.keys()
         for call in first:
