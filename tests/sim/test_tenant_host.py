@@ -21,7 +21,8 @@ from mesh.proxy.istio_metrics import edges
 from mesh.resources import mesh_wide
 from mesh.resources.istio import identity_labels
 from mesh.traffic import host_precedence
-from tests.sim.tenant_host_operations import OF_OTHER, SUBJECTS, World, set_up
+from mesh.workloads.units import UnitDefinition
+from tests.sim.tenant_host_operations import OF_OTHER, SUBJECTS, VICTIM, World, set_up
 from tests.sim.tenant_host_oracle import RULES, victims_settings
 
 pytestmark = [pytest.mark.slow, pytest.mark.sources]
@@ -100,3 +101,18 @@ def test_a_planted_fault_is_found(monkeypatch, fault):
     for replacement in replacements:
         monkeypatch.setattr(*replacement)
     assert any(broken in violations(seed, Counter(), [subject])[0] for seed in range(100))
+
+
+async def test_a_registration_that_keeps_a_unit_from_its_port_does_not_open_it(autojump_clock, tmp_path):
+    async with World(tmp_path).running() as world:
+        await world.create_token("victim", VICTIM)
+        await world.create_token("other", "blog")
+        await world.register("blog", "blog-1", 7000)
+        world.root.add(VICTIM, UnitDefinition(service=VICTIM, is_port_registered=True, joins_registration=True))
+        world.listen(VICTIM, world.address, 7000)
+        await world.register(VICTIM, f"{VICTIM}-1", 7000)
+        await world.settle()
+        assert (world.root.rules[VICTIM].application, world.root.rules[VICTIM].withheld) == (0, (7000,))
+        await world.deregister("blog", "blog-1")
+        await world.settle()
+        assert (world.root.rules[VICTIM].application, world.root.rules[VICTIM].withheld) == (7000, ())

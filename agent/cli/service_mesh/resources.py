@@ -360,6 +360,8 @@ def print_changes(
         if isinstance(report, dict) and changed_edges(report):
             click.echo()
             print_report(report, DEFAULT_SINCE)
+        if isinstance(report, dict):
+            _print_warnings(report)
     return bool(changed)
 
 
@@ -767,6 +769,10 @@ def print_results(response: Json, suffix: str) -> None:
         assert isinstance(row, dict)
         click.echo(f"{_name(row)} {row['Change']}{suffix}")
         _print_notes([row])
+    _print_warnings(response)
+
+
+def _print_warnings(response: Mapping[str, Json]) -> None:
     for warning in cast(list[str], response.get("Warnings", [])):
         click.echo(printable(f"Warning: {warning}"), err=True)
 

@@ -13,13 +13,18 @@ from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_de
 from agent.common.http.request import ApiRequest
 from agent.common.rpc.calls import EdgesGatherCall, ListPairsCall
 from agent.interfaces.analysis.checks.finding import list_names
+from agent.interfaces.analysis.cut_egress import egress_warnings
 from agent.interfaces.analysis.dry_run import Proposal, dry_run, entries_after
+from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.stored_pairs import read_pairs
 from mesh.effective.lifted_restrictions import is_mesh_wide, lifted_restrictions
 from mesh.errors import MeshError
 from mesh.model.intention import WILDCARD
+from mesh.model.pairs import DAY_S
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.names import fold
+from mesh.traffic_metrics.egress import with_stored
+from mesh.traffic_metrics.report import MetricsRequest
 
 _SINCE_S: Final = 900.0
 _DAYS: Final = 1  # of stored pairs, before today
@@ -34,12 +39,46 @@ _NOT_COMPARED: Final = "the stored settings could not be read, so the change may
 class CutCalls:
     """A dry run before a write. It never fails the write. Naming calls needs `service:read` on all services."""
 
-    def __init__(self, backend: Datacenter, default_allow: DefaultAllow, members: Callable[[], Sized]) -> None:
+    def __init__(
+        self,
+        backend: Datacenter,
+        default_allow: DefaultAllow,
+        members: Callable[[], Sized],
+        unix_time_s: Callable[[], float],
+    ) -> None:
         self._backend, self._default_allow, self._members = backend, default_allow, members
+        self._unix_time_s = unix_time_s
 
     async def warnings(self, request: ApiRequest, proposal: Proposal) -> list[str]:
         """Return the warnings for a proposal that is not stored yet."""
-        return [*await self._lifted(proposal), *await self._denied(request, proposal)]
+        cuts = *await self._denied(request, proposal), *await self.blocked_egress(request, proposal)
+        return [*await self._lifted(proposal), *dict.fromkeys(cuts)]
+
+    async def blocked_egress(self, request: ApiRequest, proposal: Proposal) -> list[str]:
+        """Return the warnings about the calls to external hosts that a proposal blocks."""
+        if not proposal.may_block_egress or not request.rights.actual.allows_all("service", "read"):
+            return []
+        with trio.move_on_after(_CHECK_S_MAX), suppress(MeshError):
+            return await self._evaluate_egress(request, proposal)
+        return [_INCOMPLETE]
+
+    async def _evaluate_egress(self, request: ApiRequest, proposal: Proposal) -> list[str]:
+        backend, signals = self._backend, None
+        with trio.move_on_after(_GATHER_S_MAX) as gathering:
+            if len(self._members()) <= _AGENTS_MAX:
+                signals = (await backend.ask(EdgesGatherCall(1.0, signals=MetricsRequest(egress=True)))).signals
+        pairs, _ = await read_pairs(backend, request.rights.actual, ListPairsCall(days=_DAYS, only_external=True))
+        oldest_s = self._unix_time_s() - (_DAYS + 1) * DAY_S
+        rows = with_stored((signals and signals.egress) or (), pairs)
+        calls = [row.key for row in rows if row.key.outcome in ("listed", "unlisted") and row.last_at_s >= oldest_s]
+        found = [_INCOMPLETE] if gathering.cancelled_caught else []
+        if not calls:
+            return found
+        stored, located = await stored_entries(backend), Located(backend)
+        _, wanted = await entries_after(backend, proposal, stored)
+        await located.read(call.caller for call in calls)
+        warnings = egress_warnings(calls, located, stored, wanted)
+        return found + await offload(wanted, lambda: [*warnings], rows=len(calls))
 
     async def _lifted(self, proposal: Proposal) -> list[str]:
         if not any(map(is_mesh_wide, (*proposal.written, *proposal.deleted))):

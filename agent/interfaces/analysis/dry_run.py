@@ -10,6 +10,7 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries, uncovered_entries
 from agent.interfaces.analysis.admission import InboundSidecar
 from agent.interfaces.analysis.arrivals import deciding_settings, intentions_after
+from agent.interfaces.analysis.cut_egress import EGRESS_KINDS
 from agent.interfaces.analysis.implied_intentions import with_implied
 from agent.interfaces.analysis.located import Located
 from mesh.authz.dry_run import (
@@ -91,6 +92,10 @@ class Proposal(NamedTuple):
         if self.single:
             return self.single.action != "allow"
         return any(_kind(entry) in _DECIDING_KINDS for entry in (*self.written, *self.deleted))
+
+    @property
+    def may_block_egress(self) -> bool:
+        return any(_kind(entry) in EGRESS_KINDS for entry in (*self.written, *self.deleted))
 
     def gaps(self) -> Iterator[str]:
         """Yield a message if the proposal has effects that a dry run does not evaluate."""

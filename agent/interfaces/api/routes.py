@@ -317,7 +317,7 @@ class Api:
         def towards(service: str) -> Awaitable[EdgesGathered]:
             return backend.ask(EdgesGatherCall(0.0, service))
 
-        cut_calls = CutCalls(backend, default_allow, members)
+        cut_calls = CutCalls(backend, default_allow, members, runtime.unix_time_s)
         gateways = GatewayReader(
             datacenter, runtime.unix_time_s, lambda: is_own and self._cluster.servers.oldest_level < LEVEL_0_4
         )
@@ -340,7 +340,7 @@ class Api:
             *IntentionsApi(
                 backend, datacenter, runtime, default_allow=default_allow, members=members, cut_calls=cut_calls
             ).routes(),
-            *self._observed_routes(backend, datacenter, default_allow),
+            *self._observed_routes(backend, datacenter, default_allow, cut_calls),
             *AclUsageApi(
                 backend,
                 datacenter,
@@ -432,11 +432,14 @@ class Api:
             *AclModeApi(backend, datacenter).routes(),
         )
 
-    def _observed_routes(self, backend: Datacenter, datacenter: str, default_allow: DefaultAllow) -> tuple[Route, ...]:
+    def _observed_routes(
+        self, backend: Datacenter, datacenter: str, default_allow: DefaultAllow, cut_calls: CutCalls
+    ) -> tuple[Route, ...]:
         """Build the routes that compare rules with observed calls."""
         traffic = TrafficApi(
             backend,
             datacenter,
+            cut_calls=cut_calls,
             gather=lambda token, since_s: backend.on_behalf(token).ask(EdgesGatherCall(since_s)),
             observed_here=self._host.traffic.observed,
             node=self._config.node_name,

@@ -16,6 +16,7 @@ from agent.common.definitions.resources import TEXT_BYTES_MAX
 from agent.common.http.permission import AGENT, ALL, Need, Permission, Precheck, by_agent, by_servers
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGathered, ListPairsCall
+from agent.interfaces.analysis.cut_calls import CutCalls
 from agent.interfaces.analysis.dry_run import Proposal, dry_run
 from agent.interfaces.analysis.stored_pairs import ReadPairs
 from agent.interfaces.api.common.endpoints import route
@@ -118,6 +119,7 @@ class DryRun(GatheredFrom):
     Edges: Annotated[list[DryRunEdge], "The calls, grouped by source, method and path"]
     Observed: Annotated[list[ObservedShare], "The observation time of each service"]
     NotSeen: NotSeen
+    Warnings: NotRequired[Annotated[list[str], "The recent calls to external hosts that the change blocks"]]
 
 
 class TrafficApi(StateFamily):
@@ -133,6 +135,7 @@ class TrafficApi(StateFamily):
         default_allow: DefaultAllow,
         node: str = "",
         pairs: ReadPairs | None = None,
+        cut_calls: CutCalls | None = None,
     ) -> None:
         """Create the endpoints.
 
@@ -142,6 +145,7 @@ class TrafficApi(StateFamily):
         super().__init__(backend, datacenter, node=node)
         self._gather = gather
         self._pairs = pairs
+        self._cut_calls = cut_calls
         self._observed_here = observed_here
         self._default_allow = default_allow
 
@@ -250,6 +254,8 @@ class TrafficApi(StateFamily):
             "Answered": gathered.answered,
             "Missing": gathered.missing,
         }
+        if self._cut_calls and (blocked := await self._cut_calls.blocked_egress(request, proposal)):
+            json_form["Warnings"] = blocked
         return json_response(json_form)
 
 
