@@ -45,6 +45,11 @@ _Ports = Annotated[tuple[_Port, ...], Meta(description="Its ports, the default o
 _Hints = Annotated[dict[str, tuple[str, str]], Meta(description="A remark and its fix for each topic", max_length=16)]
 _Namespace = Annotated[str, Meta(description="The broker's name for its network namespace, if it has one")]
 
+OWN_NAMES_MAX: Final = 256  # of services, for which a workload's hosts file has entries of its own
+OWN_ADDRESSES_MAX: Final = 4  # of each
+_HostsField = Annotated[str, Meta(max_length=255)]
+_OwnAddresses = Annotated[tuple[_HostsField, ...], Meta(max_length=OWN_ADDRESSES_MAX)]
+
 
 def is_crashed(instance: Service) -> bool:
     """Return whether a registration only stands for a crashed container, so that nothing can call it."""
@@ -136,6 +141,7 @@ class WorkloadSpec(
     result: Annotated[str, Meta(pattern=r"^[a-z-]*$", max_length=64)] = ""  # see `mesh.workloads.unit_failure`
     exit_status: Annotated[int, Meta(ge=0, le=255)] = 0
     restarts: Annotated[int, Meta(ge=0, le=2**32)] = 0
+    own_hosts: Annotated[dict[_HostsField, _OwnAddresses], Meta(max_length=OWN_NAMES_MAX)] = {}
 
     @property
     def labels(self) -> dict[str, str]:

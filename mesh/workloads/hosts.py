@@ -1,12 +1,14 @@
 """The names of services in a workload's hosts file."""
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, ip_address
 from typing import Final
 
 from mesh.errors import ProtocolError, format_list
 from mesh.model.catalog import VIRTUAL_NETWORK
+from mesh.model.host_workloads import OWN_ADDRESSES_MAX, OWN_NAMES_MAX
 from mesh.names import is_mesh_name
 
 RANGE_CHANGED: Final = "the range of virtual IPs has changed, so addresses that it has cached are invalid; restart it"
@@ -20,6 +22,23 @@ def add_names(
     """Return a hosts file with these names, and the names that are left out because it has its own entries for them."""
     result = with_names(text, names, yielding=names, network=network, chosen=chosen)
     return result, names.keys() - mesh_names(result)
+
+
+def own_addresses(text: str, names: Collection[str]) -> dict[str, tuple[str, ...]]:
+    """Return a hosts file's addresses for these names. A name with too many, or with an invalid one, gets none."""
+    found: dict[str, set[str]] = {name: set() for name in sorted(names)[:OWN_NAMES_MAX]}
+    for line in text.splitlines() if found else ():
+        address, *aliases = line.partition("#")[0].split() or [""]
+        for name in found.keys() & map(str.lower, aliases):
+            found[name].add(address)
+    return {name: _canonical(addresses) for name, addresses in found.items()}
+
+
+def _canonical(addresses: Collection[str]) -> tuple[str, ...]:
+    if len(addresses) <= OWN_ADDRESSES_MAX and not any("%" in address for address in addresses):
+        with suppress(ValueError):
+            return tuple(sorted({str(ip_address(address)) for address in addresses}))
+    return ()
 
 
 def mesh_names(text: str) -> set[str]:

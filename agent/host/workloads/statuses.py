@@ -25,9 +25,10 @@ from mesh.model.host_workloads import (
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy_settings import ProxySettings
-from mesh.proxyconfig.captured import captured_addresses
+from mesh.proxyconfig.captured import captured_addresses, diverted_names
 from mesh.proxyconfig.neighbours import served_neighbours
 from mesh.proxyconfig.unavailable import serving_addresses, unavailable_ports
+from mesh.workloads.hosts import conflict_warnings
 from mesh.workloads.lifecycle.host_workloads import HostWorkloads
 from mesh.workloads.lifecycle.instances import Instance
 
@@ -128,6 +129,7 @@ class Statuses:
             problems=(
                 *self._core.crash_loop_problems(workload_id, now),
                 *(spec.warnings if spec else ()),
+                *(_hosts_warnings(spec, hosts, config) if spec and spec.own_hosts and hosts and config else ()),
                 *map(str, sidecars.problems_of(proxy_id)),
                 *([_RANGE_FULL] if sidecars.addresses.is_full else []),
             ),
@@ -162,3 +164,7 @@ def _failure_status(workload_id: str, failure: WorkloadFailure) -> WorkloadStatu
         enrolled=False,
         crashed=failure.crashed,
     )
+
+
+def _hosts_warnings(spec: WorkloadSpec, names: dict[str, str], config: SidecarConfig) -> tuple[str, ...]:
+    return conflict_warnings(diverted_names(spec.own_hosts, names, config), "an entry in its /etc/hosts")

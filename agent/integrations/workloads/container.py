@@ -408,6 +408,7 @@ class Container:
             can_rewrite=self.network.can_rewrite,
             has_broken_check=is_broken and health != "passing",
             warnings=self._warnings(),
+            own_hosts=self.names.own_hosts,
         )
 
     def _warnings(self) -> tuple[str, ...]:

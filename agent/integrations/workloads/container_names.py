@@ -17,10 +17,11 @@ BACKOFF_S: Final = 0.5, 30.0
 
 
 class ContainerNames:
-    """The writer of a hosts file. `warnings` has the conflicts or the failure of the latest write."""
+    """The writer of a hosts file. `warnings` has the latest write's failure, and `own_hosts` the entries it kept."""
 
     def __init__(self, path: str, hostname: str) -> None:
         self.warnings: tuple[str, ...] = ()
+        self.own_hosts: dict[str, tuple[str, ...]] = {}
         self._path, self._hostname = path, hostname
         self._names: Mapping[str, str] | None = None  # those in the file, unless the write has failed
         self._version: object = None
@@ -58,10 +59,10 @@ class ContainerNames:
         # A program that listens at its own host name needs the container's address.
         others = {name: address for name, address in names.items() if name != self._hostname}
         try:
-            self.warnings = await trio.to_thread.run_sync(
+            self.own_hosts = await trio.to_thread.run_sync(
                 write_hosts, self._path, others, None, network, denied, chosen, limiter=self._thread
             )
         except (MeshError, OSError) as error:
             self.warnings = (f"its /etc/hosts cannot be updated, so its names may be outdated: {error}",)
             raise
-        self._names, self._version = names, version
+        self._names, self._version, self.warnings = names, version, ()

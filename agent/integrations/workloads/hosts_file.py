@@ -7,7 +7,7 @@ from typing import Final
 
 from mesh.errors import LimitExceeded
 from mesh.model.catalog import VIRTUAL_NETWORK
-from mesh.workloads.hosts import add_names, conflict_warnings
+from mesh.workloads.hosts import add_names, own_addresses
 
 _BYTES_MAX: Final = 1 << 24
 OWN_BYTES_MAX: Final = 1 << 20
@@ -22,10 +22,10 @@ def write_hosts(
     network: str = VIRTUAL_NETWORK,
     denied: Collection[str] = (),
     chosen: Collection[str] = (),
-) -> tuple[str, ...]:
+) -> dict[str, tuple[str, ...]]:
     """Set the names in a file, in place, because it is mounted. The other lines are those of `base`, or its own.
 
-    Returns the warnings about conflicts, except for the `denied` names. Raises MeshError or OSError.
+    Returns the addresses that those lines have for the names, except the `denied`. Raises MeshError or OSError.
     """
     create = os.O_CREAT if base else 0  # a container's file is missing only while the engine removes its folder
     with open(os.open(path, os.O_RDWR | create | os.O_NONBLOCK, 0o644), "r+b", buffering=0) as file:
@@ -39,7 +39,7 @@ def write_hosts(
             _extend(file.fileno(), len(former), len(wanted))
             os.pwrite(file.fileno(), wanted.ljust(len(former), b"\n"), 0)  # no reader sees the rest of a line
             file.truncate(len(wanted))
-    return conflict_warnings(kept.difference(denied), "an entry in its /etc/hosts")
+    return own_addresses(text, kept.difference(denied))
 
 
 def _extend(descriptor: int, size: int, wanted_size: int) -> None:

@@ -1,6 +1,7 @@
 """The listeners for the addresses that discovery returns."""
 
 import sys
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from mesh.model.catalog import AddressedService, Node, ServiceAddresses
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.discovered import DISCOVERED_KEY, PROOF_PREFIX, discovered_addresses
 from mesh.nftables import capture_rules
+from mesh.proxyconfig.captured import diverted_names
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import Chain, ChainTarget, Instances
@@ -18,6 +20,7 @@ from mesh.traffic.ports import TlsPolicy
 from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 from mesh.wire import encode
+from mesh.workloads.hosts import add_names, own_addresses
 from tests.support.sidecars.managed_sidecars import proxy_of
 
 WHOLE = Chain("api", "tcp", ChainTarget("api", (Instances("api"),)))
@@ -54,6 +57,28 @@ def render(rows, chain=WHOLE, deferred=(), locality=""):
 
 def receivers(target):
     return [endpoint.address for endpoint in target.endpoints if endpoint.healthy]
+
+
+@pytest.mark.parametrize(
+    ("hosts_file", "diverted"),
+    [
+        ("10.0.0.1 host1 API # the store", set()),
+        ("10.0.0.1 api\n10.0.0.2 api", set()),  # the second instance is down, and has lost its claim
+        ("10.0.0.3 api", {"api"}),  # calls to that address are not captured
+        ("10.0.0.1 api\n10.9.9.9 api", {"api"}),
+        ("10.0.0.1 api db", {"db"}),
+        ("no-address api", {"api"}),
+    ],
+)
+def test_an_entry_in_a_hosts_file_is_a_conflict_only_if_it_leads_past_the_service(hosts_file, diverted):
+    rows = instance(1), instance(2, "critical", meta={}), instance(3, meta={})
+    upstreams, here = {"api": UpstreamInputs(WHOLE, {"api": rows})}, CallerContext("dc1", "test.consul", None)
+    service = AddressedService("api", "240.0.0.1", addresses=ServiceAddresses())
+    listeners = VirtualListeners().render((service,), upstreams, (), {}, here, {}, [], ())
+    config, names = SimpleNamespace(outbound=tuple(listeners)), {"api": "240.0.0.1", "db": "240.0.0.2"}
+    own_hosts = own_addresses(hosts_file, add_names(hosts_file, names)[1])
+    assert own_hosts
+    assert diverted_names(own_hosts, names, config) == diverted
 
 
 def test_an_address_leads_to_its_own_instance_whatever_its_health():

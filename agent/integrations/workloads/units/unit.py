@@ -80,7 +80,7 @@ class Unit:
         self._level = 2 if defined_by == name else 3  # of its next cgroup; a template has a slice
         self.activators: tuple[Cgroup, ...] = ()
         self._descriptors: dict[Cgroup, int] = {}
-        self._name_warnings: tuple[str, ...] = ()
+        self._own_hosts: dict[str, tuple[str, ...]] = {}
         self.dns_warnings: tuple[str, ...] = ()
         self._port_warnings: list[str] = []
         self.outbound_port = 0
@@ -252,7 +252,7 @@ class Unit:
             preserves_source_ip=address.preserves_source_ip if self.definition.source_ip else None,
             other_ports=self.other_ports.listed,
             is_opening_ports=self.other_ports.is_opening,
-            hints=address.hints | self.other_ports.hints("call those at the host's address"),
+            hints=address.hints | self.other_ports.hints("call those at the host's address") | self._hosts_hints(),
             meta=self.definition.meta,
             check_path=self.definition.check_path if self.port else "",
             check_failures=self.definition.check_failures,
@@ -267,6 +267,7 @@ class Unit:
             result=self.last_failure.result,
             exit_status=self.last_failure.exit_status,
             restarts=self.last_failure.restarts,
+            own_hosts={} if self.definition.hosts_mode == "never" else self._own_hosts,
             warnings=(
                 *self._egress_warnings(),
                 *self._hosts_warnings(),
@@ -295,15 +296,32 @@ class Unit:
             return ()
         if not self._names:
             return self.dns_warnings
+        if self._may_call_nothing():
+            return ()
         if problem := self.label_problem or self.apparmor_problem:
             return (problem,)
         if self.lacks_hosts_file and self.is_running():
             fix = f"run `systemctl restart {self.name}`, after which the host does not see its mounts"
-            if not (self.needs_mount(is_added=False) or mounts_hosts_file(self.defined_by)):
-                fix = "repeat its `mesh service add` with -hosts-file=always, or with never if it calls nothing"
             return (f"{self.name} does not resolve the names of services yet: {fix}",)
         is_outdated = self.has_outdated_addresses and self.is_running()
-        return (RANGE_CHANGED,) if is_outdated else (*self._name_warnings, *self.dns_warnings)
+        return (RANGE_CHANGED,) if is_outdated else self.dns_warnings
+
+    def _may_call_nothing(self) -> bool:
+        """Return whether it lacks a hosts file by design, because only a rule for `*` gives it names."""
+        if not (self._names and self.lacks_hosts_file and self.definition.hosts_mode == "auto"):
+            return False
+        return not (self._is_caller or self.state.has_own_mounts or mounts_hosts_file(self.defined_by))
+
+    def _hosts_hints(self) -> dict[str, tuple[str, str]]:
+        if not (self._may_call_nothing() and self.is_running()):
+            return {}
+        text = "it does not resolve the names of services, because only an intention for `*` lets it call them"
+        fix = "if it calls one, repeat its `mesh service add` with -hosts-file=always; otherwise with never"
+        return {"hosts file": (text, fix)}
+
+    @property
+    def _is_caller(self) -> bool:
+        return self.has_own_intention or not (self.definition.has_port or self.definition.upstreams)
 
     def needs_mount(self, *, is_added: bool) -> bool:
         """Return whether its drop-in should mount the hosts file. `is_added` is true during `mesh service add`.
@@ -311,8 +329,7 @@ class Unit:
         The mount namespace hides the unit's own mounts from the host. So a server gets none until it may call a name,
         and a later intention for `*` does not change every unit.
         """
-        only_calls = not (self.definition.has_port or self.definition.upstreams)
-        calls = self.has_own_intention or (is_added and self._names) or only_calls
+        calls = self._is_caller or (is_added and self._names)
         return bool(calls or self.state.has_own_mounts) and not (self.label_problem or self.apparmor_problem)
 
     @property
@@ -377,7 +394,7 @@ class Unit:
         if version != self._hosts_version:
             had_names, self._write_problem, self._hosts_version = self.has_names(), "", None
             try:
-                self._name_warnings = write_hosts(self.hosts_file, denied | names, HOSTS, virtual_network, denied)
+                self._own_hosts = write_hosts(self.hosts_file, denied | names, HOSTS, virtual_network, denied)
             except OSError as error:
                 self._write_problem = f"cannot write its names to {self.hosts_file}: {error.strerror}"
                 if not had_names:

@@ -135,7 +135,7 @@ async def test_an_existing_entry_keeps_its_name_and_is_reported(container, tmp_p
     (tmp_path / "hosts").write_text("240.0.0.2 db # mesh\n# mesh: 192.0.2.1 db # é\n")  # as 0.5.0 left it
     await container.names.write({"db": "240.0.0.2"})
     assert (tmp_path / "hosts").read_text() == "192.0.2.1 db # é\n"
-    assert "its calls to db go to an entry" in container.names.warnings[0]
+    assert container.names.own_hosts == {"db": ("192.0.2.1",)}
 
 
 @pytest.mark.parametrize("piece", ["\n", "\x1c", "a ", "x" * 20])
