@@ -94,7 +94,7 @@ def ejection_problem(target: TargetConfig, count: int) -> tuple[str, str] | None
     outlier = target.outlier
     if outlier is None or not outlier.is_enforcing or outlier.always_eject_one_host:
         return None
-    if not count or count * outlier.max_ejection_percent >= 100:
+    if count < 2 or count * outlier.max_ejection_percent >= 100:  # a single instance has no substitute
         return None
     reason = f"{outlier.max_ejection_percent}% of {count} instances is less than one"
     return reason, f"set maxEjectionPercent to {-(-100 // count)} or more"
@@ -211,7 +211,7 @@ class PortRules:
         """Yield the service's outlier detection where its percentage allows no ejection among several instances."""
         for target in _routed_targets(listener):
             name, count = _base_name(target.name), len(target.endpoints) if target.movable is None else group_size
-            if name in self._with_ejection_rule and count > 1 and (problem := ejection_problem(target, count)):
+            if name in self._with_ejection_rule and (problem := ejection_problem(target, count)):
                 reason = f"no instance of {name} can be ejected, because {'; '.join(problem)}"
                 yield from _ineffective(self._service, path, ("outlier detection",), reason)
 

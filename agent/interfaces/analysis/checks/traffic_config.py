@@ -83,7 +83,9 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     intentions = (await backend.read(ListIntentions(), ReadOptions())).value
     remote = await remote_problems(backend, chains, intentions)
     # A call by the full name needs an intention, so these are the services without rules that may get such calls.
-    allowed = {fold(rule.destination) for rule in intentions if rule.action != "deny"} - {WILDCARD, *instances}
+    destinations = {fold(rule.destination) for rule in intentions if rule.action != "deny"}
+    allowed = destinations - {WILDCARD, *instances}
+    declared = destinations | {name for kind, name in stored if kind in (SERVICE_TRAFFIC, "service-defaults")}
     others = Located(backend)
     await others.read(sorted(name for name in allowed if not is_external(name))[:LOOKED_AT_MAX])
     by_service = sorted((instances | others.instances).items())
@@ -97,7 +99,9 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
             *_check_permissive(config),
             *_shadowed_intentions(intentions),
             *(finding for name, rows in by_service for finding in check_mixed_instances(name, rows)),
-            *_merge(_check_chains(compiled, partly_hidden | gateways | idle, instances, datacenter, gateways)),
+            *_merge(
+                _check_chains(compiled, partly_hidden | gateways | idle, instances, datacenter, gateways, declared)
+            ),
         ),
     )
 
@@ -246,6 +250,7 @@ def _check_chains(
     instances: Mapping[str, Sequence[ServiceHealth]],
     datacenter: str,
     gateways: Set[str],
+    declared: Set[str],
 ) -> Iterator[Finding]:
     here = CallerContext(datacenter, "", None)
     for chain, view in chains:
@@ -263,7 +268,7 @@ def _check_chains(
         known = UpstreamInputs(chain, {name: tuple(rows) for name, rows in instances.items()})
         yield from waiting_rules(known, view, datacenter)
         render = UpstreamRender(Upstream(service), known, chain, here, [])
-        for target in _routed_targets(chain):
+        for target in _routed_targets(chain, is_declared=fold(chain.service) in declared):
             is_unmeshed = are_unmeshed(instances.get(target.instances[0].service, ()))
             if is_external(target.name) or originates(chain, target) or is_unmeshed:
                 continue  # it has no sidecars to count
@@ -334,10 +339,17 @@ class _Causes:
         return found
 
 
-def _routed_targets(chain: Chain) -> list[ChainTarget]:
-    """Return the targets without the subsets that no route leads to, such as the one that a canary has replaced."""
+def _routed_targets(chain: Chain, *, is_declared: bool) -> list[ChainTarget]:
+    """Return the targets without the subsets that no route leads to, such as the one that a canary has replaced.
+
+    A service whose routes send every call elsewhere needs no instances, but one that is not declared may be a typo.
+    """
     routed = {*target_names(chain.routes), *tcp_target_names(chain.tcp_routes)}
-    return [chain.target, *(one for one in chain.targets if one.name in routed or not one.instances[0].filter)]
+    conditions = [rule.matches for host in chain.routes.hosts for rule in host.rules]
+    conditions += (rule.matches for rule in chain.tcp_routes)
+    routes_all = any(not matches or RouteMatch() in matches for matches in conditions)
+    own = () if is_declared and routes_all and chain.target.name not in routed else (chain.target,)
+    return [*own, *(one for one in chain.targets if one.name in routed or not one.instances[0].filter)]
 
 
 def _advice_for_no_instances(wanted: Instances, instances: Mapping[str, Sequence[ServiceHealth]]) -> str:
