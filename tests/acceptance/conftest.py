@@ -14,6 +14,11 @@ PLATFORM = "kubernetes" if os.environ.get(IMAGE_VARIABLE) else "hosts"
 collect_ignore = ["on_hosts" if PLATFORM == "kubernetes" else "on_kubernetes"]
 
 
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items):
+    items.sort(key=lambda item: item.path != ROOT / "tests/acceptance/test_healthy.py")
+
+
 @pytest.fixture(scope="session", autouse=True)
 def containers():
     with watched_containers():

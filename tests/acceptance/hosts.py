@@ -122,6 +122,10 @@ class MeshHostShop(HostShop, MeshShop):
     def mesh(self, *arguments):
         return self.server.run(shlex.join(("mesh", *arguments)))[1]
 
+    def check_on(self, host):
+        (machine,) = (machine for machine in (self.server, *self.nodes) if machine.name == host)
+        return machine.run("mesh check -format=json")[1]
+
     def apply_settings(self, settings):
         write(self.server, "settings.yaml", yaml.safe_dump(settings))
         self.server.require("mesh apply -f settings.yaml")

@@ -106,6 +106,9 @@ class MeshPodShop(PodShop, MeshShop):
     def mesh(self, *arguments):
         return mesh(*arguments, fails=True)
 
+    def check_on(self, host):
+        return kubectl("exec", f"--namespace={SYSTEM}", host, "--", "mesh", "check", "-format=json", fails=True)
+
     def apply_settings(self, settings):
         config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "mesh-config"}}
         apply(config_map | {"data": {"mesh": yaml.safe_dump(settings)}}, namespace=SYSTEM)

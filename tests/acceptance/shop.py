@@ -135,6 +135,10 @@ class MeshShop(Shop):
         """Run a command of Mesh on the server. Return its output, whether or not it succeeds."""
 
     @abstractmethod
+    def check_on(self, host: str) -> str:
+        """Return the output of `mesh check -format=json` on a host, or in one of Mesh's pods."""
+
+    @abstractmethod
     def apply_settings(self, settings: dict) -> None:
         """Replace the mesh-wide settings."""
 

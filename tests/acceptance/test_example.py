@@ -13,6 +13,7 @@ import pytest
 from tests.acceptance import pods
 from tests.acceptance.application import PROGRAMS
 from tests.acceptance.conftest import PLATFORM
+from tests.acceptance.findings import OF_CHART, OF_JAEGERS_HOST, OF_MESH_INIT, assert_findings
 from tests.k8s.support import NODES, SYSTEM, kubectl
 from tests.manual.pages import ROOT, examples_of
 from tests.packages.machines import COMPOSE_ROOT, mounted
@@ -22,6 +23,11 @@ pytestmark = pytest.mark.drill
 
 IMAGES = {"stefanprodan/podinfo:6.9.2": "podinfo", "jaegertracing/all-in-one:1.75.0": "all-in-one"}
 RETRY_S = 150
+LAST_HEALTHY_STEP = "sleep 120"
+CHECK = {"hosts": "mesh check", "kubernetes": f"kubectl -n {SYSTEM} exec deploy/mesh-controller -- mesh check"}
+# The README for VMs mentions both warnings. On Kubernetes, the denied call is reported only for a minute.
+_OF_README = "warning calls-denied: inventory", "warning not-enforced: service-intentions jaeger"
+FINDINGS = {"hosts": (*OF_MESH_INIT, *OF_JAEGERS_HOST, *_OF_README), "kubernetes": OF_CHART}
 TOOLS = """mkdir -p bin home/app && install -dm 1777 tmp && cp /bin/busybox bin
 chroot . /bin/busybox --install -s /bin
 cp --parents /usr/bin/curl $(ldd /usr/bin/curl | grep -o '/[^ ]*') ."""
@@ -64,9 +70,21 @@ def on_kubernetes(tmp_path):
     return folder, lambda command: subprocess.getstatusoutput(f"cd {folder}/orders && {command}")
 
 
+def concerns_example(finding):
+    """Return False for a finding about the workloads of other steps, which share the Kubernetes cluster."""
+    workloads = [ref for ref in finding["Objects"] if ref["Type"] != "node"]
+    return PLATFORM == "hosts" or not workloads or "demo" in str((finding["Name"], workloads))
+
+
 @pytest.mark.parametrize("platform", [PLATFORM])
 def test_the_commands_of_the_example_print_what_it_shows(request, platform):
     folder, run = request.getfixturevalue(f"on_{platform}")
     (example,) = examples_of(folder / "README.md")
+    assert LAST_HEALTHY_STEP in [step.text for step in example.steps]
     for step in example.steps:
         step.check(lambda step=step: run(step.text), RETRY_S if step.is_repeated else 0)
+        if step.text == LAST_HEALTHY_STEP:
+            command = f"{CHECK[platform]} -format=json"
+            assert_findings(
+                lambda _, command=command: run(command)[1], {platform: FINDINGS[platform]}, concerns_example
+            )
