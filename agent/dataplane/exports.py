@@ -41,6 +41,8 @@ _IDS_FIX: Final = (
 _VARIABLE: Final = re.compile(r"%ENVIRONMENT\((\w+)\)")
 _VARIABLE_FIX: Final = "remove it from the format, or write a constant; OTLP records already name their instance"
 _OVERFLOW_FIX: Final = "give the collector more capacity, lower the sampling rate, or filter the access log"
+_FORMAT_FIX: Final = "have the callers also send W3C's traceparent or B3, as with OTEL_PROPAGATORS=tracecontext,jaeger"
+_UNREAD_S: Final = 600.0  # for which a call with an unread trace header is reported
 _FIX: Final = (
     "check that the collector runs, allows these callers, and has OTLP on that port (gRPC, unless `http` is set)"
 )
@@ -111,6 +113,7 @@ class Exports:
         self._exports: dict[str, dict[Collector, _Export]] = {}  # by proxy ID, like the next two
         self._tracers: dict[str, Tracer] = {}
         self._misconfigured: dict[str, list[ExportFailure]] = {}
+        self._unread_at: dict[tuple[str, bytes], float] = {}  # by service and trace header
         self._ending: list[_Export] = []
         self._dropped_logs = 0  # by the exports that have ended
 
@@ -148,10 +151,14 @@ class Exports:
             has_rate = spans is not None and proxy.trace_sampling is not None
             tracer = self._tracers[proxy.proxy_id] = Tracer(self._rng, sampling=DEFAULT_SAMPLING, form=form)
             tracer.use_provider(spans, marks_unsampled=has_rate or bool(proxy.generates_trace_ids))
+            tracer.on_unread = partial(self._note_unread, proxy.service)
         elif proxy.generates_trace_ids is None and _logs_trace_ids(proxy) and not collector_url("traces", endpoint):
             self._report(proxy, "the access log's format has trace IDs, but only traced requests have one", _IDS_FIX)
         if names := ", ".join(_unknown_variables(proxy)):
             self._report(proxy, f"a log provider's %ENVIRONMENT% lacks the workload's {names}", _VARIABLE_FIX)
+
+    def _note_unread(self, service: str, header: bytes) -> None:
+        self._unread_at[service, header] = self._reactor.now
 
     def _report(self, proxy: SidecarConfig, reason: str, fix: str) -> None:
         failure = ExportFailure(service=proxy.service, reason=reason, fix=fix)
@@ -203,6 +210,12 @@ class Exports:
         """Yield the reasons why telemetry is lost."""
         for misconfigured in self._misconfigured.values():
             yield from misconfigured
+        for (service, name), seen_at in list(self._unread_at.items()):
+            if self._reactor.now - seen_at >= _UNREAD_S:
+                del self._unread_at[service, name]
+            else:
+                reason = f"calls get no spans, because Mesh does not read their trace header {name.decode()}"
+                yield ExportFailure(service=service, reason=reason, fix=_FORMAT_FIX, header=name.decode())
         for export in self._all():
             if export.queue.problem and export.ends_at == math.inf:
                 yield export.failure()

@@ -32,6 +32,8 @@ from agent.host.gateways.user_api import UserApiServers
 from agent.host.propagation import HostPropagation
 from agent.host.proxy_monitor import ProxyMonitor
 from agent.host.services.auto_sidecars import AutoSidecars, parse_auto_sidecars
+from agent.host.services.denial_monitor import FILE as TOKEN_OWNERS_FILE
+from agent.host.services.denial_monitor import DenialMonitor
 from agent.host.services.local_state import LocalState, Source
 from agent.host.services.owned_names import OwnedNames
 from agent.host.services.owners import ProxyOwners
@@ -164,7 +166,7 @@ class Host:
         self.data_dir = data_dir = Path(config.data_dir) if config.data_dir else None
         self.contact = ServerContact(has_leader, lambda: any(server.alive for server in servers.all()), is_rejected)
         self._boot_gate = BootGate(config.sources, broker=config.netns_broker)
-        self._set_up_records(backend, time)
+        self._set_up_records(backend, time, requests)
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
         self.state = LocalState(
             config.node_name,
@@ -264,11 +266,12 @@ class Host:
             self.external_traffic,
             partial(log_denials, lambda: self.sidecars.accepted),
             lambda: self.sidecars.accepted.values(),
+            self.denials.reports,
         )
         self.pairs = self._make_pairs(backend, time)
         self._edges = self._make_edges(polls, cluster_size)
 
-    def _set_up_records(self, backend: Datacenter, time: ClusterTime) -> None:
+    def _set_up_records(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests | None) -> None:
         """Create the parts with which the host runs its services without a server."""
         node, token, folder = self.node, self._host_token, None if self._config.dev_mode else self.data_dir
         index = self._rule_index = RuleIndex(self.data_dir and self.data_dir / "rule-index")
@@ -283,6 +286,8 @@ class Host:
         tokens = StoredInputs(self.contact, None if folder is None else Journal(folder / REGISTRANTS_FILE, owner))
         is_enabled = self._config.acl.down_policy != "deny"
         self.registrants: Registrants = Registrants(backend, tokens, time.unix_time_s, is_enabled=is_enabled)
+        owners = StoredInputs(self.contact, None if folder is None else Journal(folder / TOKEN_OWNERS_FILE, owner))
+        self.denials: DenialMonitor = DenialMonitor(node.node, requests, owners)
         self._owned_names = OwnedNames(backend, self.stored, node.node, self._withdraw)
         if token is not None:
             token.contact = self.contact
@@ -513,6 +518,7 @@ class Host:
         try:
             await self.stored.load(doubt="" if self._rule_index.is_from_this_release else doubt)
             await self.registrants.load()
+            await self.denials.load()
         except OSError as error:
             raise ConfigError(f"cannot delete the outdated rules of this host's services: {error}") from error
         self.records.load()
@@ -593,6 +599,7 @@ class Host:
                 nursery.start_soon(self._keep_running, "owned names", tracked(follow_names))
             confirm_tokens = partial(self.registrants.run, self._runtime.random_source("registrants"))
             nursery.start_soon(self._keep_running, "registrants", confirm_tokens)
+            nursery.start_soon(self._keep_running, "denial monitor", self.denials.run)
             nursery.start_soon(self._keep_running, "deregistered sidecars", self.records.expire_deregistered)
             check_ports = partial(follow_upstream_ports, self.state, self.sidecars)
             nursery.start_soon(self._keep_running, "upstream ports", check_ports)
@@ -640,6 +647,7 @@ class Host:
         with trio.move_on_after(FLUSH_TIMEOUT_S):
             await self.stored.flush()
             await self.registrants.stored.flush()
+            await self.denials.stored.flush()
             await self.state.flush()
         await self.workers.stop(drain=drain, as_replaced=self._config.proxy_drain_on_leave)
 

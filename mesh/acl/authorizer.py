@@ -59,6 +59,10 @@ class _Table:
         below = (s for table in (self._exact, self._prefixes) for name, s in table.items() if name.startswith(prefix))
         return min(self._of_prefix(prefix), *below, 3)
 
+    def written(self) -> list[str]:
+        """Return the names whose exact rules allow writes."""
+        return [name for name, strength in self._exact.items() if strength == _STRENGTH["write"]]
+
     def most(self) -> int:
         """Return the highest access level that the rules, or the default policy, give to any name."""
         return max(self._of_prefix(""), *self._exact.values(), *self._prefixes.values(), 0)
@@ -145,6 +149,10 @@ class AclAuthorizer:
     def allows_any(self, resource: Resource, access: Access) -> bool:
         """Return whether the caller has `access` to at least one resource of this type, such as one service."""
         return self._tables[resource].most() >= _STRENGTH[access]
+
+    def written_services(self) -> list[str]:
+        """Return the folded names of the services that the caller may write by a rule for exactly that name."""
+        return self._tables["service"].written()
 
     def require(self, resource: Resource, access: Access, name: str = "") -> None:
         """Raise PermissionDenied unless the caller has `access` to the named resource."""

@@ -420,6 +420,13 @@ _POLICIES = Check(group="access", name="policies")
 POLICIES_OK = _POLICIES.passed("policies-ok")
 
 _ACCESS = Check(group="access")
+API_REQUESTS_DENIED = _ACCESS.kind(
+    "api-requests-denied",
+    "An agent keeps [denying a service's requests](../how-to/incidents.md#denied-requests-to-the-agent).",
+    "failure",
+    "warning",
+    "well",
+)
 SERVER_SETTINGS_DIFFER = _ACCESS.kind(
     "server-settings-differ", "A security setting differs between the servers.", "warning"
 )
@@ -609,6 +616,9 @@ EXPORT_FAILED = _TELEMETRY.kind(
     "Spans or access logs do not reach their collector or file. For this host's files and its "
     "`OTEL_EXPORTER_OTLP_ENDPOINT`, the title is `workers`.",
     "warning",
+)
+TRACE_FORMAT_UNREAD = _TELEMETRY.kind(
+    "trace-format-unread", "Calls get no spans, because Mesh does not read the format of their trace header.", "well"
 )
 
 _PROTOCOLS = Check(group="services", name="protocols")

@@ -54,6 +54,7 @@ class ExportFailure(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     service: str = ""
     reason: str
     fix: str
+    header: str = ""  # the trace header, if its format is the reason
 
 
 class Shown(msgspec.Struct, frozen=True):

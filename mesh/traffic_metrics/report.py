@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import astuple, replace
 
+from mesh.model.denied_requests import DeniedRequests
 from mesh.names import fold
 from mesh.traffic_metrics.counts import NONE_STALLED, NOTHING, Counts, Stalled
 from mesh.traffic_metrics.egress import EgressKey, EgressRow, add_rows
@@ -79,6 +80,7 @@ class TrafficMetrics(msgspec.Struct, frozen=True):
     export_failures: tuple[ExportFailure, ...] = ()
     accounts: frozenset[tuple[str, str]] = frozenset()  # Kubernetes Services, and the names under which their pods call
     mix_ms: dict[str, float] = {}  # by service; see `trends.mix_ms`
+    denied_requests: tuple[DeniedRequests, ...] = ()
 
 
 def build_report(memory: Memory, asked: MetricsRequest) -> TrafficMetrics:
@@ -111,6 +113,7 @@ class MetricsSum:
         self._ends: dict[str, float] = {}
         self._silent: list[Silent] = []
         self._export_failures: list[ExportFailure] = []
+        self._denied_requests: list[DeniedRequests] = []
         self._egress: dict[EgressKey, EgressRow] | None = None
         self._egress_gaps: set[str] = set()
         self._instances = InstanceSum()
@@ -137,6 +140,8 @@ class MetricsSum:
             self._mix_ms[service] += mix_ms
         room = EDGES_MAX - len(self._export_failures)
         self._export_failures += (replace(lost, node=node or lost.node) for lost in report.export_failures[:room])
+        room = EDGES_MAX - len(self._denied_requests)
+        self._denied_requests += (replace(row, node=node or row.node) for row in report.denied_requests[:room])
         if report.routes is not None and (report.routes or self._routes is None):
             self._routes = merge_routes((*(self._routes or ()), *report.routes))
         if report.egress is not None:
@@ -156,6 +161,7 @@ class MetricsSum:
             accounts=frozenset(self._accounts),
             mix_ms=dict(self._mix_ms),
             export_failures=tuple(self._export_failures),
+            denied_requests=tuple(self._denied_requests),
         )
         if self._egress is None:
             return merged

@@ -96,7 +96,7 @@ class OpenRequests:
                 await self._check_due.wait()
                 self._check_due, turn = trio.Event(), Turn()
                 for token, group in tuple(self._groups.items()):
-                    if (grant := self._cached_grant(token)) is not None:
+                    if (grant := self.cached_grant(token)) is not None:
                         group.update(grant)
                     elif not group.is_resolving:
                         group.is_resolving = True
@@ -112,14 +112,15 @@ class OpenRequests:
     def _secret(self, token: Token) -> str:
         return self._lookup.default_token() if token is None else token
 
-    def _cached_grant(self, token: Token) -> Grant | None:
+    def cached_grant(self, token: Token) -> Grant | None:
+        """Return the ACL token's current permissions, or None if that needs a server."""
         secret = self._secret(token)
         authorizer = self._lookup.known(Principal(secret))
         return None if authorizer is None else Grant(secret, authorizer)
 
     async def grant(self, token: Token) -> Grant:
         """Look up the ACL token's current permissions, querying a server if this agent has not cached them."""
-        if (known := self._cached_grant(token)) is not None:
+        if (known := self.cached_grant(token)) is not None:
             return known
         secret, changes = self._secret(token), self._changes
         try:

@@ -16,7 +16,7 @@ from agent.common.http.params import Params
 from agent.common.parsing.error_texts import code_of_text
 from agent.common.parsing.strict_json import DOCUMENT_VALUES_MAX, decode
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
-from mesh.errors import InvalidRequest, PermissionDenied, Refused, UnknownDatacenter
+from mesh.errors import InvalidRequest, MeshError, Refused, UnknownDatacenter
 from mesh.http.head import Headers
 from mesh.model.command import CommandResult, Rejected
 from mesh.model.query import Consistency, ReadMeta, ReadOptions
@@ -37,7 +37,6 @@ class ApiRequest:
     """An API request. `path` is raw, as received. `captures` are percent-decoded once, after route matching."""
 
     __slots__ = (
-        "advise",
         "body",
         "body_file",
         "captures",
@@ -46,6 +45,7 @@ class ApiRequest:
         "headers",
         "is_from_users_port",
         "method",
+        "on_denial",
         "params",
         "path",
         "rights",
@@ -78,7 +78,7 @@ class ApiRequest:
         self.token = token
         self.is_from_users_port = is_from_users_port
         self.rights: AclAuthorizer = ALLOW_ALL  # the caller's permissions, for handlers that authorize
-        self.advise: Callable[[ApiRequest, PermissionDenied], str] | None = None  # adds the next step to a denial
+        self.on_denial: Callable[[ApiRequest, MeshError], MeshError] | None = None  # returns the error to send
 
     def with_params(self, params: Params) -> "ApiRequest":
         """Return a copy of the request with the query parameters `params`.

@@ -6,7 +6,7 @@ from agent.common.http.errors import error_response
 from agent.common.http.request import ApiRequest, ApiResponse, Handler, Reply, text_response
 from agent.common.http.shown import loggable_target
 from agent.common.parsing.strict_json import MalformedJson
-from mesh.errors import MeshError, PermissionDenied
+from mesh.errors import MeshError, PermissionDenied, UnknownToken
 
 _LOG = logging.getLogger("mesh.http")
 
@@ -33,8 +33,8 @@ async def finish(reply: Reply, request: ApiRequest) -> ApiResponse:
 
 
 def _failure(error: Exception, request: ApiRequest) -> ApiResponse:
-    if isinstance(error, PermissionDenied) and request.advise is not None:
-        error = PermissionDenied(request.advise(request, error), code=error.code, position=error.position)
+    if isinstance(error, PermissionDenied | UnknownToken) and request.on_denial is not None:
+        error = request.on_denial(request, error)
     if isinstance(error, MeshError | MalformedJson):
         return error_response(error)
     _LOG.error(

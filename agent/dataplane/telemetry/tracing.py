@@ -9,7 +9,7 @@ import random
 import socket
 import time
 import zlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, Protocol
 
@@ -149,6 +149,7 @@ class Tracer:
             self._sender = OtlpSender("traces", endpoint, encode)
         self.queue: OtlpQueue | None = None
         self._marks_unsampled = False
+        self.on_unread: Callable[[bytes], None] | None = None  # gets each trace header that has prevented a span
 
     def use_provider(self, queue: OtlpQueue | None, *, marks_unsampled: bool) -> None:
         """Export to a provider's queue, if any. With `marks_unsampled`, every request gets a trace header."""
@@ -194,6 +195,7 @@ class Tracer:
             return headers, None
         remote = read_context(named) if named else None
         if remote is None and _ANY_CONTEXT.select(headers):
+            self._note_unread(headers)
             return headers, None  # the application may understand it
         if not self._marks_unsampled and (remote is None or remote.sampled is None):
             if zlib.crc32(first_value(headers, b"x-request-id") or b"") >= below >> 32:
@@ -203,6 +205,11 @@ class Tracer:
         if context is not None and (queue.error or queue.is_full):  # a lost span must not become a parent
             return headers, context
         return traced, context
+
+    def _note_unread(self, headers: Headers) -> None:
+        for name, _value in headers:
+            if name in FOREIGN_HEADERS and self.on_unread is not None:
+                self.on_unread(name)
 
     def _sample(
         self, headers: Headers, named: Mapping[bytes, bytes], below: int

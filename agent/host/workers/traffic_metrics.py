@@ -11,6 +11,7 @@ from agent.host.workers.external_traffic import PID, ExternalTraffic
 from agent.host.workers.place import Worker
 from agent.system.ticks import tick_after
 from mesh.errors import LimitExceeded, Unreachable
+from mesh.model.denied_requests import DeniedRequests
 from mesh.model.kubernetes_services import POD_KEY
 from mesh.model.workload_identity import NAMESPACE_KEY
 from mesh.names import fold
@@ -51,7 +52,9 @@ class TrafficMetricsReader:
         external: ExternalTraffic,
         on_denied: Callable[[set[tuple[str, str]]], None] = lambda _: None,
         sidecars: Callable[[], Iterable[SidecarConfig]] = tuple,
+        denied_requests: Callable[[], tuple[DeniedRequests, ...]] = tuple,
     ) -> None:
+        self._denied_requests = denied_requests
         self._sidecars = sidecars
         self._on_denied = on_denied
         self._external = external
@@ -82,6 +85,7 @@ class TrafficMetricsReader:
             silent=self._silent(),
             accounts=accounts_of(self._sidecars()),
             export_failures=self._export_failures,
+            denied_requests=self._denied_requests(),
         )
 
     async def run(self) -> None:

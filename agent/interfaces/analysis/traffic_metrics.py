@@ -153,6 +153,16 @@ class SuspectRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
         return "; ".join(f"{label} {fact}" for label, fact in facts.items() if fact)
 
 
+class DeniedRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A service whose requests to an agent's API keep being denied."""
+
+    service: str
+    node: str
+    severity: str
+    text: str
+    fix: str
+
+
 class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     """The response of /v1/mesh/traffic."""
 
@@ -167,6 +177,7 @@ class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     suspects: tuple[SuspectRow, ...] = ()
     explained_by: dict[str, list[str]] = {}
     unexplained: str = ""
+    denied_requests: tuple[DeniedRow, ...] = ()
 
 
 class FailingHop(NamedTuple):

@@ -125,6 +125,7 @@ from mesh.acl.usage import UsageRecord
 from mesh.agent_levels import LEVEL_0_4, OlderAgents
 from mesh.errors import MeshError
 from mesh.model.acl import Mode
+from mesh.model.catalog import Service
 from mesh.traffic_metrics.report import MetricsRequest
 
 if TYPE_CHECKING:
@@ -195,7 +196,7 @@ class Api:
                 host.checks,
                 runtime,
                 datacenter,
-                on_register=lambda token, services: host.registrants.add(token or cluster.tokens.default, services),
+                on_register=self._note_registration,
                 on_deregister=host.records.note_deregistration,
                 written=host.written,
                 gateway_tokens=host.gateway_tokens,
@@ -237,6 +238,10 @@ class Api:
             with_revocation(guarded, cluster.open_requests, node=config.node_name, datacenter=datacenter)
         )
 
+    def _note_registration(self, token: str, services: Sequence[Service]) -> None:
+        self._host.registrants.add(token or self._cluster.tokens.default, services)
+        self._host.denials.note_registration(token, services)
+
     def _with_acls(self, routes: Sequence[Route]) -> Iterator[Route]:
         """Add the ACL checks. Only the routes that write registrations accept a stored token."""
         config, usual = self._config, self._cluster.judge
@@ -254,6 +259,8 @@ class Api:
         return DenialAdvice(
             cluster.judge,
             f"{config.data_dir}/{HOST_TOKEN_FILE}",
+            self._host.denials,
+            datacenter=config.datacenter,
             is_server=config.server,
             host_token=lambda: config.data_dir and cluster.host_token.secret,
         ).wrap(routes)

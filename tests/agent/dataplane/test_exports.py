@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from agent.dataplane.telemetry.otlp import encode_resource
+from agent.interfaces.analysis.checks.telemetry import check_exports
 from mesh.errors import ConfigError
 from mesh.proxy.collector import proxy_resource
 from tests.support.resources.field_table import manifest
@@ -68,6 +69,29 @@ async def test_a_sidecar_starts_while_its_collector_is_in_an_unknown_datacenter(
         mesh.tables.flush_logs()
         await trio.sleep(1)
         assert {lost.service for lost in mesh.tables.export_failures()} == {"api", "web"}
+
+
+async def test_calls_with_an_unread_trace_header_are_a_hint_until_they_end(autojump_clock):
+    def hints():
+        found = check_exports(mesh.tables.export_failures(), "")
+        return [(finding.level, finding.text) for finding in found if finding.code == "trace-format-unread"]
+
+    jaeger = {"uber-trace-id": "1:2:0:1"}
+    async with manifest_mesh() as mesh:
+        await mesh.add("api")
+        await mesh.add("web", calls=("api",))
+        await mesh.apply(HTTP)
+        await mesh.request(headers=jaeger)  # nobody wants spans yet
+        await mesh.apply(settings("jaeger"))
+        for headers in ({}, {"traceparent": "invalid"}, jaeger | {"b3": "1"}):
+            await mesh.request(headers=headers)
+        assert hints() == []
+        await mesh.request(headers={"Uber-Trace-Id": "1:2:0:1"})
+        text = "calls get no spans, because Mesh does not read their trace header uber-trace-id; this affects api, web"
+        assert hints() == [("well", text)]
+        await trio.sleep(601)
+        mesh.tables.flush_logs()
+        assert hints() == []
 
 
 async def test_an_impossible_log_path_is_reported_and_fails_no_call(autojump_clock, tmp_path):

@@ -125,13 +125,13 @@ def _obstacles(
 
 def check_exports(failures: Iterable[ExportFailure], own_node: str) -> Iterator[Finding]:
     """Report each reason for lost telemetry once. `check_proxies` covers the environment's collector on `own_node`."""
-    senders: dict[tuple[str, str], set[ObjectRef]] = {}
+    senders: dict[tuple[str, str, str], set[ObjectRef]] = {}
     for failure in failures:
         if failure.service or failure.node != own_node:
             sender = service_ref(failure.service) if failure.service else node_ref(failure.node)
-            senders.setdefault((failure.reason, failure.fix), set()).add(sender)
-    for (reason, fix), objects in sorted(senders.items()):
+            senders.setdefault((failure.reason, failure.fix, failure.header), set()).add(sender)
+    for (reason, fix, header), objects in sorted(senders.items()):
         names = {sender.name for sender in objects}
-        yield Finding.of(
-            kinds.EXPORT_FAILED, f"{reason}; this affects {list_names(names)}", fix, *sorted(objects, key=str)
-        )
+        kind = kinds.TRACE_FORMAT_UNREAD if header else kinds.EXPORT_FAILED  # a hint, since any client can send one
+        text = f"{reason}; this affects {list_names(names)}"
+        yield Finding.of(kind, text, fix, *sorted(objects, key=str), qualifier=header)

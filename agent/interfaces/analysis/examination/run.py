@@ -29,6 +29,7 @@ from agent.interfaces.analysis.checks import (
     users,
     workloads,
 )
+from agent.interfaces.analysis.checks.denied_requests import check_denied_requests
 from agent.interfaces.analysis.checks.detection import Defaults, suggest_detection, suggest_ejection
 from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
@@ -341,6 +342,7 @@ def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Ite
             denied.add((caller, callee))
 
     def look(metrics: Traffic) -> Iterator[Finding]:
+        yield from check_denied_requests(metrics)
         if queries.is_here:
             yield from check_sidecar_ports(queries, metrics.failing_instances)
         yield from cluster.check_not_listening(metrics, overview)

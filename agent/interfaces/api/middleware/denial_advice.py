@@ -1,7 +1,7 @@
 """The next step after an ACL denial, in a cluster whose hosts have their own tokens.
 
 The server that denies a request does not know the caller's host or route. The agent that received the request does, so
-it adds a command that works there.
+it adds a command that works there. In any cluster, it also passes each token and each denial to its `DenialMonitor`.
 """
 
 import shlex
@@ -17,6 +17,7 @@ from agent.cluster.state.guard import AuthorizerLookup
 from agent.common.http.request import ApiRequest, ApiResponse, Reply, Route
 from agent.common.parsing.error_texts import missing_permission
 from agent.common.rpc.calls import Principal
+from agent.host.services.denial_monitor import DenialMonitor
 from agent.interfaces.api.common.family import await_response
 from agent.interfaces.api.common.warnings import WARNING
 from mesh.acl.host_tokens import host_rules
@@ -36,11 +37,20 @@ _HIDDEN: Final = (
 
 
 class DenialAdvice:
-    """The middleware. It is active while `host_token` returns the secret that is stored in `token_file`."""
+    """The middleware. It advises while `host_token` returns the secret that is stored in `token_file`."""
 
     def __init__(
-        self, lookup: AuthorizerLookup, token_file: str, *, is_server: bool, host_token: Callable[[], str]
+        self,
+        lookup: AuthorizerLookup,
+        token_file: str,
+        monitor: DenialMonitor,
+        *,
+        datacenter: str,
+        is_server: bool,
+        host_token: Callable[[], str],
     ) -> None:
+        self._monitor = monitor
+        self._datacenter = datacenter
         self._lookup = lookup
         self._token_file = shlex.quote(token_file)
         self._is_server = is_server
@@ -50,12 +60,14 @@ class DenialAdvice:
         return tuple(map(self._wrap, routes))
 
     def _wrap(self, route: Route) -> Route:
-        inner, advise = route.handler, self._advise
+        inner, on_denial, note_request = route.handler, self._on_denial, self._monitor.note_request
         is_filtered = route.permission is not None and route.permission.without == "less"
         reads_catalog = is_filtered and route.pattern.startswith(_OF_CATALOG)
 
         def handler(request: ApiRequest) -> Reply:
-            request.advise = advise
+            request.on_denial = on_denial
+            if request.token:
+                note_request(request.token)
             if reads_catalog and self._is_anonymous(request) and self._host_token():
                 return self._with_warning(inner(request))
             return inner(request)
@@ -76,6 +88,14 @@ class DenialAdvice:
                 headers = (*response.headers, (WARNING, _HIDDEN))
                 return ApiResponse(response.status, response.body, response.content_type, headers)
         return response
+
+    def _on_denial(self, request: ApiRequest, error: MeshError) -> MeshError:
+        is_local = request.params.datacenter() in ("", self._datacenter)  # a valid token can be unknown elsewhere
+        if request.token and is_local:
+            self._monitor.note_denial(request.token, error, request.client_address)
+        if isinstance(error, PermissionDenied):
+            return PermissionDenied(self._advise(request, error), code=error.code, position=error.position)
+        return error
 
     def _advise(self, request: ApiRequest, error: PermissionDenied) -> str:
         text, name = str(error), error.service

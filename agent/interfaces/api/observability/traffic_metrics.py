@@ -31,6 +31,7 @@ from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.changes import may_see
 from mesh.errors import InvalidRequest, MeshError
 from mesh.model.change import ChangeKind, Journal, concerns
+from mesh.model.denied_requests import SEVERITIES, Severity
 from mesh.model.destinations import is_label_of, split_label
 from mesh.names import fold
 from mesh.traffic_metrics.counts import percentile
@@ -118,6 +119,17 @@ class LostTelemetry(TypedDict):
     Service: Annotated[str, "The proxies' service, or empty for all"]
     Reason: Annotated[str, "The destination and its error"]
     Fix: Annotated[str, "The suggested fix"]
+    Header: Annotated[str, "The trace header in a format that Mesh does not read, if that is the reason"]
+
+
+class DeniedService(TypedDict):
+    """A service whose requests to an agent's API keep being denied."""
+
+    Service: str
+    Node: str
+    Severity: Annotated[Severity, "`failure` without a valid token, `warning` if it cannot register, or else `hint`"]
+    Text: Annotated[str, "The number of requests, and the reason"]
+    Fix: Annotated[str, "The suggested fix"]
 
 
 class Traffic(TypedDict):
@@ -143,6 +155,7 @@ class Traffic(TypedDict):
     ]
     SlowInstances: Annotated[list[SlowInstance], "The instances that are much slower than another, without failing"]
     ExportFailures: Annotated[list[LostTelemetry], "The spans and access logs that built-in proxies cannot deliver"]
+    DeniedRequests: Annotated[list[DeniedService], "The services whose requests an agent keeps denying, worst first"]
     Suspects: Annotated[list[SuspectService], "Up to three causes of an incident, likeliest first; for a 60 s window"]
     ExplainedBy: Annotated[dict[str, list[str]], "The upstreams that explain each service's failures or extra latency"]
     Unexplained: Annotated[str, "A description of an incident that has no suspect"]
@@ -262,12 +275,19 @@ class TrafficMetricsApi(Endpoints):
             "NotListening": not_listening,
             "Silent": not_listening,
             "ExportFailures": [
-                {"Node": lost.node, "Service": lost.service, "Reason": lost.reason, "Fix": lost.fix}
+                {
+                    "Node": lost.node,
+                    "Service": lost.service,
+                    "Reason": lost.reason,
+                    "Fix": lost.fix,
+                    "Header": lost.header,
+                }
                 for lost in metrics.export_failures
                 if service in ("", fold(lost.service))
                 and authorizer.allows("node" if lost.service else "agent", "read", lost.node)
                 and (not lost.service or authorizer.allows("service", "read", lost.service))
             ],
+            "DeniedRequests": _denied_services(metrics, service, authorizer),
             "FailingInstances": [one for one in failing if not service or is_label_of(one["Service"], service)],
             "SlowInstances": [one for one in slow if not service or is_label_of(one["Service"], service)],
             "Suspects": [
@@ -328,6 +348,17 @@ def window_of(request: ApiRequest) -> int:
     if not WINDOW_S_MIN <= window_s <= WINDOW_S_MAX:
         raise InvalidRequest(f"the query parameter window must be {WINDOW_S_MIN} to {WINDOW_S_MAX:.0f} seconds")
     return window_s
+
+
+def _denied_services(metrics: TrafficMetrics, service: str, authorizer: AclAuthorizer) -> list[DeniedService]:
+    rows = sorted(metrics.denied_requests, key=lambda row: (SEVERITIES.index(row.severity), row.service, row.node))
+    return [
+        {"Service": row.service, "Node": row.node, "Severity": row.severity, "Text": row.text, "Fix": row.fix}
+        for row in rows
+        if service in ("", row.service)
+        and authorizer.allows("service", "read", row.service)
+        and authorizer.allows("node", "read", row.node)
+    ]
 
 
 def _metrics_of(gathered: EdgesGathered) -> TrafficMetrics:

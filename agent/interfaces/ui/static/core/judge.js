@@ -95,11 +95,12 @@ export function unregistered(services, totals) {
   return new Set(failing.filter((name) => !registered.has(name.toLowerCase()) && !clusterOf(name)));
 }
 
+/** @typedef {{Service: string, Node: string, Severity: string, Text: string, Fix: string}} DeniedRequests */
 /** @typedef {{Service: string, Kind: string, Text: string, Since: string | null, Where: string, Path: string[], Affected: string[], Changes: {At: string, Text: string}[], Doubts: string[]}} Suspect */
 /**
  * @typedef {{
  *   service: string, tone: Tone, why: string, calls: Golden | undefined, since: string | null, suspect: Suspect | undefined,
- *   begins: boolean, affected: string[], beyond: string[], denied: string[], isUnregistered: boolean,
+ *   begins: boolean, affected: string[], beyond: string[], denied: string[], isUnregistered: boolean, deniedRequests: DeniedRequests | undefined,
  * }} Trouble `beyond`: the upstreams that explain it; `begins`: true without any; `affected`: the callers that see it;
  *   `denied`: those of `beyond` that deny its calls.
  */
@@ -107,32 +108,34 @@ export function unregistered(services, totals) {
 /**
  * Return the services that have problems: the agent's suspects in its order, then those that no upstream explains.
  * @param {Service[]} services
- * @param {{Edges?: Call[], Services?: (Golden & {Name: string})[], Suspects?: Suspect[], ExplainedBy?: Record<string, string[]>} | undefined} traffic
+ * @param {{Edges?: Call[], Services?: (Golden & {Name: string})[], Suspects?: Suspect[], DeniedRequests?: DeniedRequests[], ExplainedBy?: Record<string, string[]>} | undefined} traffic
  * @returns {Trouble[]}
  */
 export function troubles(services, traffic) {
-  const { Edges = [], Services = [], Suspects = [], ExplainedBy = {} } = traffic ?? {};
+  const { Edges = [], Services = [], Suspects = [], DeniedRequests = [], ExplainedBy = {} } = traffic ?? {};
   const totals = new Map(Services.map((row) => [row.Name, row]));
   const health = new Map(services.map((service) => [service.Name, service]));
   const explained = new Map(Object.entries(ExplainedBy));
   const failing = Edges.filter((call) => call.Source && rank(ofCalls(call)) < 2); // clients outside the mesh are not services
   const involved = new Set([...failing.map((call) => call.Destination), ...Suspects.flatMap(({ Service, Affected }) => [Service, ...Affected.filter((name) => explained.has(name))])]);
   const missing = unregistered(services, Services);
+  const blocked = DeniedRequests.filter(({ Severity }) => Severity !== "hint");
   /** @type {Trouble[]} */
   const found = [];
-  for (const name of new Set([...health.keys(), ...involved])) {
+  for (const name of new Set([...health.keys(), ...involved, ...blocked.map(({ Service }) => Service)])) {
     const [service, calls] = [health.get(name), totals.get(name)];
-    const tone = worst(ofHealth(service), ofCalls(calls), ofHidden(calls), involved.has(name) ? "warning" : "well");
+    const deniedRequests = blocked.find(({ Service }) => Service === name);
+    const tone = worst(ofHealth(service), ofCalls(calls), ofHidden(calls), deniedRequests?.Severity === "failure" ? "failing" : deniedRequests || involved.has(name) ? "warning" : "well");
     if (tone !== "failing" && tone !== "warning") continue;
     const suspect = Suspects.find(({ Service }) => Service === name);
-    const beyond = suspect ? [] : (explained.get(name) ?? []);
+    const beyond = suspect || deniedRequests ? [] : (explained.get(name) ?? []);
     found.push({
       service: name, tone, why: service?.Why ?? "", calls, since: service?.Since ?? null, suspect, begins: !beyond.length, beyond,
       denied: beyond.filter((upstream) => Edges.some((call) => call.Denied && call.Source === name && call.Destination === upstream)),
       affected: suspect?.Affected ?? [...new Set(failing.filter((call) => call.Destination === name).map((call) => call.Source))],
-      isUnregistered: missing.has(name),
+      isUnregistered: missing.has(name), deniedRequests,
     }); // prettier-ignore
   }
-  const place = (/** @type {Trouble} */ { suspect, begins }) => (suspect ? Suspects.indexOf(suspect) : Suspects.length + Number(!begins));
+  const place = (/** @type {Trouble} */ { suspect, begins, deniedRequests }) => (deniedRequests?.Severity === "failure" ? -1 : suspect ? Suspects.indexOf(suspect) : Suspects.length + Number(!begins));
   return found.sort((one, other) => place(one) - place(other) || rank(one.tone) - rank(other.tone) || rank(ofCalls(one.calls)) - rank(ofCalls(other.calls)) || one.service.localeCompare(other.service));
 }

@@ -88,6 +88,15 @@ export function describe(page, trouble) {
       h("p", null, "Start the agent on this server, or replace the server. ", h("a", { href: page.link(["services", service, "instances"]) }, `Healthy servers: ${health.Passing} of ${health.Instances}`), "."),
     );
   }
+  if (trouble.deniedRequests) {
+    return h(
+      "article",
+      { key: service, class: tone },
+      h("h2", null, state(tone, link(service)), " is denied by its agent"),
+      h("p", null, h("strong", null, "Cause: "), name(trouble.deniedRequests.Text), "."),
+      h("p", null, h("strong", null, "Fix: "), name(trouble.deniedRequests.Fix), ". ", callers),
+    );
+  }
   if (isUnregistered && !isPartial) {
     return h(
       "article",
