@@ -87,6 +87,17 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     key: str  # by which the service knows it
     extent: frozenset[str] = frozenset()  # the circumstances that it has paged for
     triggers_due: int = 0  # one in each run
+    failed_attempts: int = 0  # since its last accepted event
+
+
+class Watched(msgspec.Struct, frozen=True, kw_only=True):
+    """A shared incident that another host keeps. This host takes it over if that host abandons its claim."""
+
+    incident: Incident  # with the least extent that this host has seen, because the holder may have sent no more
+    scope: str
+    topic: str
+    holders: frozenset[str]
+    runs_without: int = 0  # the consecutive runs without its problem
 
 
 class History(msgspec.Struct, frozen=True, kw_only=True):
@@ -99,7 +110,8 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     is_paging: bool = False  # the receiver gets incidents instead of messages
     cluster: str = ""  # the last known datacenter and cluster ID
     incidents: tuple[Incident, ...] = ()
-    rivals: frozenset[tuple[str, str]] = frozenset()  # the node and topic of others' claims of this host's topics
+    rivals: frozenset[tuple[str, str]] = frozenset()  # the node and topic of each claim of this host's topics
+    watched: tuple[Watched, ...] = ()
 
     @property
     def raised(self) -> list[Problem]:

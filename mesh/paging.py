@@ -5,18 +5,24 @@ and closes the incident when that key is resolved. Each lasting problem (`mesh.n
 incident of its own, unless it shares that of its cause. All hosts derive the same key for a shared problem.
 
 An open incident pages nobody again. So it is resolved and opened again when its *extent* grows: when a warning becomes
-a failure, or another node fails. Services process events asynchronously, so the next run repeats that trigger.
+a failure or first affects callers, another node fails, or a second problem has the same key. Services process events
+asynchronously, so the next run repeats that trigger.
+
+The holder of a claim may die or lose its history. The other hosts that find a shared problem therefore *watch* its
+incident. If the claim is abandoned, they resolve the incident, or continue it if the problem lasts.
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from mesh.notifications import RUNS, Claim, History, Incident, Problem, Tracked
+from mesh.notifications import RUNS, Claim, History, Incident, Problem, Tracked, Watched
 
+WATCH_RUNS: Final = 10  # after the end of a problem; by then, a holder has resolved it or its claim has expired
 _OF_EARLIER_RELEASE: Final = "earlier"  # the one incident of a host of 0.8.0
 _SHARED: Final = "shared "
 
@@ -37,6 +43,8 @@ def incident_key(cluster: str, node: str, name: str) -> str:
 
 def adopt_earlier_incident(history: History, key: str) -> History:
     """Return a history of 0.8.0 with the incident that has all its problems. `key` is that of the URL, if any."""
+    if not any(entry.delivered for entry in history.tracked):  # the key may be open for another host's problems
+        return history
     tracked = (replace(entry, incident=_OF_EARLIER_RELEASE) if entry.delivered else entry for entry in history.tracked)
     incidents = (Incident(name=_OF_EARLIER_RELEASE, key=key),) if key else ()
     return replace(history, tracked=tuple(tracked), incidents=incidents)
@@ -44,15 +52,56 @@ def adopt_earlier_incident(history: History, key: str) -> History:
 
 def without_incidents(history: History) -> History:
     """Return the history for another receiver, which has none of the incidents."""
-    return replace(history, tracked=tuple(replace(entry, incident="") for entry in history.tracked), incidents=())
+    tracked = (
+        replace(entry, incident="", delivered=() if history.is_paging else entry.delivered) for entry in history.tracked
+    )
+    return replace(history, tracked=tuple(tracked), incidents=(), watched=())
+
+
+def watch_incidents(
+    history: History, claims: Collection[Claim], reporting: Collection[str], scopes: Collection[str]
+) -> History:
+    """Return the history that follows other hosts' incidents, and has taken over those that they have abandoned.
+
+    Call it before `assign_incidents`. `claims` are those of other hosts. The `reporting` nodes are alive, and have no
+    expired claim. `scopes` are those that the run has examined.
+    """
+    holders: dict[str, frozenset[str]] = {}
+    for claim in claims:
+        holders[claim.topic] = holders.get(claim.topic, frozenset()) | {claim.node}
+    found = {_own_name(entry.problem): entry for entry in history.tracked if not entry.is_own}
+    watched = {watch.incident.name: watch for watch in history.watched}
+    for name, entry in found.items():
+        if (topic := entry.problem.topic) in holders:
+            extent = _extent([entry]) & watched[name].incident.extent if name in watched else _extent([entry])
+            incident = Incident(name=name, key=incident_key(history.cluster, "", name), extent=extent, triggers_due=1)
+            watched[name] = Watched(incident=incident, scope=entry.problem.scope, topic=topic, holders=holders[topic])
+    own = {entry.incident for entry in _with_names(history.tracked) if _is_open(entry)}
+    incidents, remaining = {incident.name: incident for incident in history.incidents}, []
+    for name, watch in watched.items():
+        runs_without = 0 if name in found else watch.runs_without + (watch.scope in scopes)
+        is_claimed = watch.topic in holders
+        is_released = not is_claimed and all(holder in reporting for holder in watch.holders)
+        if is_released or (is_claimed and runs_without >= WATCH_RUNS):
+            continue
+        if name in own or (not is_claimed and runs_without >= RUNS):
+            incidents.setdefault(name, watch.incident)
+        else:
+            remaining.append(replace(watch, runs_without=runs_without))
+    return replace(history, incidents=tuple(incidents.values()), watched=tuple(remaining))
 
 
 def assign_incidents(history: History, node: str, claims: Collection[Claim]) -> History:
-    """Return the history in which each of this host's problems has an incident. Call it once after each run."""
+    """Return the history in which each of this host's problems has an incident. Call it once after each run.
+
+    `claims` include this host's own, as gossip has them.
+    """
     history = replace(history, tracked=_with_names(history.tracked))
     rivals = frozenset((claim.node, claim.topic) for claim in claims if claim.topic in history.topics)
     # A host that has given up its claim may have resolved a problem that still lasts here.
-    given_up = {topic for _node, topic in history.rivals - rivals}
+    # So may a host that has taken over while this host's claim was missing.
+    renewed = {topic for claimant, topic in rivals - history.rivals if claimant == node}
+    in_doubt = renewed | {topic for _claimant, topic in history.rivals - rivals}
     incidents = {incident.name: incident for incident in history.incidents}
     for name, members in _members_by_incident(history).items():
         if name == _OF_EARLIER_RELEASE:
@@ -60,7 +109,7 @@ def assign_incidents(history: History, node: str, claims: Collection[Claim]) -> 
         extent = _extent(members)
         if (incident := incidents.get(name)) is None:
             incident = Incident(name=name, key=incident_key(history.cluster, node, name), extent=extent, triggers_due=1)
-        if any(entry.problem.topic in given_up for entry in members):
+        if any(entry.problem.topic in in_doubt for entry in members):
             incident = replace(incident, triggers_due=incident.triggers_due or 1)
         if all(entry.is_steady for entry in members):
             incident = replace(incident, extent=incident.extent & extent)
@@ -69,20 +118,34 @@ def assign_incidents(history: History, node: str, claims: Collection[Claim]) -> 
 
 
 def due_events(history: History) -> list[Sequence[Event]]:
-    """Return the events of each incident that has some, the most important incident first."""
+    """Return the events of each incident that has some, the most important incident first.
+
+    Those that have failed come last, so that events which the service always rejects block no others.
+    """
     incidents = {incident.name: incident for incident in history.incidents}
     due: list[Sequence[Event]] = [
         tuple(_events(incident, members))
         for name, members in _members_by_incident(history).items()
         if (incident := incidents.pop(name, None)) and name != _OF_EARLIER_RELEASE
     ]
-    return [*filter(None, due), *([Event(incident=ended)] for ended in incidents.values())]
+    due += ([Event(incident=ended)] for ended in incidents.values())
+    return sorted(filter(None, due), key=lambda events: events[0].incident.failed_attempts)
 
 
 def after_event(history: History, event: Event) -> History:
     """Return the history after the service has accepted an event."""
-    changed = (event.outcome if incident.name == event.incident.name else incident for incident in history.incidents)
+    outcome = event.outcome and replace(event.outcome, failed_attempts=0)
+    changed = (outcome if incident.name == event.incident.name else incident for incident in history.incidents)
     return replace(history, incidents=tuple(filter(None, changed)))
+
+
+def after_failure(history: History, name: str) -> History:
+    """Return the history after an event of this incident could not be delivered."""
+    incidents = (
+        replace(incident, failed_attempts=incident.failed_attempts + 1) if incident.name == name else incident
+        for incident in history.incidents
+    )
+    return replace(history, incidents=tuple(incidents))
 
 
 def _events(incident: Incident, members: Sequence[Tracked]) -> Iterator[Event]:
@@ -100,8 +163,14 @@ def _events(incident: Incident, members: Sequence[Tracked]) -> Iterator[Event]:
 
 
 def _extent(members: Sequence[Tracked]) -> frozenset[str]:
-    failures = ("failure" for entry in members if entry.problem.level == "failure")
-    return frozenset((*failures, *(f"node {name}" for entry in members for name in entry.problem.failed_nodes)))
+    problems = [entry.problem for entry in members]
+    extent = {f"node {name}" for problem in problems for name in problem.failed_nodes}
+    if any(problem.level == "failure" for problem in problems):
+        extent |= {"failure", "callers"}  # its callers add nothing to a failure, even after it has become a warning
+    elif any(problem.cause and problem.cause[0] == "services" for problem in problems):
+        extent.add("callers")
+    namesakes = Counter((problem.key, problem.kind) for problem in problems if problem.cause is None)
+    return frozenset((*extent, *(f"problem {number}" for number in range(1, max(namesakes.values(), default=0)))))
 
 
 def _is_open(entry: Tracked) -> bool:
@@ -137,7 +206,13 @@ def _with_names(tracked: Sequence[Tracked]) -> tuple[Tracked, ...]:
             return entry.incident
         return causes.get(entry.problem.cause, own)
 
-    for entry in open_entries:
-        if entry.problem.cause is None and (name := name_of(entry)) != _OF_EARLIER_RELEASE:
-            causes.setdefault(entry.problem.subject, name)
+    # First the problems without a cause, then their effects, then the effects of those.
+    generation = [entry for entry in open_entries if entry.problem.cause is None]
+    while generation:
+        known = set(causes)
+        for entry in generation:
+            if (name := name_of(entry)) != _OF_EARLIER_RELEASE:
+                causes.setdefault(entry.problem.subject, name)
+        added = causes.keys() - known
+        generation = [entry for entry in open_entries if entry.problem.cause in added]
     return tuple(replace(entry, incident=name_of(entry)) if _is_open(entry) else entry for entry in tracked)

@@ -10,7 +10,15 @@ from msgspec.structs import replace
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, page, paging_key
 from mesh.errors import Unreachable
 from mesh.notifications import History, Incident
-from mesh.paging import Event, adopt_earlier_incident, after_event, due_events, incident_key, without_incidents
+from mesh.paging import (
+    Event,
+    adopt_earlier_incident,
+    after_event,
+    after_failure,
+    due_events,
+    incident_key,
+    without_incidents,
+)
 
 INCIDENTS_MAX: Final = 30  # in one run; PagerDuty accepts 120 events a minute
 SENDING_S: Final = 60.0  # after which a run begins no further incident
@@ -23,7 +31,12 @@ def receiver_digest(receivers: Receivers) -> str:
     # The manual of 0.8.0 gave each host another `dedup`.
     query = "&".join(option for option in query.split("&") if not option.startswith("dedup="))
     url = f"{address}?{query}" if query else address
-    return hashlib.sha256((url or receivers.command or receivers.ping_url).encode()).hexdigest()[:4]
+    return earlier_digest(replace(receivers, url=url))
+
+
+def earlier_digest(receivers: Receivers) -> str:
+    """Return the digest in the claims of a host of 0.8.0 with the same settings."""
+    return hashlib.sha256((receivers.url or receivers.command or receivers.ping_url).encode()).hexdigest()[:4]
 
 
 def for_receiver(history: History, receivers: Receivers) -> History:
@@ -47,6 +60,7 @@ def send_events(receivers: Receivers, history: History, node: str) -> tuple[Hist
             done += 1
         except Unreachable as error:
             errors.append(str(error))
+            history = after_failure(history, events[0].incident.name)
         if len(errors) >= _ERRORS_MAX or time.monotonic() > deadline_s:
             break
     return replace(history, error=errors[0] if errors else ""), done == len(due)
@@ -69,8 +83,12 @@ def send_test(receivers: Receivers, node: str) -> None:
     if paging_key(receivers) is None:
         deliver(receivers, message)
         return
-    for level in ("failure", "success"):
-        page(receivers, incident_of_test(node).key, message, level)
+    key = incident_of_test(node).key
+    page(receivers, key, message, "failure")
+    try:
+        page(receivers, key, message, "success")
+    except Unreachable as error:
+        raise Unreachable(f"the test has opened the incident {key}; resolve it yourself: {error}") from None
 
 
 def incident_of_test(node: str) -> Incident:

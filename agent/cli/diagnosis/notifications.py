@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 
 from agent.cli.common.client import Api, CallFailed
 from agent.cli.common.installation import CONFIG_DIR
-from agent.cli.diagnosis.incidents import for_receiver, incident_of_test, receiver_digest, send_events
+from agent.cli.diagnosis.incidents import earlier_digest, for_receiver, incident_of_test, receiver_digest, send_events
 from agent.cli.diagnosis.quick_run import HISTORY_FILE, NOW
 from agent.cli.diagnosis.raw_requests import Request
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, ping
@@ -21,13 +21,13 @@ from agent.cluster.gossip.servers import CLUSTER_TAG
 from agent.common.config.documents import NOTIFICATIONS_FILE
 from agent.interfaces.analysis.checks.cluster import Member
 from agent.interfaces.analysis.checks.finding import Finding
-from agent.interfaces.analysis.examination.run import STALE_S, current_claims, revision_of
+from agent.interfaces.analysis.examination.run import STALE_S, current_claims, is_reporting, revision_of
 from agent.system.files import replace_file
 from mesh.errors import Refused, Unreachable, format_count
 from mesh.findings import kinds
 from mesh.findings.declaration import CLUSTER_TOPIC, SERVERS_TOPIC
 from mesh.notifications import Claim, History, Problem, after_run
-from mesh.paging import assign_incidents, due_events
+from mesh.paging import assign_incidents, due_events, watch_incidents
 
 SETTINGS_FILE: Final = CONFIG_DIR / NOTIFICATIONS_FILE
 # The first can be written while the disk is full, and the second outlasts a reboot.
@@ -88,10 +88,16 @@ def notify(
     Return None if the same findings would change the history again.
     """
     former, now_s, digest = load_history(), time.time(), receiver_digest(receivers)
-    claims = [claim for member in members if member.name != node for claim in claims_of(member, digest, now_s)]
+    digests = {digest, earlier_digest(receivers)}
+    all_claims = [claim for member in members for known in digests for claim in claims_of(member, known, now_s)]
+    claims = [claim for claim in all_claims if claim.node != node]
     history = replace(after_run(former, found, scopes, node, claims), cluster=_cluster_of(members) or former.cluster)
     try:
-        history = _send_changes(receivers, for_receiver(history, receivers), node or socket.gethostname(), claims)
+        history = for_receiver(history, receivers)
+        if history.is_paging and members:  # without the agent, nothing is known about other hosts
+            reporting = {member.name for member in members if is_reporting(member, now_s)}
+            history = watch_incidents(history, claims, reporting, scopes)
+        history = _send_changes(receivers, history, node or socket.gethostname(), all_claims)
     except Unreachable as error:
         history = replace(history, error=str(error))
     _store_history(history, HISTORY_FILES[: 1 if history == former else 2])
@@ -103,7 +109,8 @@ def notify(
         raise Unreachable(history.error)
     pinged = (ping(receivers) or asdict(receivers)) if history.is_good and receivers.ping_url else None
     is_delivered = not (history.raised or due_events(history))
-    is_settled = is_delivered and after_run(history, found, scopes, node, claims) == history
+    is_waiting = any(watch.runs_without and watch.scope in scopes for watch in history.watched)
+    is_settled = is_delivered and not is_waiting and after_run(history, found, scopes, node, claims) == history
     return Settled(claims=tag, ping=pinged) if is_settled else None
 
 
@@ -136,9 +143,10 @@ def hand_over(former: Receivers, receivers: Receivers) -> None:
             reason = f" ({rest.error})" if rest.error else ""
             left = format_count(len(rest.incidents), "incident")
             click.echo(f"Warning: resolve {left} at the former receiver yourself{reason}.", err=True)
-    history = for_receiver(history, receivers)
+    was_paging, history = history.is_paging, for_receiver(history, receivers)
     if history.is_paging:  # the next run resolves the test again, in case that overtook its trigger
         history = replace(history, incidents=tuple({*history.incidents, incident_of_test(node)}))
+    if was_paging or history.is_paging:
         _store_history(history, HISTORY_FILES)
 
 

@@ -38,6 +38,8 @@ def configured_key(service: apprise.NotifyBase) -> str:
 def select_incident(service: apprise.NotifyBase, key: str, *, resolves: bool) -> None:
     """Make the service's next message trigger or resolve the incident with this key."""
     vars(service).update({_key_attribute(service): key, "action": "map"})
+    if resolves and type(service).__name__ == "NotifySIGNL4":
+        vars(service)["status"] = "resolved"  # the URL's status would override the action
     if resolves and (urls := _ALERT_URLS.get(type(service).__name__)):
         plugin: Any = service
         url = f"{urls[plugin.region_name]}/{quote(key, safe='')}/close"

@@ -31,7 +31,14 @@ _TOO_LARGE: Final = (400, 413, 422)  # the statuses with which receivers reject 
 _MORE: Final = "; run `mesh check`"
 _BY_APPRISE: Final = "apprise+"
 # After these characters, a check's text would alert people in some chat service: `@here`, `@**all**`, `<!channel>`.
-_MENTION: Final = re.compile(r"(?<!\w)@(?=\S)|@(?=(?:everyone|here|channel|all|room)\b)|<(?=[!@]|at\b|users/)", re.I)
+_MENTION: Final = re.compile(
+    r"(?<![a-z0-9])@(?=\S)"  # not after a letter or digit, so that `mesh-unit@room-service` can be copied
+    r"|@(?=everyone|here|&|\d{15})"  # for Discord, these and the IDs of roles and users also count inside a word
+    r"|&(?=#0*64;|#x0*40;|commat;)"  # Markdown's character references for `@`
+    r"|<(?=[!@]|at\b|users/)"
+    r"|\((?=(?:met|rol)\))",  # KOOK
+    re.I,
+)
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 

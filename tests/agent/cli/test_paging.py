@@ -1,14 +1,16 @@
 """Scheduled checks against servers that keep incidents as PagerDuty's Events API and Opsgenie's Alert API document."""
 
+import hashlib
 import json
 import os
 import random
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from types import SimpleNamespace
 
 import pytest
-from apprise.plugins import jira, opsgenie, pagerduty
+from apprise.plugins import jira, opsgenie, pagerduty, signl4
 
 from agent.cli.diagnosis import notifications
 from agent.cli.diagnosis.chat_services import find_service
@@ -21,6 +23,7 @@ from agent.interfaces.analysis.checks.finding import Finding
 from mesh.errors import Unreachable
 from mesh.findings import kinds
 from mesh.findings.objects import node_refs, service_ref
+from mesh.paging import WATCH_RUNS
 from tests.support.host.sizes import sized
 
 pytestmark = pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")  # Apprise imports it
@@ -33,10 +36,13 @@ class Handler(BaseHTTPRequestHandler):
         service, event = self.server, json.loads(self.rfile.read(int(self.headers["content-length"])))
         if "event_action" in event:
             key, text = event["dedup_key"], event["event_action"] == "trigger" and event["payload"]["summary"]
+        elif "X-S4-ExternalID" in event:
+            key, text = event["X-S4-ExternalID"], event.get("X-S4-Status") != "resolved" and event["body"]
         elif self.path == "/":
             key, text = event["alias"], event["description"]
         else:
             key, text = self.path.removesuffix("/close?identifierType=alias").strip("/"), ""
+        service.events += 1
         is_rejected = service.is_down or bool(text and service.rejected in text)
         if not is_rejected and not text:
             service.open.pop(key, None)
@@ -56,6 +62,7 @@ def service(monkeypatch):
     monkeypatch.setattr(os, "environ", {"no_proxy": "*"})
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.open, server.pages, server.is_down, server.rejected = {}, [], False, "\0"
+        server.events = 0
         for urls in (pagerduty.PAGERDUTY_API_LOOKUP, opsgenie.OPSGENIE_API_LOOKUP, jira.JIRA_API_LOOKUP):
             monkeypatch.setitem(urls, "us", f"http://127.0.0.1:{server.server_port}")
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
@@ -68,6 +75,11 @@ class Hosts:
 
     def __init__(self, folder, monkeypatch):
         self.folder, self.monkeypatch, self.tags, self.url, self.cluster = folder, monkeypatch, {}, PAGERDUTY, "one"
+        self.dead, self.scopes = set(), {"agent", "cluster"}
+
+    def age_claim(self, node):
+        digest, _, rest = self.tags[self.cluster, node].split(":", 2)
+        self.tags[self.cluster, node] = f"{digest}:0:{rest}"
 
     def select(self, node):
         self.monkeypatch.setattr(notifications, "HISTORY_FILES", (self.folder / f"{self.cluster}-{node}",) * 2)
@@ -82,11 +94,12 @@ class Hosts:
             self.tags[self.cluster, node] = parameters["claims"]
 
         members = [Member("server", 1, {CLUSTER_TAG: self.cluster})]
-        members += [Member(key[1], 1, {NOTIFY_TAG: tag}) for key, tag in self.tags.items() if key[0] == self.cluster]
+        tags = {name: tag for (cluster, name), tag in self.tags.items() if cluster == self.cluster}
+        members += [Member(name, 4 if name in self.dead else 1, {NOTIFY_TAG: tag}) for name, tag in tags.items()]
         problems = [notifications.as_problem(it, it.title, scope, has_leader=has_leader) for it, scope in found]
-        api, scopes = SimpleNamespace(attempt=publish), {"agent", "cluster"}
+        api = SimpleNamespace(attempt=publish)
         try:
-            return notifications.notify(api, self.select(node), problems, scopes, node, members)
+            return notifications.notify(api, self.select(node), problems, self.scopes, node, members)
         except Unreachable:
             return None
 
@@ -254,12 +267,136 @@ def test_after_any_sequence_exactly_the_lasting_problems_are_open(service, hosts
             shared[rng.choice("ab"), rng.choice(shared_kinds)] = rng.choice(("", "warning", "failure"))
             own[rng.choice(nodes)][rng.choice("xy")] = rng.choice(("", "warning", "failure"))
             minute()
+            if len(nodes) > 1 and rng.random() < 0.1:
+                hosts.dead.add(nodes.pop(rng.randrange(len(nodes))))
         service.is_down = False
         for _ in range(5):
             minute()
         lasting = [f"{kind.code} at {name}" for (name, kind), level in shared.items() if level]
         lasting += [f"calls-fail at {node}-{name}" for node in nodes for name, level in own[node].items() if level]
-        assert sorted(text.splitlines()[-1].rpartition(": ")[2] for text in service.open.values()) == sorted(lasting)
+        opened = [text.splitlines()[-1].rpartition(": ")[2] for text in service.open.values()]
+        # Only a host itself resolves its own problems.
+        assert sorted(text for text in opened if not any(node in text for node in hosts.dead)) == sorted(lasting)
         count = len(service.pages)
         minute()
         assert len(service.pages) == count
+
+
+@pytest.mark.parametrize("fate", ["dies", "loses its history"])
+def test_another_host_resolves_a_shared_incident_that_its_holder_has_abandoned(service, hosts, fate):
+    hosts.run(3, failing("api"), nodes=("h1", "h2", "h3"))
+    if fate == "dies":
+        hosts.dead.add("h1")
+    else:
+        (hosts.folder / "one-h1").unlink()
+        hosts.run(4, nodes=("h1", "h2", "h3"))
+        assert hosts.check("h2", []) is None  # a quick run would not count the runs without the problem
+        hosts.age_claim("h1")
+    hosts.run(2, nodes=("h2", "h3"))
+    assert (len(service.pages), service.open) == (1, {})
+    assert hosts.check("h2", []) is not None
+
+
+def test_only_the_holder_sends_events_while_it_works(service, hosts):
+    nodes = ("h1", "h2", "h3")
+    hosts.run(3, failing("api"), failing("db"), nodes=nodes)
+    hosts.run(WATCH_RUNS + 1, failing("db"), nodes=nodes)
+    assert hosts.check("h2", [(failing("db"), "cluster")]) is not None
+    hosts.run(4, nodes=nodes)
+    assert (service.events, service.open) == (4, {})
+
+
+def test_an_abandoned_incident_stays_open_while_nobody_can_examine_its_problem(service, hosts):
+    hosts.run(3, failing("api"), nodes=("h1", "h2"))
+    hosts.dead.add("h1")
+    hosts.scopes = {"agent"}
+    hosts.run(4, nodes=("h2",))
+    assert len(service.open) == 1
+
+
+@pytest.mark.parametrize(("then", "pages"), [(failed("a"), 1), (failed("a", "h1"), 2)])
+def test_a_host_that_takes_an_incident_over_pages_only_if_it_has_grown(service, hosts, then, pages):
+    hosts.run(3, failed("a"), nodes=("h1", "h2"))
+    hosts.dead.add("h1")
+    hosts.run(4, then, nodes=("h2",))
+    assert (len(service.open), len(service.pages)) == (1, pages)
+
+
+def test_a_holder_that_returns_opens_an_incident_that_was_resolved_in_its_absence(service, hosts):
+    hosts.run(3, failing("api"), nodes=("h1", "h2"))
+    hosts.age_claim("h1")
+    hosts.run(3, failing("api"), nodes=("h2",))
+    hosts.run(3, nodes=("h2",))
+    assert not service.open
+    hosts.run(3, failing("api"), nodes=("h1", "h2"))
+    assert len(service.open) == 1
+
+
+def test_a_standing_warning_does_not_hide_that_its_callers_begin_to_fail(service, hosts):
+    standing, caller = failing("cache", "warning", kinds.CALLS_DENIED), failing("web", "warning")
+    hosts.run(5, standing)
+    hosts.run(4, standing, caller._replace(caused_by="cache"))
+    assert ["at web" in text for text in service.open.values()] == [True]
+
+
+def test_a_second_problem_with_the_same_code_and_subject_pages(service, hosts):
+    first, second = (Finding.of(kinds.WORKER_PROBLEM, text, "") for text in ("no log", "no listener"))
+    hosts.run(3, first, scope="agent")
+    hosts.run(4, first, second, scope="agent")
+    assert ["no listener" in text for text in service.open.values()] == [True]
+
+
+def test_the_effects_of_an_effect_share_the_incident_of_the_first_cause(service, hosts):
+    cache, web = failing("cache")._replace(failed_node="a"), failing("web")._replace(caused_by="cache")
+    hosts.run(3, web, cache, failed("a"))
+    assert len(service.pages) == 1
+
+
+def test_events_that_are_always_rejected_do_not_block_the_others(service, hosts):
+    service.rejected = "at bad"
+    hosts.run(5, *map(failing, ("bad1", "bad2", "bad3", "api")))
+    assert len(service.open) == 1
+
+
+@pytest.mark.parametrize("url", [f"{PAGERDUTY}?action=map&dedup=all", f"{OPSGENIE}?alias=all"])
+def test_the_upgrade_of_a_host_without_problems_does_not_resolve_a_key_that_hosts_share(service, hosts, url):
+    hosts.url, service.open["all"] = url, "opened by another host"
+    hosts.run(2)
+    assert "all" in service.open
+
+
+def test_an_upgraded_host_respects_the_claim_of_a_host_of_0_8_with_the_same_key(service, hosts):
+    hosts.url = f"{PAGERDUTY}?action=map&dedup=all"
+    hosts.tags["one", "old"] = f"{hashlib.sha256(hosts.url.encode()).hexdigest()[:4]}:{time.time():.0f}:0:c"
+    hosts.run(3, failing("api"))
+    assert not service.pages
+
+
+def test_open_problems_move_from_a_paging_service_to_a_command(service, hosts, tmp_path):
+    hosts.run(2, failing("api"))
+    former, command = hosts.select("h1"), Receivers(command=f"cat >>{tmp_path}/messages")
+    notifications.hand_over(former, command)
+    hosts.select = lambda _node: command
+    os.environ["PATH"] = os.defpath
+    hosts.run(2, failing("api"))
+    assert not service.open
+    assert (tmp_path / "messages").read_text().count("at api") == 1
+
+
+def test_a_status_in_the_url_of_signl4_does_not_turn_a_resolve_into_an_alert(service, monkeypatch):
+    monkeypatch.setattr(signl4.NotifySIGNL4, "notify_url", f"http://127.0.0.1:{service.server_port}")
+    send_test(Receivers(url="signl4://secret?status=new"), "h1")
+    assert (len(service.pages), service.open) == (1, {})
+
+
+@pytest.mark.slow
+def test_300_problems_are_all_opened_and_resolved_within_the_rate_limit(service, hosts):
+    storm = [failing(f"s{number}", "warning") for number in range(300)]
+    hosts.run(3, *storm)
+    hosts.run(2, failing("api"), *storm)
+    assert any("at api" in text for text in service.open.values())
+    assert service.events == 4 * INCIDENTS_MAX
+    hosts.run(7, failing("api"), *storm)
+    assert len(service.open) == len(service.pages) == 301
+    hosts.run(12)
+    assert not service.open

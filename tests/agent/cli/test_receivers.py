@@ -127,10 +127,21 @@ def test_a_check_that_sends_nothing_does_not_load_apprise():
 
 
 @pytest.mark.parametrize(
-    "mention", ["<!channel>", "<!subteam^S1>", "@**all**", "@*ops*", "@room", "x@ALL", "<users/all>", "<at id=all>"]
+    "mention",
+    [
+        *("<!channel>", "<!subteam^S1>", "@**all**", "@*ops*", "@room", "x.@ALL", "<users/all>", "<at id=all>"),
+        *("_@channel_", "_@room_", "x@everyone_", "&#64;all", "&commat;all", "(met)all(met)"),
+        *("é@room", f"x@&{'1' * 18}", f"x@{'1' * 18}"),
+    ],
 )
 def test_no_receiver_gets_a_mention(mention):
     message = compose_message(mention, problems(1, f"{mention} is down: systemctl status mesh-unit@web"), [])
     assert mention not in message.text
     assert mention in message.text.replace("\N{ZERO WIDTH SPACE}", "")
     assert "mesh-unit@web" in message.text
+
+
+@pytest.mark.parametrize("unit", ["room-service", "all-jobs", "channel"])
+def test_a_command_with_the_name_of_a_unit_can_be_copied(unit):
+    command = f"journalctl -u mesh-unit@{unit}"
+    assert command in compose_message("h", problems(1, command), []).text

@@ -151,6 +151,11 @@ def current_claims(member: cluster.Member, now_s: float) -> dict[str, list[Claim
     return {}
 
 
+def is_reporting(member: cluster.Member, now_s: float) -> bool:
+    """Return whether a member is alive, and has either renewed its claims or given them up."""
+    return member.status == _ALIVE and (not member.tags.get(NOTIFY_TAG) or bool(current_claims(member, now_s)))
+
+
 def _check_with_leader(
     queries: AgentQueries, own: cluster.AgentSelf | None, members: tuple[cluster.Member, ...]
 ) -> Iterator[Finding]:
