@@ -17,6 +17,7 @@ and a scan of frozen objects would also copy the pages that they share. `GrowthC
 
 import gc
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -96,7 +97,10 @@ def shorten_gc_pauses(memory: Callable[[], int] = sys.getallocatedblocks, *, off
 def _growth(blocks: int) -> float:
     if blocks < SMALL_BLOCKS:
         return SMALL_GROWTH
-    return SPARING_GROWTH if any(is_critical() for is_critical in _avoiding_pauses) else THOROUGH_GROWTH
+    # Any thread may trigger a collection, but the callbacks read the event loop's state.
+    may_ask = threading.current_thread() is threading.main_thread()
+    is_sparing = any(not may_ask or is_critical() for is_critical in _avoiding_pauses)
+    return SPARING_GROWTH if is_sparing else THOROUGH_GROWTH
 
 
 @contextmanager

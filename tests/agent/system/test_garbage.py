@@ -1,4 +1,5 @@
 import gc
+import threading
 import weakref
 
 import pytest
@@ -59,6 +60,20 @@ def test_a_leader_postpones_the_scan_of_old_objects():
         for _ in range(THOROUGH_EVERY + 1):
             gc.collect()
         assert of_old() is None
+
+
+def test_a_collection_in_another_thread_does_not_read_the_event_loops_state():
+    callers = set()
+
+    def collect():
+        for _ in range(THOROUGH_EVERY):
+            gc.collect()
+
+    with shorten_gc_pauses(lambda: SMALL_BLOCKS), postpone_full_collections(lambda: callers.add(threading.get_ident())):
+        (thread := threading.Thread(target=collect)).start()
+        thread.join()
+        collect()
+    assert callers == {threading.get_ident()}
 
 
 def test_old_garbage_in_a_small_leader_stays_bounded():
