@@ -609,6 +609,7 @@ TRAFFIC_NOT_CHECKED = _TRAFFIC.kind("traffic-not-checked", "Some hosts have sent
 TRAFFIC_UNEXPLAINED = _TRAFFIC.kind(
     "traffic-unexplained", "Services fail or are slow, and none of them is a suspect.", "well"
 )
+TRAFFIC_STOPPED = _TRAFFIC.kind("traffic-stopped", "Steady calls have stopped abruptly.", "well")
 
 _TELEMETRY = Check(group="services", name="telemetry")
 EXPORT_FAILED = _TELEMETRY.kind(
@@ -636,6 +637,12 @@ SUSPECT = _SERVICE.kind(
     "warning",
     "failure",
 )
+SUSPECT_HOST = _SERVICE.kind(
+    "suspect-host", "Calls of several services fail or are slow on one host.", "well", "warning", "failure"
+)
+SUSPECT_LINK = _SERVICE.kind(
+    "suspect-link", "Calls of several services fail or are slow between two hosts.", "well", "warning", "failure"
+)
 SERVICE_STARTING = _SERVICE.kind("service-starting", "A container's health check has not passed yet.", "well")
 INSTANCES_CRITICAL = _SERVICE.kind(
     "instances-critical", "Some or all instances fail a health check.", "warning", "failure"
@@ -649,7 +656,7 @@ INSTANCE_FAILING = _SERVICE.kind(
 )
 CALLS_HANG = _SERVICE.kind("calls-hang", "Calls get no response.", "warning", "failure")
 INSTANCES_SLOW = _SERVICE.kind("instances-slow", "Some instances are slower than the others.", "well")
-CALLS_DENIED = _SERVICE.kind("calls-denied", "An intention or a policy denies a caller.", "warning")
+CALLS_DENIED = _SERVICE.kind("calls-denied", "An intention or a policy denies a caller.", "warning", "failure")
 EXTERNAL_CALLS_DENIED = _SERVICE.kind(
     "external-calls-denied", "An intention denies the service's connections to external hosts.", "warning"
 )

@@ -15,6 +15,7 @@ from mesh.traffic_metrics.routes import RouteCounts, sum_routes
 from mesh.traffic_metrics.trends import WINDOW_S, Period, Trend
 
 SAMPLED_MINUTES_MAX: Final = 15  # spread over the hour; this bounds the cost of a query
+_IDLE_POLLS: Final = 3  # the one before them may have the calls that failed when the traffic stopped
 
 
 def report_with_trends(memory: Memory, request: MetricsRequest) -> TrafficMetrics:
@@ -47,9 +48,11 @@ class _History:
         # The traffic may have begun at the end of its first minute.
         rate = median_high([m.counts.requests / m.seconds for m in chosen if m is not minutes[0]] or [0.0])
         recent = tuple(_period(poll, edge) for poll in self._polls)
+        gap = self._memory.gap(edge, self._polls[:_IDLE_POLLS])
         if not normal.counts.is_empty and not any(trends.is_degraded(poll, normal) for poll in recent):
-            return Trend(normal=normal, recent=(), normal_rate=rate)
-        return Trend(normal=normal, recent=recent, normal_rate=rate, since_s=trends.onset(self._past(edge), normal))
+            return Trend(normal=normal, recent=(), normal_rate=rate, gap=gap)
+        since_s = trends.onset(self._past(edge), normal)
+        return Trend(normal=normal, recent=recent, normal_rate=rate, since_s=since_s, gap=gap)
 
     def _past(self, edge: Edge) -> Iterator[tuple[float, Period]]:
         for reading in (*self._polls, *self._minutes):

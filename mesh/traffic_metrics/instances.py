@@ -6,11 +6,13 @@ from typing import Final
 
 import msgspec
 
+from mesh.model.destinations import is_local
 from mesh.names import fold
 
 INSTANCES_MAX: Final = 1000  # in a worker's, an agent's and the cluster's report; those with problems come first
 CAUSES_MAX: Final = 8  # per instance, the most frequent ones
 NODES_MAX: Final = 5  # of callers, per instance
+_WORSE: Final = 3.0  # the factor by which an instance differs from the others
 
 # The causes of failed attempts. The others are `status-N` and `grpc-N`, for the instance's own responses.
 UNREACHABLE: Final = "unreachable"
@@ -34,10 +36,15 @@ _TEXTS: Final = {
 }
 
 
+def is_response(cause: str) -> bool:
+    """Return whether a cause is the instance's own response."""
+    return cause.startswith(("status-", "grpc-"))
+
+
 def describe_cause(cause: str) -> str:
     """Describe what callers saw of an instance."""
     kind, _, code = cause.partition("-")
-    if kind in ("status", "grpc"):
+    if is_response(cause):
         return f"it responds with {code}" if kind == "status" else f"it responds with gRPC status {code}"
     return _TEXTS.get(cause, cause)
 
@@ -75,6 +82,23 @@ class InstanceMetrics(msgspec.Struct, frozen=True, kw_only=True, array_like=True
     def has_problem(self) -> bool:
         """True if an attempt failed, or the endpoint is ejected or slow."""
         return bool(self.failures or self.ejection or self.latency_s or self.unanswered_s)
+
+
+def node_of(row: InstanceMetrics) -> str:
+    """Return the instance's node, or "" if it is not in this datacenter's catalog."""
+    node, slash, _ = row.id.partition("/")
+    return node if slash and is_local(row.service) else ""
+
+
+def worst_instances(rows: Iterable[InstanceMetrics], *, is_slow: bool) -> list[InstanceMetrics]:
+    """Return the instances of one service whose latency, or else whose error rate, is near the highest."""
+
+    def badness(row: InstanceMetrics) -> float:
+        return (row.total_ms if is_slow else row.failed) / (row.succeeded + row.failed)
+
+    used = [row for row in rows if row.succeeded or row.failed]
+    limit = max(map(badness, used), default=0.0) / _WORSE
+    return [row for row in used if badness(row) >= limit]
 
 
 class InstanceSum:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from mesh.names import fold
 from mesh.traffic_metrics.counts import NONE_STALLED, NOTHING, Counts, Stalled
 from mesh.traffic_metrics.egress import EgressRow
+from mesh.traffic_metrics.gaps import Flow, Gap, has_success
 from mesh.traffic_metrics.instances import InstanceMetrics, InstanceSum
 from mesh.traffic_metrics.routes import RouteCounts, merge_routes
 
@@ -115,6 +116,7 @@ class Memory:
         self._readings: deque[Reading] = deque()  # the last minute
         self._minutes: deque[tuple[int, Reading]] = deque(maxlen=MINUTES + 1)  # keyed by Unix minute
         self._last_at: dict[Edge, float] = {}  # in Unix time
+        self._flows: dict[Edge, Flow] = {}
         self.unix_offset_s = 0.0  # Unix time minus monotonic time
 
     def take(self, workers: Mapping[int, Shown], now: float, unix_s: float) -> None:
@@ -216,6 +218,13 @@ class Memory:
         minutes = [minute for _, minute in self._minutes][-2::-1]
         return polls[::-1], [minute for minute in minutes if minute.began_at <= polls[0].began_at]
 
+    def gap(self, edge: Edge, polls: Sequence[Reading]) -> Gap:
+        """Return the gap in an edge's successful calls. `polls` are the latest ones, newest first."""
+        is_idle = not any(edge in poll.edges or edge in poll.stalled for poll in polls)
+        if edge not in self._flows or not polls:
+            return Gap(seconds=WINDOW_S_MAX, is_idle=is_idle)
+        return self._flows[edge].gap(polls[0].ended_at, self.unix_offset_s, is_idle=is_idle)
+
     def _covering(self, seconds: float) -> list[Reading]:
         return _latest(self._readings if seconds <= 60.0 else [reading for _, reading in self._minutes], seconds)
 
@@ -239,6 +248,9 @@ class Memory:
 
     def _remember(self, reading: Reading, unix_s: float) -> None:
         self._readings.append(reading)
+        for edge, counts in reading.edges.items():
+            if has_success(edge[2], counts):
+                self._flows.setdefault(edge, Flow()).add(counts, reading.began_at, reading.ended_at)
         while self._readings[0].ended_at <= reading.ended_at - 60.0:
             self._readings.popleft()
         minute, reading = int(unix_s // 60), replace(reading, instances=())
@@ -248,7 +260,9 @@ class Memory:
         self._minutes.append((minute, _limit_edges(reading)))
         for edge in reading.edges:
             self._last_at[edge] = unix_s
-        self._last_at = {edge: at for edge, at in self._last_at.items() if at > unix_s - WINDOW_S_MAX}
+        for edge in [edge for edge, at in self._last_at.items() if at <= unix_s - WINDOW_S_MAX]:
+            del self._last_at[edge]
+            self._flows.pop(edge, None)
 
 
 def _latest(readings: Sequence[Reading], seconds: float) -> list[Reading]:

@@ -8,6 +8,8 @@ uses totals, so it needs no traces, and holds for any number of calls per reques
 - More calls of a route that was always slow are no slowdown.
 - A suspect must stand out from the delay that unrelated services have at the same time.
 - TCP's silence and 4xx responses are often harmless, so they count only if a caller has degraded.
+- An upstream without a healthy instance explains its callers, even if no sidecar sees their attempts.
+- A host or a link that several degraded services share replaces them (`hosts`).
 """
 
 import math
@@ -20,9 +22,12 @@ import msgspec
 
 from mesh.names import fold
 from mesh.traffic_metrics import trends
+from mesh.traffic_metrics.catalog import Catalog
 from mesh.traffic_metrics.counts import NOTHING, Counts
+from mesh.traffic_metrics.hosts import State, Witness, shared_place
+from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.report import EdgeMetrics
-from mesh.traffic_metrics.symptoms import CALLS_MIN, Symptoms, pool_callers
+from mesh.traffic_metrics.symptoms import CALLS_MIN, STANDS_OUT, Symptoms, pool_callers
 from mesh.traffic_metrics.trends import WINDOW_S, Period
 
 SUSPECTS_MAX: Final = 3
@@ -30,11 +35,12 @@ _CANDIDATES_MAX: Final = 20  # each costs a walk through the graph
 _OWN_SHARE_MIN: Final = 0.3  # of a service's extra time; less may be the calls that were in flight at a poll
 _PART_MIN: Final = 0.2  # of a service's symptoms, for an upstream to count as a reason
 _TIMEOUT_MS_MIN: Final = 100.0  # the delay in an upstream that can explain one failure
-_STANDS_OUT: Final = 6.0  # times the delay of unrelated services
 _SIMILAR: Final = 3.0  # the factor within which two delays may have the same cause
 _MANY: Final = 3  # services; so many rarely degrade together by chance
+_COPES_S: Final = 2 * WINDOW_S  # a caller that works for so long without an upstream does not need it
+_NO_CATALOG: Final = Catalog()
 
-Kind = Literal["failing", "slow", "silent", "rejecting"]
+Kind = Literal["failing", "slow", "silent", "rejecting", "down"]
 Doubt = Literal["queue", "upstreams", "shared-account"]
 
 
@@ -55,16 +61,31 @@ class Suspect(msgspec.Struct, frozen=True, kw_only=True):
     doubts: tuple[Doubt, ...]
 
 
+class SuspectNodes(msgspec.Struct, frozen=True, kw_only=True):
+    """A host, or the two ends of a link, as the likely cause.
+
+    `services` are those whose calls degrade there, and `affected` has their direct and indirect callers.
+    """
+
+    nodes: tuple[str, ...]
+    is_failing: bool
+    delay_ms: float
+    since_s: float
+    services: tuple[str, ...]
+    affected: tuple[str, ...]
+
+
 class Ranking(msgspec.Struct, frozen=True, kw_only=True):
     """The suspects, the likeliest first.
 
     `explained` maps services to the upstreams that explain their problem, even a brief or a permanent one.
-    `unexplained` has the services with a lasting problem if there is no suspect.
+    `unexplained` has the services with a lasting problem if there is no suspect. `nodes` precedes the `suspects`.
     """
 
     suspects: tuple[Suspect, ...]
     explained: dict[str, list[str]]
     unexplained: tuple[str, ...]
+    nodes: SuspectNodes | None = None
 
 
 class _Service:
@@ -91,6 +112,8 @@ class _Service:
     @property
     def own_share(self) -> float:
         """The part of its extra time that its own calls do not explain."""
+        if self.lost_upstreams:
+            return 0.0  # attempts to connect can take any time
         if not self.extra_ms or any(edge.is_tcp and edge.can_block_caller for edge in self.outbound):
             return 0.0  # any number of requests can wait for one connection
         upstream_ms = sum(edge.extra_ms for edge in self.outbound if edge.is_slow or not edge.is_tcp)
@@ -102,6 +125,19 @@ class _Service:
             if not edge.is_tcp and edge not in self.returned and (wait_ms := trends.mean_ms(edge.counts)) < mean_ms:
                 own_ms = min(own_ms, calls * mean_ms - min(calls, edge.calls) * wait_ms)
         return max(0.0, own_ms / self.extra_ms)
+
+    @property
+    def lost_upstreams(self) -> list[Symptoms]:
+        """Its calls to services that went down shortly before its own problem began, or since then."""
+        if not (cut := [edge for edge in self.outbound if edge.is_cut]):
+            return []
+        onset_s = min((edge.edge.trend.since_s for edge in self.inbound if edge.edge.trend.since_s), default=0.0)
+        return [edge for edge in cut if edge.edge.trend.gap.since_s >= onset_s - _COPES_S]
+
+    @property
+    def is_recovering(self) -> bool:
+        """True if an upstream has just begun to work again. The minute's totals then understate that outage."""
+        return any(edge.has_resumed for edge in self.outbound)
 
     @property
     def normal_ms(self) -> float:
@@ -125,17 +161,21 @@ class _Service:
 
 
 def rank(
-    edges: Iterable[EdgeMetrics], accounts: Iterable[tuple[str, str]] = (), mix_ms: Mapping[str, float] = {}
+    edges: Iterable[EdgeMetrics],
+    accounts: Iterable[tuple[str, str]] = (),
+    mix_ms: Mapping[str, float] = {},
+    instances: Iterable[InstanceMetrics] = (),
+    catalog: Catalog = _NO_CATALOG,
 ) -> Ranking:
-    """Rank the causes in the last minute's `edges`. The other arguments are as in `TrafficMetrics`."""
-    compared = list(_compare([edge for edge in edges if fold(edge.source) != fold(edge.destination)]))
+    """Rank the causes in the last minute's `edges`. The next three arguments are as in `TrafficMetrics`."""
+    compared = list(_compare([edge for edge in edges if fold(edge.source) != fold(edge.destination)], catalog))
     pool_callers(compared)
     if not any(edge.is_slow or edge.counts.failed >= CALLS_MIN or edge.failed for edge in compared):
         return Ranking(suspects=(), explained={}, unexplained=())
-    return _Graph(compared, accounts, mix_ms).rank()
+    return _Graph(compared, accounts, mix_ms, catalog).rank(instances)
 
 
-def _compare(edges: Sequence[EdgeMetrics]) -> Iterator[Symptoms]:
+def _compare(edges: Sequence[EdgeMetrics], catalog: Catalog) -> Iterator[Symptoms]:
     """Compare each edge with its normal. A caller with too short a past gets that of all the service's callers."""
     new = {edge.destination for edge in edges if edge.trend.normal.counts.requests < CALLS_MIN}
     shared: dict[str, Period] = defaultdict(Period)
@@ -144,13 +184,19 @@ def _compare(edges: Sequence[EdgeMetrics]) -> Iterator[Symptoms]:
             shared[edge.destination] += edge.trend.normal
     for edge in edges:
         is_new = edge.protocol == "http" and edge.trend.normal.counts.requests < CALLS_MIN
-        if not edge.counts.is_empty or edge.stalled.ages:
-            yield Symptoms(edge, shared[edge.destination] if is_new else edge.trend.normal)
+        is_cut = edge.trend.gap.since_s > 0 and fold(edge.destination) in catalog.down
+        if is_cut or not edge.counts.is_empty or edge.stalled.ages:
+            symptoms = Symptoms(edge, shared[edge.destination] if is_new else edge.trend.normal)
+            was_blocked = edge.counts.denied > 0 or symptoms.destination in catalog.recovered
+            symptoms.is_cut, symptoms.has_resumed = is_cut, was_blocked and edge.trend.gap.has_resumed
+            yield symptoms
 
 
 class _Graph:
-    def __init__(self, edges: list[Symptoms], accounts: Iterable[tuple[str, str]], mix_ms: Mapping[str, float]) -> None:
-        self._edges = edges
+    def __init__(
+        self, edges: list[Symptoms], accounts: Iterable[tuple[str, str]], mix_ms: Mapping[str, float], catalog: Catalog
+    ) -> None:
+        self._edges, self._catalog = edges, catalog
         self._services: dict[str, _Service] = defaultdict(_Service)
         for edge in edges:
             caller, callee = self._services[edge.source], self._services[edge.destination]
@@ -168,6 +214,8 @@ class _Graph:
             service.mix_ms = mix_ms[name] if name in mix_ms else _forwarded_mix_ms(service)
             service.returned = self._delayed_by(service) if service.is_slow else []
         self._victims: dict[Symptoms, list[_Service]] = defaultdict(list)
+        self._delays_ms = {edge: edge.delay_ms * self._shares[edge.destination] for edge in edges}
+        self._slow = {edge for edge in edges if self._is_slow_by_itself(edge)}
         for service in self._services.values():
             for edge in service.returned:
                 edge.extra_ms, edge.is_slow = 0.0, False
@@ -175,6 +223,16 @@ class _Graph:
             _explain(service)
             for edge in service.reasons:
                 self._victims[edge].append(service)
+
+    def _is_slow_by_itself(self, edge: Symptoms) -> bool:
+        """Return whether an edge has a lasting delay that is not due to its destination's calls or routes."""
+        service, share = self._services[edge.destination], self._shares[edge.destination]
+        if not edge.is_slow or share < _OWN_SHARE_MIN or service.has_new_mix:
+            return False
+        if any(call.can_block_caller for call in service.outbound):
+            return False
+        is_large = edge.is_tcp or share * edge.delay_ms >= _bar_ms(service, edge)
+        return is_large and service.keeps(edge, _PART_MIN * share * edge.delay_ms)
 
     def _join(self, accounts: Iterable[tuple[str, str]]) -> None:
         """Give Services the calls of their accounts. Within one account, a callee is normally the faster of two."""
@@ -207,7 +265,7 @@ class _Graph:
         calls = sum(other.calls for other in others)
         return sum(other.extra_ms for other in others) / calls if calls >= CALLS_MIN else None
 
-    def rank(self) -> Ranking:
+    def rank(self, instances: Iterable[InstanceMetrics]) -> Ranking:
         services = self._services.values()
         found = {service: evidence for service in services if (evidence := self._evidence(service))}
         scores = {service: self._harm(service, edges) for service, (_, edges) in found.items()}
@@ -219,21 +277,74 @@ class _Graph:
                     victim.doubts.append("queue")
                     ranked.remove(service)
                     ranked.insert(ranked.index(victim), service)
+        if nodes := self._suspect_nodes(instances):
+            ranked = [service for service in ranked if service.name not in (*nodes.services, *nodes.affected)]
+        is_settled = ranked or nodes or any(service.is_recovering for service in services)
         return Ranking(
+            nodes=nodes,
             suspects=tuple(self._suspect(service, *found[service]) for service in ranked[:SUSPECTS_MAX]),
             explained={
                 service.name: sorted({edge.edge.destination for edge in service.reasons})
                 for service in services
                 if service.reasons and not service.own_failed
             },
-            unexplained=() if ranked else tuple(sorted(s.name for s in services if self._is_unexplained(s))),
+            unexplained=() if is_settled else tuple(sorted(s.name for s in services if self._is_unexplained(s))),
         )
+
+    def _witnesses(self) -> Iterator[Witness]:
+        for edge in self._edges:
+            service = self._services[edge.destination]
+            state: State
+            if self._shows_outage(edge):
+                state = "down"
+            elif service.is_recovering:
+                state = "unclear"
+            elif edge.failed and service.own_failed and service.keeps(edge, math.inf):
+                state = "failing"
+            elif edge in self._slow:
+                state = "slow"
+            elif not (edge.failed or edge.is_slower or edge.is_cut) and (edge.is_tcp or edge.calls >= CALLS_MIN):
+                state = "healthy"
+            else:
+                state = "unclear"
+            yield Witness(edge=edge, state=state, delay_ms=self._delays_ms[edge])
+
+    def _suspect_nodes(self, instances: Iterable[InstanceMetrics]) -> SuspectNodes | None:
+        if not self._catalog.nodes or not (shared := shared_place(self._witnesses(), self._catalog, instances)):
+            return None
+        place, witnesses = shared
+        edges = [witness.edge for witness in witnesses]
+        names = {edge.edge.destination for edge in edges}
+        callers = {caller.name for caller in self._affected(_Service(), edges)}
+        delays = [witness.delay_ms for witness in witnesses if witness.state == "slow" and not witness.edge.is_tcp]
+        return SuspectNodes(
+            nodes=tuple(sorted(place)),
+            is_failing=any(witness.state != "slow" for witness in witnesses),
+            delay_ms=median_low(delays or [0.0]),
+            since_s=_onset(edges),
+            services=tuple(sorted(names)),
+            affected=tuple(sorted(callers - names)),
+        )
+
+    def _shows_outage(self, edge: Symptoms) -> bool:
+        """Return whether an edge's destination is down, and that has harmed its calls or its caller for long."""
+        if edge.destination not in self._catalog.down:
+            return False
+        has_victim = edge.is_cut and any(victim.has_degraded for victim in self._victims[edge])
+        return has_victim or (edge.failed > 0 and edge.lasts(delay_ms=math.inf))
 
     def _is_unexplained(self, service: _Service) -> bool:
         return service.has_degraded and not any(self._services[e.destination].has_new_mix for e in service.reasons)
 
     def _evidence(self, service: _Service) -> tuple[Kind, list[Symptoms]] | None:
         """Return a service's own lasting problem, and the edges that show it."""
+        # A health check can fail for lack of an upstream.
+        if (lost := list(filter(self._shows_outage, service.inbound))) and not (
+            service.reasons and service.lost_upstreams
+        ):
+            return "down", lost
+        if service.is_recovering:
+            return None
         failing = [edge for edge in service.inbound if edge.failed and service.keeps(edge, math.inf)]
         if failing and service.own_failed:
             return "failing", failing
@@ -259,7 +370,7 @@ class _Graph:
     def _stands_out(self, service: _Service, kind: Kind, slow: list[Symptoms]) -> bool:
         """Return whether a service's delay is far above what a third of the unrelated edges have."""
         is_mute = kind == "silent" and any(not p.counts.bytes_received for e in slow for p in e.edge.trend.recent or ())
-        if kind in ("failing", "rejecting") or (is_mute and any(edge.can_block_caller for edge in slow)):
+        if kind in ("failing", "rejecting", "down") or (is_mute and any(edge.can_block_caller for edge in slow)):
             return True
         related = {*service.inbound, *service.returned}
         delays = sorted(
@@ -269,7 +380,7 @@ class _Graph:
         )
         above = [call for edge in slow if edge.is_tcp for victim in self._victims[edge] for call in victim.inbound]
         calls = max(sum(edge.calls for edge in edges) for edges in (slow, above, service.returned))
-        bar_ms = calls * _STANDS_OUT * delays[2 * (len(delays) - 1) // 3] if len(delays) >= _MANY else 0.0
+        bar_ms = calls * STANDS_OUT * delays[2 * (len(delays) - 1) // 3] if len(delays) >= _MANY else 0.0
         is_steady = any(service.keeps(edge, bar_ms / sum(call.calls for call in slow)) for edge in slow)
         return is_steady and service.own_share * sum(edge.extra_ms for edge in slow) >= bar_ms
 
@@ -303,11 +414,16 @@ class _Graph:
             now=sum((edge.counts for edge in edges), NOTHING),
             normal=sum((edge.normal.counts for edge in edges), NOTHING),
             load_factor=sum(edge.counts.requests for edge in calls) / WINDOW_S / normal_rate if normal_rate else 1.0,
-            since_s=median_low([edge.edge.trend.since_s for edge in dated if edge.edge.trend.since_s] or [0.0]),
+            since_s=_onset(dated),
             path=tuple(hop.name for hop in path),
             affected=tuple(caller.name for caller in toward),
             doubts=tuple(dict.fromkeys(service.doubts)),
         )
+
+
+def _onset(edges: Iterable[Symptoms]) -> float:
+    times_s = (edge.edge.trend.gap.since_s if edge.is_cut else edge.edge.trend.since_s for edge in edges)
+    return median_low(list(filter(None, times_s)) or [0.0])
 
 
 def _forwarded_mix_ms(service: _Service) -> float:
@@ -335,7 +451,8 @@ def _explain(service: _Service) -> None:
     """Set a service's `reasons` and `own_failed`. Permanent failures explain only permanent failures."""
     extra_ms, new = service.extra_ms, sum(edge.failed for edge in service.inbound)
     slow = [e for e in service.outbound if e.can_block_caller or (e.is_slow and e.extra_ms >= _PART_MIN * extra_ms)]
-    service.reasons = slow if service.is_slow else []
+    lost = service.lost_upstreams
+    service.reasons = list(dict.fromkeys((*slow, *lost))) if service.is_slow else []
     failed, calls = new or sum(e.counts.failed for e in service.inbound), sum(e.calls for e in service.inbound)
     if not new and failed < max(CALLS_MIN, trends.FAILED_SHARE_MIN * calls):
         return
@@ -348,7 +465,12 @@ def _explain(service: _Service) -> None:
         # Callers eject a failing service, which then makes fewer calls than it fails.
         fails_as_often = part >= _PART_MIN * failed and part / edge.calls >= failed / calls
         times_out = edge in slow and (service.is_slow or edge.is_tcp) and edge.extra_ms >= _TIMEOUT_MS_MIN * failed
-        if fails_as_often or times_out or (edge.is_tcp and (edge.can_block_caller or 2 * part >= edge.calls)):
+        if (
+            fails_as_often
+            or times_out
+            or (new and edge in lost)
+            or (edge.is_tcp and (edge.can_block_caller or 2 * part >= edge.calls))
+        ):
             parts[edge] = failed
     if 2 * sum(parts.values()) < failed:
         service.own_failed = max(0.0, new - sum(parts.values()))

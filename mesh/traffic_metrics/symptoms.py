@@ -15,6 +15,7 @@ from mesh.traffic_metrics.trends import WINDOW_S, Period, Trend
 
 CALLS_MIN: Final = 3
 LASTING_POLLS: Final = 4  # of the window's six; a restart or a pause for garbage collection is shorter
+STANDS_OUT: Final = 6.0  # times the delay of unrelated services
 _Z_MIN: Final = 3.0  # standard deviations
 _Z_MIN_IF_DRASTIC: Final = 2.0
 _DRASTIC_FACTOR: Final = 4.0
@@ -27,6 +28,8 @@ class Symptoms:
         self.edge, self.normal = edge, normal
         self.source, self.destination = fold(edge.source), fold(edge.destination)
         self.pool: Symptoms | None = None  # the calls of all callers, if those fail
+        self.is_cut = False  # its destination has no healthy instance, and its calls have ceased to succeed
+        self.has_resumed = False  # an outage of its destination, or a deny, has just ended
         self.is_tcp = edge.protocol != "http"
         counts, usual, hanging = edge.counts, normal.counts, sum(edge.stalled.ages)
         if hanging:

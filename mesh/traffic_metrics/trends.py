@@ -10,9 +10,10 @@ from itertools import pairwise, zip_longest
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from mesh.traffic_metrics.counts import BOUNDS_MS, NOTHING, Counts
+from mesh.traffic_metrics.gaps import Gap
 
 WINDOW_S: Final = 60.0  # the period that is compared with the normal
 EXTRA_MS_MIN: Final = 50.0  # for each call
@@ -47,14 +48,16 @@ class Trend(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     recent: tuple[Period, ...] | None = None
     since_s: float = 0.0
     normal_rate: float = 0.0  # in requests per second; 0 if it is unknown
+    gap: Gap = Gap()
 
     def __add__(self, other: "Trend") -> "Trend":
         if self.recent is None or other.recent is None:
-            return other if self.recent is None else self
+            return replace(other if self.recent is None else self, gap=Gap())  # the older host may have calls
         recent = tuple(a + b for a, b in zip_longest(self.recent, other.recent, fillvalue=Period(seconds=0.0)))
         since_s = min(self.since_s, other.since_s) or max(self.since_s, other.since_s)
         rate = self.normal_rate + other.normal_rate
-        return Trend(normal=self.normal + other.normal, recent=recent, since_s=since_s, normal_rate=rate)
+        normal, gap = self.normal + other.normal, self.gap + other.gap
+        return Trend(normal=normal, recent=recent, since_s=since_s, normal_rate=rate, gap=gap)
 
 
 def estimate_ms(latencies: Sequence[int]) -> float:

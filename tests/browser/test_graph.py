@@ -171,6 +171,25 @@ def test_a_slow_version_is_shown_with_the_path_and_its_latencies(browser, agent)
         visit.check_access()
 
 
+@pytest.mark.parametrize(
+    ("rate", "expected"),
+    [(1.5, "The link between n0 and n1 is degraded"), (1e-9, "Calls have stopped abruptly")],
+    ids=["link", "stopped"],
+)
+def test_the_summary_names_a_cut_link_and_stopped_traffic(browser, agent, rate, expected):
+    app = incidents.Application(1, size=6, is_replicated=False)
+    app.run(120)
+    app.rate, app.network = rate, lambda *hosts: (2.0, True) if set(hosts) == {0, 1} else (0.0, False)
+    app.run(60)
+    with browser.visit(agent.url) as visit:
+        serve(visit, "traffic", json.loads(trio.run(traffic_body, app)))
+        visit.open("topology")
+        summary = visit.page.get_by_label("Health summary")
+        summary.get_by_text(expected).wait_for()
+        assert "healthy" not in summary.inner_text()
+        visit.check_access()
+
+
 def test_an_upstream_outside_the_catalog_is_unregistered_only_if_it_never_responds(browser, agent):
     calls = {"apu": metrics(50, 50), "example.com": metrics(50), "API": metrics(50, 50)}
     edges = [{"Source": "web", "Destination": name, **one} for name, one in calls.items()]

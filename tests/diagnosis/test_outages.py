@@ -346,6 +346,15 @@ def test_maintenance_mode_was_left_on(host, api):
     passes(host)
 
 
+def test_a_service_without_a_healthy_instance_is_one_finding_and_the_suspect(lab, host, api):
+    succeeds = lab.traffic(host)
+    succeeds()
+    assert mesh(host, "maint", "-enable", "-service=api").exit_code == 0
+    fix = first_finding(host, "api: .*Maintenance Mode.*likely root cause: it has no healthy instance")
+    run_suggested(host, fix.partition(";")[0])
+    succeeds()
+
+
 def test_the_port_of_an_upstream_is_in_use(lab, host, api):
     with socket.create_server((host.address, UPSTREAM_PORT)):
         register_web(host, "api")

@@ -9,11 +9,14 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from mesh.model.change import Journal
+from mesh.model.summary import CatalogSummary, ServiceSummary, StatusCounts
+from mesh.traffic_metrics.catalog import catalog_of
 from mesh.traffic_metrics.counts import BOUNDS_MS, NOTHING, Counts, Stalled, trimmed
 from mesh.traffic_metrics.history import report_with_trends
-from mesh.traffic_metrics.instances import InstanceMetrics
+from mesh.traffic_metrics.instances import UNREACHABLE, InstanceMetrics
 from mesh.traffic_metrics.memory import Counted, Memory, Shown
-from mesh.traffic_metrics.report import MetricsRequest, TrafficMetrics, merge_reports
+from mesh.traffic_metrics.report import MetricsRequest, MetricsSum, TrafficMetrics
 from mesh.traffic_metrics.routes import RouteCounts
 from mesh.traffic_metrics.suspects import rank
 
@@ -37,6 +40,7 @@ class Service:
     held_until: float = 0.0
     fault: object = None
     threads: list = field(default_factory=list)
+    is_down: bool = False  # the kernel rejects its callers' connections, so no sidecar counts them
 
 
 def histogram(durations_s):
@@ -54,7 +58,7 @@ def counts_of(calls):
 class Application:
     """Services up to eight deep, with shared upstreams, repeated and parallel calls, and a database."""
 
-    def __init__(self, seed, size=12):
+    def __init__(self, seed, size=12, *, is_replicated=True):
         rng = self.rng = random.Random(seed)
         self.services = [
             Service(f"s{number}", rng.randrange(HOSTS), rng.uniform(0.002, 0.02), rng.random() < 0.4)
@@ -68,6 +72,10 @@ class Application:
         rng.choice(self.services[2:]).calls.append(self.database)
         self.gateway = Service("gateway", 0, 0.0)
         self.rate, self.noise_s, self.now = 1.5, [0.0] * HOSTS, 0
+        self.entries = self.services[:1]
+        self.is_replicated = is_replicated
+        self.network = None  # takes the hosts of a call, and returns its delay and whether it fails
+        self.denied = set()  # the names of callers and services
         self.epoch_s = 1_800_000_000 + rng.randrange(60)
         self._memories = [Memory() for _ in range(HOSTS)]
         self._totals = [defaultdict(Counts) for _ in range(HOSTS)]
@@ -79,7 +87,8 @@ class Application:
         for _ in range(seconds // POLL_S):
             at = self.now
             while (at := at + self.rng.expovariate(self.rate)) < self.now + POLL_S:
-                self._call(self.gateway, self.services[0], at)
+                for entry in self.entries:
+                    self._call(self.gateway, entry, at)
             self.now += POLL_S
             self._poll()
 
@@ -89,16 +98,35 @@ class Application:
         self._record(callee.host, "routes", (callee.name, "/watch"), self.now, seconds, 0)
 
     def metrics(self, request=None):
-        reports = [report_with_trends(memory, request or MetricsRequest()) for memory in self._memories]
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(merge_reports(reports)), type=TrafficMetrics)
+        reports = MetricsSum()
+        for host, memory in enumerate(self._memories):
+            reports.add(report_with_trends(memory, request or MetricsRequest()), f"n{host}")
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(reports.total()), type=TrafficMetrics)
 
     def ranking(self):
         metrics = self.metrics()
-        return rank(metrics.edges, metrics.accounts, metrics.mix_ms)
+        catalog = catalog_of(self.summary(), Journal(), metrics, ())
+        return rank(metrics.edges, metrics.accounts, metrics.mix_ms, metrics.instances, catalog)
+
+    def summary(self):
+        def of(service):
+            nodes = tuple(f"n{host}" for host in (range(HOSTS) if self.is_replicated else [service.host]))
+            health = StatusCounts(critical=len(nodes)) if service.is_down else StatusCounts(passing=len(nodes))
+            return ServiceSummary(service.name, nodes=nodes, instances=health)
+
+        return CatalogSummary(services=tuple(map(of, (self.gateway, *self.services, self.database))))
 
     def _call(self, caller, callee, at):
         instance, path = self.rng.randrange(len(VERSIONS)), self.rng.choice(PATHS)
-        seconds, failed = self._serve(callee, instance, path, at)
+        instance = instance if self.is_replicated else callee.host
+        if callee.is_down:
+            return 0.001, True
+        if (caller.name, callee.name) in self.denied:
+            self._totals[caller.host][caller.name, callee.name, "http"] += Counts(requests=1, refused=1, denied=1)
+            return 0.001, True
+        delay_s, is_lost = self.network(caller.host, callee.host) if self.network else (0.0, False)
+        seconds, failed = (0.0, True) if is_lost else self._serve(callee, instance, path, at + delay_s)
+        seconds += delay_s
         if seconds > caller.timeout_s:
             seconds, failed = caller.timeout_s, True
         edge = caller.name, callee.name, "tcp" if callee is self.database else "http"
@@ -106,7 +134,8 @@ class Application:
             self._waits.append((caller.host, edge, at, at + seconds))
         if callee is not self.database:
             self._record(caller.host, "edges", edge, at, seconds, failed)
-            self._record(caller.host, "instances", (callee.name, instance), at, seconds, failed)
+            cause = UNREACHABLE if is_lost else "status-500"
+            self._record(caller.host, "instances", (callee.name, instance, cause), at, seconds, failed)
             self._record(callee.host, "routes", (callee.name, path), at, seconds, failed)
         return seconds, failed
 
@@ -158,14 +187,14 @@ class Application:
         self._waits = [wait for wait in self._waits if wait[3] > now]
 
 
-def _instance(name, number, counts):
+def _instance(name, number, cause, counts):
     return InstanceMetrics(
         service=name,
         id=f"n{number}/{name}",
         address=f"10.0.0.{number}:21000",
         version=VERSIONS[number],
         succeeded=counts.requests - counts.failed,
-        failures={"status-500": counts.failed} if counts.failed else {},
+        failures={cause: counts.failed} if counts.failed else {},
         total_ms=counts.total_ms,
     )
 

@@ -22,6 +22,7 @@ from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.traffic_metrics import Level as Style
 from agent.system.logs.journal import is_journal, with_priority
 from mesh.errors import MeshError
+from mesh.findings import kinds
 from mesh.findings.declaration import GROUPS, Level
 
 _MARKS: Final[dict[Level, str]] = {"well": "✔", "warning": "‼", "failure": "✘", "unknown": "?"}
@@ -33,6 +34,8 @@ _SUMS: Final[dict[Level, str]] = {
     "well": "OK",
 }
 _UNREACHABLE = 2
+# Hints about a possible incident. They follow the warnings about faults, and precede advice.
+_SYMPTOMS: Final = kinds.TRAFFIC_UNEXPLAINED.code, kinds.TRAFFIC_STOPPED.code
 
 
 @click.command("check", cls=GoCommand)
@@ -72,9 +75,9 @@ def check(
 ) -> None:
     """Diagnose this host, its agent and the cluster, and suggest a fix for each problem.
 
-    Failures come first, and causes before their effects. If the output is not a terminal, checks that pass are only
-    counted. The exit status is 0 if no check failed, 1 if a check failed or too little could be checked, and 2 if the
-    agent is unreachable.
+    The suspects of an incident come first, then failures, and causes before their effects. If the output is not a
+    terminal, checks that pass are only counted. The exit status is 0 if no check failed, 1 if a check failed or too
+    little could be checked, and 2 if the agent is unreachable.
 
     Each finding has a code, which is the same in every release. The manual's page "Finding codes" lists them.
 
@@ -127,13 +130,20 @@ def is_failure(finding: Finding, accepted: Sequence[str], *, strict: bool) -> bo
 
 
 def sort_findings(found: Iterable[Finding]) -> list[Finding]:
-    """Sort findings by severity, then from the host up to the services, because a lower layer breaks those above it."""
+    """Sort findings: the suspects in their order, and then the others by severity.
+
+    Within a severity they go from the host up to the services, because a lower layer breaks those above it.
+    """
     levels = list(_SUMS)
 
-    def key(one: Finding) -> tuple[int, bool, int]:
-        is_advice = one.level == "warning" and one.check.is_advice
-        is_routine = one.level == "well" and not one.is_suspect
-        return levels.index(one.level), is_advice or is_routine, GROUPS.index(one.group)
+    def key(finding: Finding) -> tuple[int, int, int]:
+        group = GROUPS.index(finding.group)
+        if finding.is_suspect:
+            return -1, 0, group
+        if finding.code in _SYMPTOMS:
+            return levels.index("warning"), 1, group
+        is_advice = finding.level == "warning" and finding.check.is_advice
+        return levels.index(finding.level), 2 * is_advice, group
 
     return sorted(found, key=key)
 
@@ -181,10 +191,10 @@ def _print(found: Sequence[Finding]) -> None:
     """
     found = sort_findings(found)
     if sys.stdout.isatty():
-        for group in dict.fromkeys(one.group for one in found):
-            click.echo(click.style(group.capitalize(), bold=True))
-            for one in (one for one in found if one.group == group):
-                mark = "•" if one.level == "well" and one.is_suspect else _MARKS[one.level]
+        for heading in dict.fromkeys(map(_heading, found)):
+            click.echo(click.style(heading, bold=True))
+            for one in (one for one in found if _heading(one) == heading):
+                mark = "•" if one.level == "well" and (one.is_suspect or one.code in _SYMPTOMS) else _MARKS[one.level]
                 code = styled(f" [{printable(one.code)}]", "faint") if one.level != "well" or one.mend else ""
                 click.echo(styled(f"  {mark} {_line(one)}", _STYLES[one.level]) + code)
                 if one.mend:
@@ -199,6 +209,10 @@ def _print(found: Sequence[Finding]) -> None:
             click.echo(printable(f"codes: {', '.join(codes)}"))
     levels = Counter(one.level for one in found)
     click.echo(", ".join(f"{levels[level]} {word}" for level, word in _SUMS.items() if levels[level]))
+
+
+def _heading(finding: Finding) -> str:
+    return "Suspects" if finding.is_suspect else finding.group.capitalize()
 
 
 def _line(one: Finding) -> str:

@@ -12,6 +12,7 @@ from agent.interfaces.analysis.checks import (
     connection,
 )
 from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.checks.suspects import with_known_causes
 from agent.interfaces.analysis.examination.run import AgentExamination
 from mesh.findings import kinds
 from mesh.findings.declaration import SERVERS_TOPIC
@@ -49,7 +50,7 @@ class Examination(AgentExamination):
         for scope in self.scopes.keys() - {"cluster"} if self.node else ():
             self.scopes[scope] = [self._with_own_node(finding) for finding in self.scopes[scope]]
         found = [finding for findings in self.scopes.values() for finding in findings]
-        return cluster.with_node_outages(connection.without_effects(found))
+        return with_known_causes(cluster.with_node_outages(connection.without_effects(found)))
 
     def _with_own_node(self, finding: Finding) -> Finding:
         """Add this node to a finding about this host or its agent, unless the servers are the cause."""

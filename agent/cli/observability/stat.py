@@ -154,10 +154,12 @@ def show(api: Api, traffic: Traffic, table: Table, sort: str) -> None:
             if one.why and fold(one.name) in shown and not any(one.why in line for line in lines):
                 click.echo(printable(f"{one.name}: {one.why}"))
     # In a pipe, the standard output has only the table.
-    for place, suspect in enumerate(traffic.suspects):
-        click.echo(printable(f"{suspect.service}: {suspect.describe(place)}"), err=not lines)
-    if traffic.unexplained:
-        click.echo(printable(f"Note: {traffic.unexplained}"), err=True)
+    if hosts := traffic.suspect_hosts:
+        click.echo(printable(f"{hosts.name}: {hosts.describe()}"), err=not lines)
+    for suspect, evidence in traffic.describe_suspects():
+        click.echo(printable(f"{suspect.service}: {evidence}"), err=not lines)
+    for note in filter(None, (traffic.unexplained, traffic.describe_stopped())):
+        click.echo(printable(f"Note: {note}"), err=True)
     if traffic.missing:
         click.echo(
             f"Note: metrics are missing from agents that timed out: {', '.join(map(printable, traffic.missing))}",

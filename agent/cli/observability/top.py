@@ -113,6 +113,10 @@ class _Screen:
                     self._live.take(traffic, overview)
                     missing = f"; no data from {', '.join(traffic.missing)}" if traffic.missing else ""
                     self._live.status = f"last minute, as of {time.strftime('%H:%M:%S')}{missing}"
+                    if hosts := traffic.suspect_hosts:
+                        self._live.status += f"; likely root cause: {hosts.name}"
+                    elif traffic.stopped:
+                        self._live.status += f"; {traffic.describe_stopped()}"
             self._draw()
             await trio.sleep(_REFRESH_S)
 

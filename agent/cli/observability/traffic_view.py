@@ -82,6 +82,12 @@ def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, st
     states = {fold(one.name): one for one in overview.services}
     silent = {fold(one.service): str(one) for one in traffic.silent if fold(one.service) in called}
     suspects = {fold(suspect.service): (rank, suspect.text) for rank, suspect in enumerate(traffic.suspects[::-1], 1)}
+    suspects = {
+        fold(row.destination): (0, f"calls from {row.source or 'outside the mesh'} have stopped")
+        for row in traffic.stopped[::-1]
+    } | suspects
+    if hosts := traffic.suspect_hosts:
+        suspects |= dict.fromkeys(map(fold, hosts.services), (len(traffic.suspects) + 1, f"likely cause: {hosts.name}"))
     rows, extra = [], _connection_headings(traffic)
     for key in called.keys() | states.keys():
         metrics, state = called.get(key), states.get(key)

@@ -9,10 +9,18 @@ from msgspec.structs import replace
 from agent.interfaces.analysis.traffic_metrics import FAILURES_MIN, WARNING_SHARE
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import format_count
-from mesh.model.destinations import is_local, split_label
+from mesh.model.destinations import split_label
 from mesh.model.duration import format_duration
 from mesh.names import fold
-from mesh.traffic_metrics.instances import RESET, SLOW_HANDSHAKE, STALLED, UNREACHABLE, InstanceMetrics, describe_cause
+from mesh.traffic_metrics.instances import (
+    RESET,
+    SLOW_HANDSHAKE,
+    STALLED,
+    UNREACHABLE,
+    InstanceMetrics,
+    describe_cause,
+    node_of,
+)
 from mesh.traffic_metrics.report import EdgeMetrics
 
 NAMED_MAX: Final = 3  # instances in the summary of a service
@@ -60,7 +68,7 @@ def slow_instances(rows: Iterable[InstanceMetrics], authorizer: AclAuthorizer) -
                 fact = f"has left a call unanswered for {format_duration(waited_s)}, so callers prefer the others"
             yield {
                 "Service": one.service,
-                "Node": _node_of(one),
+                "Node": node_of(one),
                 "Address": one.address,
                 "UnansweredS": waited_s,
                 "Text": f"{place_of(one)} {fact}",
@@ -84,7 +92,7 @@ def failing_instances(
         yield {
             "Service": one.service,
             "Instance": one.id,
-            "Node": _node_of(one),
+            "Node": node_of(one),
             "Address": one.address,
             "Attempts": one.succeeded + one.failed,
             "Failed": one.failed,
@@ -117,21 +125,16 @@ def _is_failing(one: InstanceMetrics) -> bool:
     return one.failed >= max(FAILURES_MIN, WARNING_SHARE * (one.succeeded + one.failed))
 
 
-def _node_of(one: InstanceMetrics) -> str:
-    node, slash, _ = one.id.partition("/")
-    return node if slash and is_local(one.service) else ""
-
-
 def may_read_instance(one: InstanceMetrics, authorizer: AclAuthorizer) -> bool:
     """Return whether the caller may read the instance's service and node."""
-    node = _node_of(one)
+    node = node_of(one)
     sees_node = authorizer.allows("node", "read", node) if node else authorizer.allows_all("node", "read")
     return sees_node and authorizer.allows("service", "read", split_label(one.service)[0])
 
 
 def place_of(one: InstanceMetrics) -> str:
     """Return the instance's node and address."""
-    name = _node_of(one) or one.id
+    name = node_of(one) or one.id
     return name if one.address in name else f"{name} ({one.address})" if name else one.address
 
 

@@ -12,8 +12,10 @@ from mesh.model.change import Change, concerns
 from mesh.model.destinations import is_local
 from mesh.names import fold
 from mesh.traffic_metrics import trends
-from mesh.traffic_metrics.instances import InstanceMetrics
-from mesh.traffic_metrics.suspects import Doubt, Kind, Ranking, Suspect
+from mesh.traffic_metrics.catalog import Catalog
+from mesh.traffic_metrics.instances import InstanceMetrics, worst_instances
+from mesh.traffic_metrics.report import EdgeMetrics
+from mesh.traffic_metrics.suspects import Doubt, Kind, Ranking, Suspect, SuspectNodes
 from mesh.traffic_metrics.trends import Period
 
 CHANGES_BEFORE_S: Final = 300.0
@@ -21,7 +23,6 @@ CHANGES_AFTER_S: Final = 70.0  # the onset is an estimate
 _REACTION_S: Final = 20.0  # after the onset; a later change is more likely a rollback or a scale-out than the cause
 AFFECTED_MAX: Final = 100
 _LOAD_FACTOR_MIN: Final = 2.0
-_WORSE: Final = 3.0  # the factor by which an instance differs from the others
 _DOUBTS: Final[dict[Doubt, str]] = {
     "queue": "its requests may only be queueing for a slow upstream",
     "upstreams": "its upstreams are slow only for it, so it may lack CPU or network capacity",
@@ -40,7 +41,9 @@ class SuspectService(TypedDict):
     """A service with extra latency or failures that its own calls do not explain."""
 
     Service: str
-    Kind: Annotated[Kind, "The symptom. `silent` is a TCP service that keeps callers waiting."]
+    Kind: Annotated[
+        Kind, "The symptom. `silent` is a TCP service that keeps callers waiting. `down` has no healthy instance."
+    ]
     Text: Annotated[str, "The symptom in words, compared with the normal"]
     Since: Annotated[str | None, "The estimated onset; null if it is unknown"]
     LoadFactor: Annotated[float, "The request rate divided by the normal one"]
@@ -51,6 +54,68 @@ class SuspectService(TypedDict):
     Doubts: Annotated[list[str], "The reasons why the cause may be elsewhere"]
 
 
+class SuspectHosts(TypedDict):
+    """A host, or the link between two hosts, that explains the symptoms of several services."""
+
+    Nodes: Annotated[list[str], "The host, or the two ends of the link"]
+    Text: Annotated[str, "The symptom in words"]
+    Since: Annotated[str | None, "The estimated onset; null if it is unknown"]
+    Services: Annotated[list[str], "Up to 100 services whose calls degrade there"]
+    Affected: Annotated[list[str], "Up to 100 of their direct and indirect callers"]
+
+
+class StoppedCalls(TypedDict):
+    """A caller whose steady calls to a service have stopped abruptly."""
+
+    Source: str
+    Destination: str
+    Since: Annotated[str, "The time of the last successful call"]
+    Note: Annotated[str, "A sign that this is a fault, and no pause in the load; or else empty"]
+
+
+def describe_nodes(suspect: SuspectNodes) -> SuspectHosts:
+    """Return a suspect host or link with its evidence."""
+    where = "between these hosts" if len(suspect.nodes) > 1 else "to or from this host"
+    delay = f", by about {_duration(suspect.delay_ms)} each" if suspect.delay_ms else ""
+    symptom = "fail or hang" if suspect.is_failing else f"are slow{delay}"
+    return {
+        "Nodes": list(suspect.nodes),
+        "Text": f"calls {where} {symptom}",
+        "Since": _time(suspect.since_s) if suspect.since_s else None,
+        "Services": list(suspect.services[:AFFECTED_MAX]),
+        "Affected": list(suspect.affected[:AFFECTED_MAX]),
+    }
+
+
+def describe_stopped(edges: Sequence[EdgeMetrics], catalog: Catalog) -> list[StoppedCalls]:
+    """Return the edges whose traffic has stopped. Those at which the stop begins come first."""
+    active = [edge for edge in edges if not edge.trend.gap.is_idle]
+    pairs = {(edge.source, edge.destination) for edge in active}  # calls can change their protocol
+    stopped = [edge for edge in edges if edge.trend.gap.has_stopped and (edge.source, edge.destination) not in pairs]
+    called, starved = ({fold(edge.destination) for edge in group} for group in (active, stopped))
+
+    def note(edge: EdgeMetrics) -> tuple[int, str]:
+        if fold(edge.destination) in catalog.down:
+            return 0, f"{edge.destination} has no healthy instance"
+        if fold(edge.source) in called:
+            return 1, f"{edge.source} still gets calls"
+        return 2 + (fold(edge.source) in starved), ""
+
+    latest_s = max((edge.trend.gap.since_s for edge in stopped), default=0.0)
+    return [
+        {
+            "Source": edge.source,
+            "Destination": edge.destination,
+            "Since": _time(edge.trend.gap.since_s),
+            "Note": note(edge)[1],
+        }
+        # An earlier stop, such as that of a finished job, must not hide a new one.
+        for edge in sorted(
+            stopped, key=lambda edge: (latest_s - edge.trend.gap.since_s > trends.WINDOW_S, note(edge)[0])
+        )
+    ]
+
+
 def describe_suspect(
     suspect: Suspect,
     instances: Sequence[InstanceMetrics],
@@ -58,11 +123,13 @@ def describe_suspect(
     authorizer: AclAuthorizer,
     *,
     is_complete: bool,
+    has_catalog: bool = True,
 ) -> SuspectService:
     """Return a suspect with the evidence that the caller may read. `is_complete` means that all agents reported."""
     own = [row for row in instances if fold(row.service) == fold(suspect.service)]
     gaps = {
         "no server returned its recent changes": changes is None,
+        "the health and the hosts of its upstreams could not be read": not has_catalog,
         "your token may not read all of its upstreams": not authorizer.allows_all("service", "read"),
         "some agents reported no metrics, or are too old to report what is normal": not is_complete,
         "its own calls are counted in another cluster": not is_local(suspect.service),
@@ -92,6 +159,8 @@ def _symptom(suspect: Suspect) -> str:
     now, normal = suspect.now, suspect.normal
     mean, normally = (_duration(trends.mean_ms(counts)) for counts in trends.comparable(now, normal))
     slow = f"calls are slow, {mean} on average (normally {normally})"
+    if suspect.kind == "down":
+        return "it has no healthy instance"
     if suspect.kind == "failing":
         is_slow = now.latencies and now.total_ms and trends.is_slower(Period(counts=now), Period(counts=normal))
         usual = f" (normally {100 * trends.failed_share(normal):.0f} %)" if normal.requests else ""
@@ -108,12 +177,8 @@ def _symptom(suspect: Suspect) -> str:
 
 
 def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
-    def badness(row: InstanceMetrics) -> float:
-        return (row.total_ms if suspect.kind == "slow" else row.failed) / (row.succeeded + row.failed)
-
     used = [row for row in instances if row.succeeded or row.failed]
-    limit = max(map(badness, used), default=0.0) / _WORSE
-    bad = [row for row in used if badness(row) >= limit]
+    bad = worst_instances(used, is_slow=suspect.kind == "slow")
     places, versions = {place_of(row) for row in bad}, {row.version for row in bad}
     # A predecessor at the same address is no other instance, but shows that another version worked.
     good = [row for row in used if place_of(row) not in places or row.version not in versions]

@@ -163,6 +163,35 @@ class DeniedRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     fix: str
 
 
+class HostsRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A host, or the link between two, that is the likely cause of an incident."""
+
+    nodes: tuple[str, ...]
+    text: str
+    since: datetime | None = None
+    services: tuple[str, ...] = ()
+    affected: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The subject of its finding, which no service can have as its name."""
+        return f"{'link between' if self.nodes[1:] else 'host'} {' and '.join(self.nodes)}"
+
+    def describe(self) -> str:
+        """Return the evidence in one line."""
+        since = f", since about {self.since.astimezone():%H:%M}" if self.since else ""
+        return f"likely root cause: {self.text}{since}; affects {format_list((*self.services, *self.affected), 5)}"
+
+
+class StoppedRow(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A caller whose steady calls to a service have stopped abruptly."""
+
+    source: str
+    destination: str
+    since: datetime
+    note: str = ""
+
+
 class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     """The response of /v1/mesh/traffic."""
 
@@ -178,6 +207,23 @@ class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     explained_by: dict[str, list[str]] = {}
     unexplained: str = ""
     denied_requests: tuple[DeniedRow, ...] = ()
+    suspect_hosts: HostsRow | None = None
+    stopped: tuple[StoppedRow, ...] = ()
+
+    def describe_suspects(self) -> list[tuple[SuspectRow, str]]:
+        """Return each suspect service with its evidence."""
+        first = int(self.suspect_hosts is not None)
+        return [(suspect, suspect.describe(place)) for place, suspect in enumerate(self.suspects, first)]
+
+    def describe_stopped(self) -> str:
+        """Return the statement that calls have stopped, or ""."""
+        if not self.stopped:
+            return ""
+        pairs = [
+            f"from {row.source or 'outside the mesh'} to {row.destination}" + (f" ({row.note})" if row.note else "")
+            for row in self.stopped
+        ]
+        return f"calls stopped abruptly at about {self.stopped[0].since.astimezone():%H:%M}: {format_list(pairs, 3)}"
 
 
 class FailingHop(NamedTuple):

@@ -63,7 +63,7 @@ from agent.interfaces.api.discovery.coordinates import CoordinatesApi
 from agent.interfaces.api.discovery.health import HealthApi
 from agent.interfaces.api.discovery.internal_ui import InternalUiApi
 from agent.interfaces.api.discovery.prepared_queries import PreparedQueriesApi
-from agent.interfaces.api.discovery.summaries import journal_of
+from agent.interfaces.api.discovery.summaries import journal_of, read_summary
 from agent.interfaces.api.discovery.virtual_ips import VirtualIpsApi
 from agent.interfaces.api.local.agent_api import AgentApi
 from agent.interfaces.api.local.connect import AgentConnectApi
@@ -126,6 +126,8 @@ from mesh.agent_levels import LEVEL_0_4, OlderAgents
 from mesh.errors import MeshError
 from mesh.model.acl import Mode
 from mesh.model.catalog import Service
+from mesh.model.query import ReadOptions
+from mesh.model.summary import CatalogSummary
 from mesh.traffic_metrics.report import MetricsRequest
 
 if TYPE_CHECKING:
@@ -466,6 +468,9 @@ class Api:
         def signals(requested: MetricsRequest) -> Awaitable[EdgesGathered]:
             return backend.ask(EdgesGatherCall(TRAFFIC_METRICS_SINCE_S, signals=requested))
 
+        async def read_catalog(request: ApiRequest) -> CatalogSummary:
+            return (await read_summary(backend.on_behalf(request.token), ReadOptions())).value
+
         remote_security = Shared(partial(security_of, backend))
 
         async def security() -> tuple[Mode, bool]:
@@ -483,7 +488,7 @@ class Api:
                 security=security,
                 runtime=self._runtime,
             ).routes(),
-            *TrafficMetricsApi(datacenter, signals, journal, self._runtime).routes(),
+            *TrafficMetricsApi(datacenter, signals, journal, self._runtime, read_catalog).routes(),
             *RouteMetricsApi(datacenter, lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *EgressApi(datacenter, signals, partial(read_pairs, backend)).routes(),
             *ProxiesApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),

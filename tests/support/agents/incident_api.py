@@ -10,16 +10,19 @@ from mesh.errors import Unreachable
 from mesh.model.change import Journal
 
 
-async def traffic_body(app, changes=(), rights=ALLOW_ALL, missing=()):
+async def traffic_body(app, changes=(), rights=ALLOW_ALL, missing=(), since=()):
     async def gather(request):
         return EdgesGathered((), (), missing, signals=app.metrics(request))
 
     async def journal():
         if changes is None:
             raise Unreachable("no server")
-        return Journal(1, changes)
+        return Journal(1, changes, dict(since))
+
+    async def read_catalog(_):
+        return app.summary()
 
     request = ApiRequest("GET", "/v1/mesh/traffic", Params(""))
     request.rights = rights
-    response = await TrafficMetricsApi("dc1", gather, journal, Runtime()).routes()[0].handler(request)
+    response = await TrafficMetricsApi("dc1", gather, journal, Runtime(), read_catalog).routes()[0].handler(request)
     return response.body

@@ -36,8 +36,8 @@ class Finding(NamedTuple):
     has_last_resort: bool = False  # the service still gets the mesh's calls on such a node
     objects: tuple[ObjectRef, ...] = ()  # those that cause it; they can change while it lasts
     qualifier: str = ""  # distinguishes problems with the same code and name; it has no count, time or level
-    is_suspect: bool = False  # its service is a likely cause of an incident
-    caused_by: str = ""  # the suspect that explains it
+    is_suspect: bool = False  # it is a likely cause of an incident
+    caused_by: str = ""  # the name of the suspect that explains it: a service, a host or a link
 
     @classmethod
     def of(

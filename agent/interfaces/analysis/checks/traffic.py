@@ -126,10 +126,12 @@ def check_traffic(
     returns the terminating gateways of a service, and `find_instances` its rows in the catalog.
     """
     failing = _check_failing(traffic, overview, analysis, sample, find_hop, find_gateways, find_instances, find_routes)
-    found = [
-        *with_suspects(list(failing), traffic, find_routes, _down(traffic, overview)),
-        *_check_denied(traffic, reported_denials),
-    ]
+    ranked = with_suspects(list(failing), traffic, find_routes, _down(traffic, overview), list(_check_denied(traffic)))
+
+    def is_duplicate(finding: Finding) -> bool:
+        return finding.code == kinds.CALLS_DENIED.code and (finding.qualifier, finding.name) in reported_denials
+
+    found = [finding for finding in ranked if finding.is_suspect or not is_duplicate(finding)]
     yield from found
     if traffic.missing:
         yield Finding.of(
@@ -373,13 +375,14 @@ def _flagged_calls(calls: Sequence[Call]) -> list[tuple[tuple[str, str], Call]]:
     return [(key, call) for key, call in pairs if key in _CAUSES]
 
 
-def _check_denied(traffic: Traffic, reported: Collection[tuple[str, str]]) -> Iterator[Finding]:
+def _check_denied(traffic: Traffic) -> Iterator[Finding]:
     """Report denied calls. They are warnings, because a denial may be intended."""
+    rejecting = {suspect.service for suspect in traffic.suspects if suspect.kind == "rejecting"}
     for edge in sorted(traffic.edges, key=lambda one: -one.denied):
-        if edge.denied < FAILURES_MIN:
-            return
         source, name = edge.source, edge.destination
-        if (source, name) in reported:
+        # A client that backs off makes few attempts.
+        is_cause = name in rejecting and edge.denied > edge.client_errors
+        if edge.denied < FAILURES_MIN and not is_cause:
             continue
         text = f"{edge.denied} of {edge.requests} calls from {source or 'callers without a sidecar'} were denied"
         fix = f"if they should be allowed, change the rule that this shows: mesh explain -from {source} -to {name}"

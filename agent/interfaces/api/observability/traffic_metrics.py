@@ -5,6 +5,7 @@ them at most that often.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Annotated, NotRequired, TypedDict
 
@@ -22,7 +23,16 @@ from agent.interfaces.analysis.failing_instances import (
     slow_instances,
     summarize,
 )
-from agent.interfaces.analysis.suspects import SuspectService, describe_suspect, describe_unexplained
+from agent.interfaces.analysis.suspects import (
+    AFFECTED_MAX,
+    StoppedCalls,
+    SuspectHosts,
+    SuspectService,
+    describe_nodes,
+    describe_stopped,
+    describe_suspect,
+    describe_unexplained,
+)
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.json_forms import rfc3339
 from agent.interfaces.api.query_descriptions import NUMBER
@@ -33,7 +43,9 @@ from mesh.errors import InvalidRequest, MeshError
 from mesh.model.change import ChangeKind, Journal, concerns
 from mesh.model.denied_requests import SEVERITIES, Severity
 from mesh.model.destinations import is_label_of, split_label
+from mesh.model.summary import CatalogSummary
 from mesh.names import fold
+from mesh.traffic_metrics.catalog import Catalog, catalog_of
 from mesh.traffic_metrics.counts import percentile
 from mesh.traffic_metrics.memory import WINDOW_S_MAX
 from mesh.traffic_metrics.report import (
@@ -44,16 +56,18 @@ from mesh.traffic_metrics.report import (
     with_relayed_denials,
     without_denied_failures,
 )
-from mesh.traffic_metrics.suspects import rank
+from mesh.traffic_metrics.suspects import Ranking, rank
 from mesh.traffic_metrics.trends import estimate_ms
 
 WINDOW_S_DEFAULT = 60
 WINDOW_S_MIN = 10
 WINDOW = {"window": (NUMBER, "The time window in seconds, from 10 to 3600; defaults to 60")}
 SHARED_S = 5.0
+CATALOG_TIMEOUT_S = 2.0
 SHARED_MAX = 32  # the number of cached responses; each can reach a megabyte
 
 Gather = Callable[[MetricsRequest], Awaitable[EdgesGathered]]
+ReadCatalog = Callable[[ApiRequest], Awaitable[CatalogSummary]]
 
 
 class Golden(TypedDict):
@@ -159,6 +173,8 @@ class Traffic(TypedDict):
     Suspects: Annotated[list[SuspectService], "Up to three causes of an incident, likeliest first; for a 60 s window"]
     ExplainedBy: Annotated[dict[str, list[str]], "The upstreams that explain each service's failures or extra latency"]
     Unexplained: Annotated[str, "A description of an incident that has no suspect"]
+    SuspectHosts: Annotated[SuspectHosts | None, "The host or link that is a likelier cause than the `Suspects`"]
+    Stopped: Annotated[list[StoppedCalls], "Up to 100 edges whose steady traffic has stopped in the last hour"]
 
 
 class Minute(TypedDict):
@@ -194,12 +210,19 @@ class History(TypedDict):
 class TrafficMetricsApi(Endpoints):
     """The traffic and history endpoints.
 
-    `gather` queries every agent, and `journal` returns a server's recent changes.
+    `gather` queries every agent, and `journal` returns a server's recent changes. `read_catalog` returns the
+    services' health and nodes, as far as the request may read them.
     """
 
     def __init__(
-        self, datacenter: str, gather: Gather, journal: Callable[[], Awaitable[Journal]], runtime: Runtime
+        self,
+        datacenter: str,
+        gather: Gather,
+        journal: Callable[[], Awaitable[Journal]],
+        runtime: Runtime,
+        read_catalog: ReadCatalog | None = None,
     ) -> None:
+        self._read_catalog = read_catalog
         self._datacenter = datacenter
         self._gather = gather
         self._journal = journal
@@ -250,11 +273,10 @@ class TrafficMetricsApi(Endpoints):
         texts: dict[str, list[str]] = {}
         for one in failing:
             texts.setdefault(one["Service"], []).append(one["Text"])
-        ranking = rank(edges if window_s == WINDOW_S_DEFAULT else (), metrics.accounts, metrics.mix_ms)
-        try:
-            changes = (await self._journal()).changes if ranking.suspects else ()
-        except MeshError:
-            changes = None
+        ranking, catalog = await self._rank(request, gathered, edges if window_s == WINDOW_S_DEFAULT else ())
+        nodes, has_catalog = ranking.nodes, catalog is not None
+        journal = await self._read_journal() if ranking.suspects else Journal()
+        changes = journal.changes if journal else None
         is_complete = not gathered.missing and all(edge.trend.recent is not None for edge in edges)
         json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
@@ -263,7 +285,7 @@ class TrafficMetricsApi(Endpoints):
             "Edges": [
                 {"Source": edge.source, "Destination": edge.destination, **golden_metrics(edge)}
                 for edge in edges
-                if not service or is_label_of(edge.source, service) or is_label_of(edge.destination, service)
+                if _concerns(service, edge.source, edge.destination)
             ],
             "Services": [
                 _golden_service(edge, texts.get(edge.destination, ()))
@@ -291,14 +313,43 @@ class TrafficMetricsApi(Endpoints):
             "FailingInstances": [one for one in failing if not service or is_label_of(one["Service"], service)],
             "SlowInstances": [one for one in slow if not service or is_label_of(one["Service"], service)],
             "Suspects": [
-                describe_suspect(suspect, metrics.instances, changes, authorizer, is_complete=is_complete)
+                describe_suspect(
+                    suspect, metrics.instances, changes, authorizer, is_complete=is_complete, has_catalog=has_catalog
+                )
                 for suspect in ranking.suspects
-                if not service or any(is_label_of(name, service) for name in (suspect.service, *suspect.affected))
+                if _concerns(service, suspect.service, *suspect.affected)
             ],
             "ExplainedBy": ranking.explained,
             "Unexplained": describe_unexplained(ranking),
+            "SuspectHosts": describe_nodes(nodes)
+            if nodes and _concerns(service, *nodes.services, *nodes.affected)
+            else None,
+            "Stopped": [
+                row
+                for row in describe_stopped(edges, catalog or Catalog())
+                if _concerns(service, row["Source"], row["Destination"])
+            ][:AFFECTED_MAX],
         }
         return json_response(json_form)
+
+    async def _read_journal(self) -> Journal | None:
+        try:
+            return await self._journal()
+        except MeshError:
+            return None
+
+    async def _rank(
+        self, request: ApiRequest, gathered: EdgesGathered, edges: Sequence[EdgeMetrics]
+    ) -> tuple[Ranking, Catalog | None]:
+        """Rank the suspects. The catalog is read only if an edge has degraded or stopped, and None if that fails."""
+        metrics, catalog = _metrics_of(gathered), None
+        if not self._read_catalog or not any(edge.trend.since_s or edge.trend.gap.has_stopped for edge in edges):
+            catalog = Catalog()
+        elif request.rights.allows_all("node", "read"):  # hidden nodes would make their services look removed
+            with trio.move_on_after(CATALOG_TIMEOUT_S), suppress(MeshError):
+                journal = await self._read_journal() or Journal()
+                catalog = catalog_of(await self._read_catalog(request), journal, metrics, gathered.missing)
+        return rank(edges, metrics.accounts, metrics.mix_ms, metrics.instances, catalog or Catalog()), catalog
 
     @route(
         "GET /v1/mesh/history",
@@ -359,6 +410,11 @@ def _denied_services(metrics: TrafficMetrics, service: str, authorizer: AclAutho
         and authorizer.allows("service", "read", row.service)
         and authorizer.allows("node", "read", row.node)
     ]
+
+
+def _concerns(service: str, *labels: str) -> bool:
+    """Return whether the query's filter `service` is empty, or matches one of the labels."""
+    return not service or any(is_label_of(label, service) for label in labels)
 
 
 def _metrics_of(gathered: EdgesGathered) -> TrafficMetrics:

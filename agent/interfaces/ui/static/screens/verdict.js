@@ -19,7 +19,7 @@ const SHOWN = 4;
 const NAMES = 4;
 const HISTORY_S = 30;
 /** @type {Record<string, string>} */
-const SYMPTOMS = { slow: " is slow", silent: " keeps its callers waiting", rejecting: " rejects calls", failing: " is failing" };
+const SYMPTOMS = { slow: " is slow", silent: " keeps its callers waiting", rejecting: " rejects calls", failing: " is failing", down: " has no healthy instance" };
 
 /** Declare the reads of a service's history and routes, from which `describe` takes the start and the place of a failure. @param {string} service */
 export function historyRead(service) {
@@ -45,17 +45,43 @@ function hasFailingCalls({ calls }) {
 /** @param {Page} page @param {Trouble[]} troubles @param {Record<string, any>} answers @returns {Content} */
 export function verdict(page, troubles, { overview, traffic }) {
   const refused = (traffic?.Edges ?? []).filter((/** @type {Call} */ call) => call.Denied);
-  const shown = shownOf(troubles);
+  const { Services = [], Affected = [] } = traffic?.SuspectHosts ?? {};
+  const shown = shownOf(troubles.filter(({ service }) => !Services.includes(service) && !Affected.includes(service)));
   const rest = troubles.length - shown.length;
   return h(
     "section",
     { class: "verdict", "aria-label": "Health summary" },
+    traffic?.SuspectHosts && suspectHosts(page, traffic.SuspectHosts),
     traffic?.Unexplained && h("p", null, state("warning", "No suspect: "), name(traffic.Unexplained), "."),
-    !troubles.length && !traffic?.Unexplained && h("p", { class: "well" }, page.isPartial("overview") ? state("unknown", partlyRead(overview)) : state("well", allWell(overview, traffic))),
+    !troubles.length && !traffic?.Unexplained && !traffic?.SuspectHosts && !traffic?.Stopped?.length && h("p", { class: "well" }, page.isPartial("overview") ? state("unknown", partlyRead(overview)) : state("well", allWell(overview, traffic))),
     shown.map((trouble) => describe(page, trouble)),
     rest > 0 && h("p", null, h("a", { href: page.link(["services"]) }, `${counted(rest, "other service")} with problems`)),
     refused.length > 0 && refusals(page, refused),
+    traffic?.Stopped?.length > 0 && stopped(traffic.Stopped),
     traffic?.Missing.length > 0 && h("p", { class: "quiet" }, "Traffic metrics are missing from ", list(traffic.Missing, (node) => h("a", { href: page.link(["nodes", node]) }, name(node))), ", which did not respond."),
+  );
+}
+
+/** @param {Page} page @param {{Nodes: string[], Text: string, Since: string | null, Services: string[], Affected: string[]}} suspect */
+function suspectHosts(page, { Nodes, Text, Since, Services, Affected }) {
+  const nodes = Nodes.map((node, place) => [place ? " and " : "", h("a", { href: page.link(["nodes", node]) }, name(node))]);
+  return h(
+    "article",
+    { key: "suspect hosts", class: "failing" },
+    h("h2", null, state("failing", Nodes.length > 1 ? "The link between " : "The host "), nodes, " is degraded"),
+    h("p", null, h("strong", null, "Likely root cause: "), Text, Since && [", since about ", minute(Since)], "."),
+    h("p", null, "Affected services: ", list([...Services, ...Affected], (service) => h("a", { href: page.link(["services", service]) }, name(service))), "."),
+  );
+}
+
+/** @param {{Source: string, Destination: string, Since: string, Note: string}[]} edges */
+function stopped(edges) {
+  return h(
+    "article",
+    { key: "stopped calls", class: "warning" },
+    h("h2", null, state("warning", "Calls have stopped abruptly")),
+    h("ul", null, edges.slice(0, SHOWN).map(({ Source, Destination, Since, Note }) => h("li", null, name(Source || "outside the mesh"), " → ", name(Destination), ", at about ", minute(Since), Note && [": ", name(Note)], "."))),
+    h("p", null, edges.length > SHOWN && `And ${edges.length - SHOWN} more. `, "This is harmless if the load has ended. Otherwise, read the log of the first caller."),
   );
 }
 
@@ -112,7 +138,7 @@ export function describe(page, trouble) {
     "article",
     { key: service, class: tone },
     h("h2", null, state(tone, link(service)), fails || SYMPTOMS[suspect?.Kind ?? ""] || (affected.length > 0 && !why ? " is failing for some callers" : tone === "failing" ? " is unhealthy" : " is degraded")),
-    suspect && evidence(suspect, suspect === page.answers.traffic.Suspects[0], link),
+    suspect && evidence(suspect, suspect === page.answers.traffic.Suspects[0] && !page.answers.traffic.SuspectHosts, link),
     why && h("p", null, since ? ["Unhealthy since ", time(since), " (", when(since), "): "] : "Health: ", name(why)),
     calls?.Why && h("p", null, "Failing instances: ", name(calls.Why)),
     (isFailing || suspect) && failingRoutes(page, service, suspect?.Kind === "slow"),

@@ -1,0 +1,46 @@
+"""The facts that the ranking of suspects needs, and that traffic does not show: health and placement."""
+
+from collections.abc import Collection, Mapping
+
+import msgspec
+
+from mesh.model.change import Journal
+from mesh.model.check import SERF_HEALTH_NAME
+from mesh.model.summary import CatalogSummary
+from mesh.names import fold
+from mesh.traffic_metrics.report import TrafficMetrics
+from mesh.traffic_metrics.trends import WINDOW_S
+
+
+class Catalog(msgspec.Struct, frozen=True, kw_only=True):
+    """The nodes and the health of the services, by their folded names.
+
+    `down` are the services without a healthy instance, and `recovered` have become healthy in the last minute.
+    `lost_nodes` are the nodes whose agents do not respond.
+    """
+
+    nodes: Mapping[str, frozenset[str]] = {}
+    down: frozenset[str] = frozenset()
+    recovered: frozenset[str] = frozenset()
+    lost_nodes: frozenset[str] = frozenset()
+
+
+def catalog_of(summary: CatalogSummary, journal: Journal, metrics: TrafficMetrics, missing: Collection[str]) -> Catalog:
+    """Collect the facts. `missing` are the nodes that sent no metrics."""
+    services = {fold(service.name): service for service in summary.services}
+    nodes = {name: frozenset(service.nodes) for name, service in services.items()}
+    for name, account in metrics.accounts:
+        nodes[account] = nodes.get(account, frozenset()) | nodes.get(name, frozenset())
+    down = {name for name, service in services.items() if service.instances.critical == service.instances.total}
+    # A service outside the catalog may be external. Calls to a removed one may still be counted, or fail over.
+    idle = {fold(change.service) for change in journal.changes if change.kind == "instance"} - services.keys()
+    idle -= {fold(edge.destination) for edge in metrics.edges if not edge.trend.gap.is_idle}
+    began_s = max((edge.last_at_s for edge in metrics.edges), default=0.0) - WINDOW_S
+    recovered = (name for name, since in journal.since.items() if since.status == "passing" and since.at_s > began_s)
+    checks = (check for service in summary.services for check in (service.failing, *service.other_failing) if check)
+    return Catalog(
+        nodes=nodes,
+        down=frozenset(down | idle),
+        recovered=frozenset(map(fold, recovered)),
+        lost_nodes=frozenset(missing).union(check.node for check in checks if check.name == SERF_HEALTH_NAME),
+    )
