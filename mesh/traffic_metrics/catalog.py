@@ -1,6 +1,6 @@
 """The facts that the ranking of suspects needs, and that traffic does not show: health and placement."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
@@ -16,7 +16,7 @@ class Catalog(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes and the health of the services, by their folded names.
 
     `down` are the services without a healthy instance, and `recovered` have become healthy in the last minute.
-    `lost_nodes` are the nodes whose agents do not respond.
+    `lost_nodes` are the nodes that gossip has declared failed.
     """
 
     nodes: Mapping[str, frozenset[str]] = {}
@@ -25,8 +25,8 @@ class Catalog(msgspec.Struct, frozen=True, kw_only=True):
     lost_nodes: frozenset[str] = frozenset()
 
 
-def catalog_of(summary: CatalogSummary, journal: Journal, metrics: TrafficMetrics, missing: Collection[str]) -> Catalog:
-    """Collect the facts. `missing` are the nodes that sent no metrics."""
+def catalog_of(summary: CatalogSummary, journal: Journal, metrics: TrafficMetrics) -> Catalog:
+    """Collect the facts from a server's summary and journal."""
     services = {fold(service.name): service for service in summary.services}
     nodes = {name: frozenset(service.nodes) for name, service in services.items()}
     for name, account in metrics.accounts:
@@ -42,5 +42,5 @@ def catalog_of(summary: CatalogSummary, journal: Journal, metrics: TrafficMetric
         nodes=nodes,
         down=frozenset(down | idle),
         recovered=frozenset(map(fold, recovered)),
-        lost_nodes=frozenset(missing).union(check.node for check in checks if check.name == SERF_HEALTH_NAME),
+        lost_nodes=frozenset(check.node for check in checks if check.name == SERF_HEALTH_NAME),
     )

@@ -11,6 +11,7 @@ from statistics import median_low
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.names import fold
 from mesh.traffic_metrics.catalog import Catalog
@@ -94,11 +95,17 @@ def _locate(witness: Witness, catalog: Catalog, rows: Sequence[InstanceMetrics])
         seen_from = frozenset(node for row in worst for node in row.nodes)
         sources = (sources & seen_from if sources else seen_from) or sources
         responses = sum(count for row in worst for cause, count in row.failures.items() if is_response(cause))
-    is_own_fault = state == "down" or 2 * responses > sum(row.failed for row in worst) or edge.counts.overflowed > 0
+    is_own_fault = state == "down" or 2 * responses > sum(row.failed for row in worst)
     # A caller's host cannot make another host's application crash, or respond with an error.
     sources = frozenset() if is_own_fault else sources
     attempts = sum(row.failures.get(UNREACHABLE, 0) for row in worst) if state == "failing" else 0
     is_unreachable = attempts >= CALLS_MIN and bool(sources) and sources.isdisjoint(destinations)
+    if (
+        edge.counts.overflowed
+        and state == "failing"
+        and not (any(row.failed for row in worst) or edge.edge.stalled.ages)
+    ):
+        witness = replace(witness, state="unclear")  # only the caller's circuit breaker rejects the calls
     return _Located(witness=witness, sources=sources, destinations=destinations, is_unreachable=is_unreachable)
 
 

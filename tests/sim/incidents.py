@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 import msgspec
 
 from mesh.model.change import Journal
-from mesh.model.summary import CatalogSummary, ServiceSummary, StatusCounts
+from mesh.model.check import SERF_HEALTH_NAME
+from mesh.model.summary import CatalogSummary, FailingCheck, ServiceSummary, StatusCounts
 from mesh.traffic_metrics.catalog import catalog_of
 from mesh.traffic_metrics.counts import BOUNDS_MS, NOTHING, Counts, Stalled, trimmed
 from mesh.traffic_metrics.history import report_with_trends
@@ -75,6 +76,7 @@ class Application:
         self.entries = self.services[:1]
         self.is_replicated = is_replicated
         self.network = None  # takes the hosts of a call, and returns its delay and whether it fails
+        self.lost_nodes = set()
         self.denied = set()  # the names of callers and services
         self.epoch_s = 1_800_000_000 + rng.randrange(60)
         self._memories = [Memory() for _ in range(HOSTS)]
@@ -105,14 +107,15 @@ class Application:
 
     def ranking(self):
         metrics = self.metrics()
-        catalog = catalog_of(self.summary(), Journal(), metrics, ())
+        catalog = catalog_of(self.summary(), Journal(), metrics)
         return rank(metrics.edges, metrics.accounts, metrics.mix_ms, metrics.instances, catalog)
 
     def summary(self):
         def of(service):
             nodes = tuple(f"n{host}" for host in (range(HOSTS) if self.is_replicated else [service.host]))
             health = StatusCounts(critical=len(nodes)) if service.is_down else StatusCounts(passing=len(nodes))
-            return ServiceSummary(service.name, nodes=nodes, instances=health)
+            lost = next((FailingCheck(SERF_HEALTH_NAME, node, "") for node in nodes if node in self.lost_nodes), None)
+            return ServiceSummary(service.name, nodes=nodes, instances=health, failing=lost)
 
         return CatalogSummary(services=tuple(map(of, (self.gateway, *self.services, self.database))))
 

@@ -149,10 +149,11 @@ async def test_a_host_is_named_if_its_services_fail_with_their_own_responses():
 
 async def test_a_failed_member_replaces_the_suspect_and_takes_its_effects():
     app = shop()
+    app.lost_nodes = {"n1"}
     app.network = lambda _, host: (2.0, True) if host == 1 else (0.0, False)
     app.run(60)
     lost = Finding.of(kinds.MEMBERS_FAILED, "1 failed: n1", "restart the agent", node_ref("n1"))
-    first, *rest = await findings_of(app, lost, missing=("n1",))
+    first, *rest = await findings_of(app, lost)
     assert (first.code, first.level) == ("members-failed", "failure")
     assert effects_of(rest, first) == {"host n1", "s0", "s1"}
 

@@ -273,7 +273,7 @@ class TrafficMetricsApi(Endpoints):
         texts: dict[str, list[str]] = {}
         for one in failing:
             texts.setdefault(one["Service"], []).append(one["Text"])
-        ranking, catalog = await self._rank(request, gathered, edges if window_s == WINDOW_S_DEFAULT else ())
+        ranking, catalog = await self._rank(request, metrics, edges if window_s == WINDOW_S_DEFAULT else ())
         nodes, has_catalog = ranking.nodes, catalog is not None
         journal = await self._read_journal() if ranking.suspects else Journal()
         changes = journal.changes if journal else None
@@ -339,16 +339,16 @@ class TrafficMetricsApi(Endpoints):
             return None
 
     async def _rank(
-        self, request: ApiRequest, gathered: EdgesGathered, edges: Sequence[EdgeMetrics]
+        self, request: ApiRequest, metrics: TrafficMetrics, edges: Sequence[EdgeMetrics]
     ) -> tuple[Ranking, Catalog | None]:
         """Rank the suspects. The catalog is read only if an edge has degraded or stopped, and None if that fails."""
-        metrics, catalog = _metrics_of(gathered), None
+        catalog = None
         if not self._read_catalog or not any(edge.trend.since_s or edge.trend.gap.has_stopped for edge in edges):
             catalog = Catalog()
         elif request.rights.allows_all("node", "read"):  # hidden nodes would make their services look removed
             with trio.move_on_after(CATALOG_TIMEOUT_S), suppress(MeshError):
                 journal = await self._read_journal() or Journal()
-                catalog = catalog_of(await self._read_catalog(request), journal, metrics, gathered.missing)
+                catalog = catalog_of(await self._read_catalog(request), journal, metrics)
         return rank(edges, metrics.accounts, metrics.mix_ms, metrics.instances, catalog or Catalog()), catalog
 
     @route(
