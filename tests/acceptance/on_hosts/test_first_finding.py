@@ -53,7 +53,7 @@ def first_finding(shop, condition):
         print(f"{waited_s:.0f} s: {first['Code']}: {first['Name']}: {first['Text']} -> {first['Fix']}")
         if condition(first):
             return first
-        assert waited_s < PATIENCE_S, shop.mesh("check") + shop.mesh("traffic", "-edges")
+        assert waited_s < PATIENCE_S, f"another finding is first:\n{shop.mesh('check')}{shop.mesh('traffic', '-edges')}"
         time.sleep(5)
 
 
