@@ -112,6 +112,16 @@ async def test_a_deny_comes_first_with_its_remedy(is_local):
     assert "calls-denied" not in {finding.code for finding in rest}
 
 
+async def test_a_deny_that_the_callers_own_host_enforces_comes_first_with_its_remedy():
+    app, denials = shop(), {("s0", "s2")}
+    app.services[0].calls, app.services[0].fault = [], lambda *_: (0.0, True)
+    app.run(60)
+    first, *rest = await findings_of(app, *workloads.check_missing_intentions(denials, lambda _: ()), denials=denials)
+    assert (first.code, first.name, first.level) == ("calls-denied", "s2", "failure")
+    assert "mesh intention create s0 s2" in first.mend
+    assert effects_of(rest, first) == {"s0"}
+
+
 async def test_the_caller_is_no_suspect_after_a_deny_during_which_it_backed_off():
     app = shop()
     app.services[2].is_down = True  # the caller makes no attempts

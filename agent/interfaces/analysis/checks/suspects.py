@@ -25,10 +25,11 @@ def with_suspects(
     find_routes: Callable[[str], Sequence[RouteRow]],
     reported: Collection[str],
     denials: Sequence[Finding] = (),
+    forbidden: Collection[tuple[str, str]] = (),
 ) -> Iterator[Finding]:
     """Yield the suspects, and then the other `findings` and `denials`.
 
-    The `reported` services have a failure from another check.
+    The `reported` services have a failure from another check. The intentions deny the `forbidden` callers and services.
     """
     rest, denials = {fold(finding.name): finding for finding in findings}, list(denials)
     levels = {name: finding.level for name, finding in rest.items()}
@@ -45,6 +46,14 @@ def with_suspects(
         victims = [fold(caller) for caller in suspect.affected if caller in traffic.explained_by]
         causes = dict.fromkeys(victims, name) | causes
         level = worst_level((fold(name), *victims))
+        # A caller's own host blocks a denied upstream, so that edge has no denials. It only stops.
+        if callee := next(
+            (row.destination for row in traffic.stopped if row.source == name and (name, row.destination) in forbidden),
+            "",
+        ):
+            causes |= dict.fromkeys((fold(name), *victims), callee)
+            yield _of_forbidden(name, callee, suspect.text, level)
+            continue
         if denial := _denial_of(suspect, denials):
             denials.remove(denial)
             level = "failure" if level == "failure" else "warning"
@@ -85,6 +94,14 @@ def _of_hosts(hosts: HostsRow, level: Level) -> Finding:
     objects = *node_refs(hosts.nodes), *service_refs(hosts.services)
     fix += f"; run `mesh check` on {' and '.join(hosts.nodes)}"
     return Finding.of(kind, hosts.describe(), fix, *objects, name=hosts.name, level=level)._replace(is_suspect=True)
+
+
+def _of_forbidden(caller: str, callee: str, symptom: str, level: Level) -> Finding:
+    text = f"likely root cause: the intentions deny calls from {caller}, which have stopped; at {caller}, {symptom}"
+    fix = f"if they should be allowed, change the rule that this shows: mesh explain -from {caller} -to {callee}"
+    level = "failure" if level == "failure" else "warning"
+    objects = service_ref(callee), service_ref(caller)
+    return Finding.of(kinds.CALLS_DENIED, text, fix, *objects, level=level, qualifier=caller)._replace(is_suspect=True)
 
 
 def _denial_of(suspect: SuspectRow, denials: Iterable[Finding]) -> Finding | None:

@@ -126,7 +126,9 @@ def check_traffic(
     returns the terminating gateways of a service, and `find_instances` its rows in the catalog.
     """
     failing = _check_failing(traffic, overview, analysis, sample, find_hop, find_gateways, find_instances, find_routes)
-    ranked = with_suspects(list(failing), traffic, find_routes, _down(traffic, overview), list(_check_denied(traffic)))
+    ranked = with_suspects(
+        list(failing), traffic, find_routes, _down(traffic, overview), list(_check_denied(traffic)), reported_denials
+    )
 
     def is_duplicate(finding: Finding) -> bool:
         return finding.code == kinds.CALLS_DENIED.code and (finding.qualifier, finding.name) in reported_denials

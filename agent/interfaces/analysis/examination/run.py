@@ -352,6 +352,8 @@ def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Ite
             yield from check_sidecar_ports(queries, metrics.failing_instances)
         yield from cluster.check_not_listening(metrics, overview)
         yield from check_exports(metrics.export_failures, node)
+        forbidden = set(_forbidden_for_suspects(queries, metrics)) - denied
+        yield from workloads.check_missing_intentions(forbidden, rules_of)
         of_traffic = traffic.check_traffic(
             metrics,
             overview,
@@ -361,7 +363,7 @@ def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Ite
             queries.terminating_gateways,
             queries.instances,
             queries.routes,
-            denied,
+            denied | forbidden,
         )
         known = {fold(service.name) for service in overview.services}
         for finding in of_traffic:
@@ -395,6 +397,16 @@ def _denied_by_workloads(queries: AgentQueries, edges: Iterable[EdgeRow]) -> Ite
             pair = {"source": edge.source, "destination": edge.destination}
             if queries.optional("/v1/connect/intentions/check", dict, **pair) == {"Allowed": False}:
                 yield edge.source, edge.destination
+
+
+def _forbidden_for_suspects(queries: AgentQueries, metrics: Traffic) -> Iterator[tuple[str, str]]:
+    """Yield the suspects and those of their upstreams to which calls have stopped, and would be denied."""
+    suspects = {suspect.service for suspect in metrics.suspects}
+    for row in metrics.stopped:
+        if row.source in suspects and all(map(is_service_label, (row.source, row.destination))):
+            pair = {"source": row.source, "destination": row.destination}
+            if queries.optional("/v1/connect/intentions/check", dict, **pair) == {"Allowed": False}:
+                yield row.source, row.destination
 
 
 def _check_kubernetes(queries: AgentQueries) -> Iterator[Finding]:
