@@ -11,7 +11,6 @@ from tempfile import TemporaryDirectory
 
 import pytest
 import trio
-import trio.testing
 
 from agent.host.sidecars import render_cache
 from mesh.acl import automatic_ports
@@ -24,6 +23,7 @@ from mesh.traffic import host_precedence
 from mesh.workloads.units import UnitDefinition
 from tests.sim.tenant_host_operations import OF_OTHER, SUBJECTS, VICTIM, World, set_up
 from tests.sim.tenant_host_oracle import RULES, victims_settings
+from tests.support.host.clocks import simulated_clock
 
 pytestmark = [pytest.mark.slow, pytest.mark.sources]
 
@@ -56,7 +56,7 @@ async def _run(seed, folder, seen, subjects):
 def violations(seed, seen, subjects=SUBJECTS):
     """Return the operation and the detail of each broken property, and the history. `seen` counts the operations."""
     with TemporaryDirectory() as folder:
-        return trio.run(_run, seed, Path(folder), seen, subjects, clock=trio.testing.MockClock(autojump_threshold=0))
+        return trio.run(_run, seed, Path(folder), seen, subjects, clock=simulated_clock())
 
 
 @pytest.mark.parametrize("first", SEEDS[::SEEDS_PER_TEST])

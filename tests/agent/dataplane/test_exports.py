@@ -192,7 +192,7 @@ async def test_a_log_has_the_name_of_the_applications_pod_and_not_the_agents(aut
 
 @pytest.mark.parametrize(("labels", "name"), [({"app": "store"}, "store.default"), ({}, "store-v1.default")])
 async def test_the_proxies_of_one_pod_export_under_one_name(labels, name, autojump_clock):
-    pod = {"pod-name": "store-v1-5d-x", "pod-template-hash": "5d", **labels}
+    pod = {"namespace": "default", "pod-name": "store-v1-5d-x", "pod-template-hash": "5d", **labels}
     async with manifest_mesh() as mesh:
         await mesh.add("api", **pod)
         await mesh.add("web", calls=("api",), **pod)
