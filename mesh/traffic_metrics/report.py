@@ -205,6 +205,15 @@ def without_denied_failures(edge: EdgeMetrics) -> EdgeMetrics:
     return replace(edge, counts=replace(counts, failed=failed))
 
 
+def shown_counts(edge: EdgeMetrics) -> Counts:
+    """Return the counts from which every view takes an edge's error rate."""
+    counts = edge.counts
+    requests = max(counts.requests, counts.denied)  # callers without a sidecar appear only as denials
+    if counts.failed and edge.protocol == "tcp":  # connections from before the window can fail in it
+        requests = max(requests, counts.failed + edge.open)
+    return counts if requests == counts.requests else replace(counts, requests=requests)
+
+
 def by_destination(edges: Iterable[EdgeMetrics]) -> tuple[EdgeMetrics, ...]:
     """Sum the traffic of all callers for each destination service and protocol. `source` is empty in the sums.
 

@@ -188,6 +188,12 @@ def test_the_summary_names_a_cut_link_and_stopped_traffic(browser, agent, rate, 
         summary.get_by_text(expected).wait_for()
         assert "healthy" not in summary.inner_text()
         visit.check_access()
+        visit.page.locator("mesh-graph .node").first.wait_for()
+        assert visit.page.locator("mesh-graph .cause").count() == 0
+        assert (visit.page.locator("mesh-graph .label", has_text="stopped").count() > 0) == (rate < 1)
+        visit.open("services/s0")
+        visit.wait_text(expected)
+        assert "Healthy" not in visit.page.locator("main").inner_text()
 
 
 def test_an_upstream_outside_the_catalog_is_unregistered_only_if_it_never_responds(browser, agent):
@@ -216,10 +222,10 @@ def test_denied_calls_lower_the_success_rate_and_are_shown_beside_it(browser, ag
 def test_a_bar_stands_at_its_time_on_the_axis_also_after_traffic_has_stopped(browser, agent):
     minute = {"At": "2030-05-01T11:30:00Z", "Requests": 100, "Failed": 0, "Denied": 80, "P99Ms": 5.0}
     with browser.visit(agent.url) as visit:
-        serve_shop(visit)
+        serve_calls(visit, [("web", "reviews")])
         serve(visit, "history", {"Minutes": [minute], "Changes": []})
         visit.open("services/reviews")
-        visit.page.get_by_text("peak 80 %", exact=True).wait_for()  # an old minute is not shown as "now"
+        visit.page.get_by_text("peak 80 %, now 0 %", exact=True).wait_for()
         chart = ".hour dd:first-of-type"
         ticks = visit.page.locator(f"{chart} time").evaluate_all("all => all.map((one) => one.dateTime.slice(11, 16))")
         assert ticks == ["11:15", "11:30", "11:45", "12:00"]
@@ -334,3 +340,30 @@ def test_rows_and_boxes_have_the_same_order_whatever_the_load(browser, agent):
             links = visit.page.locator(".verdict h2 a").all_inner_texts()
             seen.append((visit.page.locator("mesh-graph .node").evaluate_all(places), links))
     assert seen == [seen[0]] * 3
+
+
+def test_a_fault_has_one_error_rate_on_the_page_of_its_service(browser, agent):
+    app = incidents.Application(3, size=6)
+    app.run(120)
+    culprit = incidents.inject(app, "failing instance").name
+    app.run(60)
+    traffic = json.loads(trio.run(traffic_body, app))
+    minute = {"At": traffic["At"], "Requests": 100, "Failed": 1, "Denied": 0, "P99Ms": 5.0}
+    with browser.visit(agent.url) as visit:
+        serve(visit, "traffic", traffic)
+        serve(visit, "history", {"Minutes": [minute], "Changes": []})
+        visit.open(f"services/{culprit}")
+        banner = visit.page.locator(".verdict").inner_text()
+        heading, evidence = re.findall(r"(?<!normally) ([\d.]+ %)", banner)
+        assert (evidence, len(re.findall(r"\d+ of \d+", banner))) == (heading, 1)
+        visit.page.get_by_title(f"{culprit}: root cause, {heading} errors").wait_for()
+        visit.wait_text(f"peak {heading}, now {heading}")
+
+
+def test_the_external_hosts_of_a_removed_service_are_not_shown(browser, agent):
+    rows = [{"Service": s, "Host": "a.example", "Protocol": "tls", "Outcome": "listed", "LastAt": AT} for s in "Ab"]
+    with browser.visit(agent.url) as visit:
+        serve(visit, "traffic", {"At": AT, "Missing": [], "Edges": [], "Services": [], "Removed": ["a"]})
+        serve(visit, "egress", {"Hosts": rows})
+        visit.open("topology")
+        assert visit.cells("Calls", "Source") == ["b"]

@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 
+from agent.interfaces.analysis.traffic_metrics import format_share
 from mesh.traffic_metrics.counts import BOUNDS_MS
 from tests.support.host.browsers import needs_browser
 
@@ -68,6 +69,12 @@ def test_services_keep_their_position_when_others_come_and_go(page):
 )  # fmt: skip
 def test_numbers_are_formatted_for_people(page, name, arguments, shown):
     assert page.call("core/format.js", name, *arguments) == shown
+
+
+def test_the_agent_and_the_page_format_a_share_alike(page):
+    pairs = [(part, total) for total in (8, 40, 118, 400, 2000) for part in range(total + 1)]
+    shown = page.run("screens/calls.js", "({ share }, pairs) => pairs.map((pair) => share(...pair))", pairs)
+    assert shown == [format_share(*pair) for pair in pairs]
 
 
 def test_a_percentile_is_shown_as_its_bucket(page):

@@ -11,6 +11,7 @@ from rich.cells import cell_len, set_cell_size
 
 from agent.cli.common.output import printable
 from agent.interfaces.analysis.traffic_metrics import Level, Routes, Traffic, TrafficMetrics
+from mesh.errors import format_list
 from mesh.model.destinations import is_label_of, split_label
 from mesh.model.duration import format_duration
 from mesh.model.tuples import unpacks_as
@@ -88,6 +89,7 @@ def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, st
     } | suspects
     if hosts := traffic.suspect_hosts:
         suspects |= dict.fromkeys(map(fold, hosts.services), (len(traffic.suspects) + 1, f"likely cause: {hosts.name}"))
+    explained = {fold(name): upstreams for name, upstreams in traffic.explained_by.items()}
     rows, extra = [], _connection_headings(traffic)
     for key in called.keys() | states.keys():
         metrics, state = called.get(key), states.get(key)
@@ -110,6 +112,8 @@ def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, st
         if origin := split_label(name)[1]:
             why = _counted_cause(known) or f"in the {origin}"
         why = why if state and state.why else causes.get(name, why)
+        if key in explained and not symptom and level in ("warning", "failing"):
+            failing = f"caused by its calls to {format_list(explained[key], 3)}"
         cells = (name, *_cells(known, extra), instances, "; ".join(filter(None, (why, failing or symptom))))
         rows.append(Row(key, (name,), cells, level, known, suspicion))
     return Table(("SERVICE", *_NUMBERS, *extra, "INSTANCES", "WHY"), tuple(rows))

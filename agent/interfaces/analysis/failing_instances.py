@@ -12,6 +12,7 @@ from mesh.errors import format_count
 from mesh.model.destinations import split_label
 from mesh.model.duration import format_duration
 from mesh.names import fold
+from mesh.traffic_metrics.counts import Counts
 from mesh.traffic_metrics.instances import (
     RESET,
     SLOW_HANDSHAKE,
@@ -21,7 +22,7 @@ from mesh.traffic_metrics.instances import (
     describe_cause,
     node_of,
 )
-from mesh.traffic_metrics.report import EdgeMetrics
+from mesh.traffic_metrics.report import EdgeMetrics, by_destination, shown_counts
 
 NAMED_MAX: Final = 3  # instances in the summary of a service
 _CONNECTS_MIN: Final = 2  # an instance that no caller has reached is reported sooner
@@ -76,7 +77,7 @@ def slow_instances(rows: Iterable[InstanceMetrics], authorizer: AclAuthorizer) -
 
 
 def failing_instances(
-    rows: Iterable[InstanceMetrics], edges: Iterable[EdgeMetrics], authorizer: AclAuthorizer
+    rows: Iterable[InstanceMetrics], edges: Sequence[EdgeMetrics], authorizer: AclAuthorizer
 ) -> Iterator[FailingInstance]:
     """Yield the instances with a problem that the caller may read, in the order of `rows`."""
     denying = {fold(one.destination) for one in edges if one.protocol == "tcp" and one.counts.denied}
@@ -86,6 +87,8 @@ def failing_instances(
     failing = {(row.service, place_of(row)) for row in visible if _is_failing(row)}
     serving = {(row.service, place_of(row)) for row in visible if row.succeeded}
     working = Counter(service for service, _ in serving - failing)
+    totals = by_destination(edges) if failing else ()
+    rated = {fold(total.destination) for total in totals if _has_error_rate(shown_counts(total))}
     for one in filter(_is_failing, visible):
         callers = [node for node in one.nodes if authorizer.allows("node", "read", node)]
         causes = dict(sorted(one.failures.items(), key=lambda item: -item[1]))
@@ -101,7 +104,7 @@ def failing_instances(
             "EjectedS": round(one.ejected_s),
             "CallerNodes": callers,
             "WorkingPeers": working[one.service],
-            "Text": _describe(one, next(iter(causes), ""), callers),
+            "Text": _describe(one, next(iter(causes), ""), callers, has_error_rate=fold(one.service) in rated),
         }
 
 
@@ -138,8 +141,16 @@ def place_of(one: InstanceMetrics) -> str:
     return name if one.address in name else f"{name} ({one.address})" if name else one.address
 
 
-def _describe(one: InstanceMetrics, cause: str, callers: Sequence[str]) -> str:
-    facts = [f"{describe_cause(cause)} ({one.failed} of {one.succeeded + one.failed} attempts)"] if cause else []
+def _has_error_rate(counts: Counts) -> bool:
+    return counts.failed >= max(FAILURES_MIN, WARNING_SHARE * counts.requests)
+
+
+def _describe(one: InstanceMetrics, cause: str, callers: Sequence[str], *, has_error_rate: bool) -> str:
+    """Describe a failing instance. Attempts include retries, so their count would contradict a service's error rate."""
+    amount = f"{one.failed} of {one.succeeded + one.failed}"
+    if has_error_rate:
+        amount = "all" if not one.succeeded else "most" if one.failed > one.succeeded else "some"
+    facts = [f"{describe_cause(cause)} ({amount} attempts)"] if cause else []
     if one.ejection:
         facts.append(f"ejected for {format_duration(round(one.ejected_s))} ({one.ejection.replace('_', ' ')})")
     if callers:

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from typing import Annotated, Final, TypedDict
 
 from agent.interfaces.analysis.failing_instances import NAMED_MAX, may_read_instance, place_of
+from agent.interfaces.analysis.traffic_metrics import FAILURES_MIN, format_share
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.changes import may_see
 from mesh.errors import format_list
@@ -13,8 +14,9 @@ from mesh.model.destinations import is_local
 from mesh.names import fold
 from mesh.traffic_metrics import trends
 from mesh.traffic_metrics.catalog import Catalog
+from mesh.traffic_metrics.counts import NOTHING
 from mesh.traffic_metrics.instances import InstanceMetrics, worst_instances
-from mesh.traffic_metrics.report import EdgeMetrics
+from mesh.traffic_metrics.report import EdgeMetrics, by_destination, shown_counts
 from mesh.traffic_metrics.suspects import Doubt, Kind, Ranking, Suspect, SuspectNodes
 from mesh.traffic_metrics.trends import Period
 
@@ -118,6 +120,7 @@ def describe_stopped(edges: Sequence[EdgeMetrics], catalog: Catalog) -> list[Sto
 
 def describe_suspect(
     suspect: Suspect,
+    edges: Sequence[EdgeMetrics],
     instances: Sequence[InstanceMetrics],
     changes: Sequence[Change] | None,
     authorizer: AclAuthorizer,
@@ -138,7 +141,7 @@ def describe_suspect(
     return {
         "Service": suspect.service,
         "Kind": suspect.kind,
-        "Text": _symptom(suspect) + load,
+        "Text": _symptom(suspect, [edge for edge in edges if fold(edge.destination) == fold(suspect.service)]) + load,
         "Since": _time(suspect.since_s) if suspect.since_s else None,
         "LoadFactor": round(suspect.load_factor, 1),
         "Where": _where(suspect, own) if all(may_read_instance(row, authorizer) for row in own) else "",
@@ -155,7 +158,7 @@ def describe_unexplained(ranking: Ranking) -> str:
     return names and f"calls to {names} have degraded, but Mesh cannot tell the cause: no service stands out"
 
 
-def _symptom(suspect: Suspect) -> str:
+def _symptom(suspect: Suspect, inbound: Sequence[EdgeMetrics]) -> str:
     now, normal = suspect.now, suspect.normal
     mean, normally = (_duration(trends.mean_ms(counts)) for counts in trends.comparable(now, normal))
     slow = f"calls are slow, {mean} on average (normally {normally})"
@@ -163,10 +166,7 @@ def _symptom(suspect: Suspect) -> str:
         return "it has no healthy instance"
     if suspect.kind == "failing":
         is_slow = now.latencies and now.total_ms and trends.is_slower(Period(counts=now), Period(counts=normal))
-        usual = f" (normally {100 * trends.failed_share(normal):.0f} %)" if normal.requests else ""
-        return f"{100 * trends.failed_share(now):.0f} % of calls fail or hang{usual}" + (
-            f", and {slow}" if is_slow else ""
-        )
+        return _failures(inbound) + (f", and {slow}" if is_slow else "")
     if suspect.kind == "rejecting":
         outcome = "were denied" if 2 * now.denied >= now.refused else "got a 4xx response"
         return f"{max(now.refused, now.denied)} calls {outcome} in the last minute, and their callers fail"
@@ -174,6 +174,24 @@ def _symptom(suspect: Suspect) -> str:
         state = "slow or silent" if now.bytes_received else "silent"
         return f"it is {state}, and connections waited a total of {_duration(now.total_ms)} in the last minute"
     return slow
+
+
+def _failures(inbound: Sequence[EdgeMetrics]) -> str:
+    """Describe a service's failures with the error rate of all its calls, which the tables and the graph show too."""
+    total = max(by_destination(inbound), key=lambda row: (row.counts.failed, sum(row.stalled.ages)))
+    counts, hanging = shown_counts(total), sum(total.stalled.ages)
+    if hanging > counts.failed:  # a call counts as failed only in the minute in which it began to hang
+        return "1 call hangs" if hanging == 1 else f"{hanging} calls hang"
+    edges = [edge for edge in inbound if edge.protocol == total.protocol]
+    normal = sum((edge.trend.normal.counts for edge in edges), NOTHING)
+    text = f"{format_share(counts.failed, counts.requests)} of calls fail or hang"
+    text += f" (normally {format_share(normal.failed, normal.requests)})" if normal.requests else ""
+    callers = sorted(edge.source or "outside the mesh" for edge in edges if edge.counts.failed)
+    # At the service's error rate, these callers would have seen failures too.
+    spared = sum(edge.counts.requests for edge in edges if not edge.counts.failed)
+    if spared * trends.failed_share(counts) >= FAILURES_MIN:
+        text += f", all of them from {format_list(callers, NAMED_MAX)}"
+    return text
 
 
 def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
@@ -198,7 +216,8 @@ def _changes(suspect: Suspect, changes: Sequence[Change], authorizer: AclAuthori
     deployed = {c.node: c for c in reversed(likeliest) if c.kind == "instance" and c.text != "deregistered"}
     listed = [change for change in likeliest if deployed.get(change.node, change) is change][:NAMED_MAX]
     for change in sorted(listed, key=lambda change: -change.at_s):
-        yield {"At": _time(change.at_s), "Text": f"{change.title} {change.text}"}
+        kind = "intention " if change.kind == "intention" else ""
+        yield {"At": _time(change.at_s), "Text": f"{kind}{change.title} {change.text}"}
 
 
 def _time(unix_s: float) -> str:

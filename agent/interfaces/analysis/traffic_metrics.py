@@ -1,5 +1,6 @@
 """Observed traffic as the API reports it, and the thresholds from which its failures are a problem."""
 
+import math
 from datetime import datetime
 from typing import Literal, NamedTuple
 
@@ -15,6 +16,17 @@ Level = Literal["", "warning", "failing", "faint"]
 WARNING_SHARE = 0.01
 FAILING_SHARE = 0.05
 FAILURES_MIN = 5
+
+
+def format_share(part: int, total: int) -> str:
+    """Format a share with the same digits as the web UI (`share` in calls.js)."""
+    percent = 100 * part / max(1, part, total)
+    if percent > 99 and part < total:
+        return "over 99 %"
+    if 0 < percent < 0.1:
+        return "under 0.1 %"
+    steps = 10 if percent < 10 else 1
+    return f"{math.floor(percent * steps + 0.5) / steps:g} %"
 
 
 class TrafficMetrics(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):

@@ -116,3 +116,10 @@ async def test_a_failing_suspect_that_is_also_slow_has_both_symptoms():
 async def test_a_suspect_is_named_although_the_journal_is_unavailable():
     (suspect,) = (await traffic_of(incident("slow")[0], None)).suspects
     assert suspect.doubts == ("no server returned its recent changes",)
+
+
+async def test_the_table_sends_the_reader_from_a_failing_caller_to_its_upstream():
+    app, name = incident("failing")
+    traffic = await traffic_of(app)
+    rows = {row.key: row.cells[-1] for row in traffic_view.services_table(traffic, traffic_view.Overview(())).rows}
+    assert f"caused by its calls to {name}" in rows[traffic.suspects[0].affected[0]]

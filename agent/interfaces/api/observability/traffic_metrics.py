@@ -10,19 +10,20 @@ from functools import lru_cache
 from typing import Annotated, NotRequired, TypedDict
 
 import trio
-from msgspec.structs import replace
 
 from agent.common.http.permission import by_handler
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGathered
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from agent.interfaces.analysis.failing_instances import (
+    NAMED_MAX,
     FailingInstance,
     SlowInstance,
     failing_instances,
     slow_instances,
     summarize,
 )
+from agent.interfaces.analysis.removed_services import is_idle, without_removed
 from agent.interfaces.analysis.suspects import (
     AFFECTED_MAX,
     StoppedCalls,
@@ -53,6 +54,7 @@ from mesh.traffic_metrics.report import (
     MetricsRequest,
     TrafficMetrics,
     by_destination,
+    shown_counts,
     with_relayed_denials,
     without_denied_failures,
 )
@@ -158,6 +160,7 @@ class Traffic(TypedDict):
         "`api@peer=east`.",
     ]
     Services: Annotated[list[GoldenService], "The metrics of each destination"]
+    Removed: Annotated[list[str], "The recently deregistered services, in lower case. Their idle edges are omitted."]
     CertificateExpiry: Annotated[
         dict[str, str], "The earliest certificate expiry of each service's sidecars, unless renewed"
     ]
@@ -275,8 +278,10 @@ class TrafficMetricsApi(Endpoints):
             texts.setdefault(one["Service"], []).append(one["Text"])
         ranking, catalog = await self._rank(request, metrics, edges if window_s == WINDOW_S_DEFAULT else ())
         nodes, has_catalog = ranking.nodes, catalog is not None
-        journal = await self._read_journal() if ranking.suspects else Journal()
-        changes = journal.changes if journal else None
+        journal = await self._read_journal() if ranking.suspects or any(map(is_idle, edges)) else Journal()
+        changes, removed = (journal.changes, journal.removed) if journal else (None, {})
+        wanted = {service, *(fold(suspect.service) for suspect in ranking.suspects)}
+        edges = without_removed(edges, removed, wanted, self._runtime.unix_time_s())
         is_complete = not gathered.missing and all(edge.trend.recent is not None for edge in edges)
         json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
@@ -292,6 +297,7 @@ class TrafficMetricsApi(Endpoints):
                 for edge in by_destination(edges)
                 if not service or is_label_of(edge.destination, service)
             ],
+            "Removed": sorted(name for name in removed if service in ("", name) and _may_read(authorizer, name)),
             "CertificateExpiry": expiry,
             "CertificateEnds": expiry,
             "NotListening": not_listening,
@@ -314,7 +320,13 @@ class TrafficMetricsApi(Endpoints):
             "SlowInstances": [one for one in slow if not service or is_label_of(one["Service"], service)],
             "Suspects": [
                 describe_suspect(
-                    suspect, metrics.instances, changes, authorizer, is_complete=is_complete, has_catalog=has_catalog
+                    suspect,
+                    edges,
+                    metrics.instances,
+                    changes,
+                    authorizer,
+                    is_complete=is_complete,
+                    has_catalog=has_catalog,
                 )
                 for suspect in ranking.suspects
                 if _concerns(service, suspect.service, *suspect.affected)
@@ -461,19 +473,18 @@ _moment = lru_cache(1024)(rfc3339)  # many edges share a timestamp, because an a
 
 
 def _golden_service(edge: EdgeMetrics, failing: Sequence[str]) -> GoldenService:
-    return {"Name": edge.destination, **golden_metrics(edge), "Why": summarize(failing)}
+    by_place = [*sorted(failing[:NAMED_MAX]), *failing[NAMED_MAX:]]  # the worst instance changes with each poll
+    return {"Name": edge.destination, **golden_metrics(edge), "Why": summarize(by_place)}
 
 
 def golden_metrics(edge: EdgeMetrics) -> Golden:
     """Return the JSON form of an edge's counts."""
-    counts = edge.counts
-    if counts.failed and edge.protocol == "tcp":  # connections from before the window can fail in it
-        counts = replace(counts, requests=max(counts.requests, counts.failed + edge.open))
+    counts = shown_counts(edge)
     median, p99, is_bound = _percentiles(counts.latencies)
     row: Golden = {
         "Protocol": edge.protocol,
         "Rate": round(edge.rate, 3),
-        "Requests": max(counts.requests, counts.denied),  # callers without a sidecar appear only as denials
+        "Requests": counts.requests,
         "Failed": counts.failed,
         "Overflowed": counts.overflowed,
         "NotHttp": counts.not_http,

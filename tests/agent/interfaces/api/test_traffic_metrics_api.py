@@ -1,6 +1,7 @@
 """/v1/mesh/traffic and /v1/mesh/history: what is shown of what agents counted, and to whom."""
 
 import json
+import time
 
 import pytest
 import trio
@@ -17,8 +18,10 @@ from mesh.model.acl import Rule
 from mesh.model.change import Change, Journal
 from mesh.traffic_metrics.counts import Counts
 from mesh.traffic_metrics.egress import EgressKey, EgressRow
+from mesh.traffic_metrics.gaps import Gap
 from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, Silent, TrafficMetrics
+from mesh.traffic_metrics.trends import Period, Trend
 
 BUSY = EdgeMetrics("web", "api", "http", 20.0, Counts(1200, 12, 30, 10, (0, 0, 0, 600, 600)), 60.0)
 TCP = EdgeMetrics("api", "db", "tcp", 0.0, Counts(), 30.0)
@@ -44,7 +47,7 @@ async def ask(path: str, query: str = "", *, rights: AclAuthorizer = ALLOW_ALL, 
 
 async def journal() -> Journal:
     await trio.lowlevel.checkpoint()
-    return Journal(9, CHANGES)
+    return Journal(9, CHANGES, removed={"old": time.time() - 60, "older": time.time() - 900})
 
 
 async def test_an_edge_has_its_summary_metrics():
@@ -176,7 +179,7 @@ async def test_a_failing_instance_is_named_with_its_cause_and_an_occasional_erro
     rows = (SICK, instance("c2", succeeded=999, failures={"status-500": 6}))
     shown = await ask("/v1/mesh/traffic", signals=TrafficMetrics((BUSY,), instances=rows))
     (row,) = shown["FailingInstances"]
-    text = "c1 (10.0.0.2:21000): it responds with 503 (9 of 10 attempts), ejected for 9s (errors), seen from s1"
+    text = "c1 (10.0.0.2:21000): it responds with 503 (most attempts), ejected for 9s (errors), seen from s1"
     assert (row["Node"], row["WorkingPeers"], row["Text"], shown["Services"][0]["Why"]) == ("c1", 1, text, text)
 
 
@@ -207,3 +210,46 @@ async def test_a_failing_instance_is_shown_only_with_its_service_and_node(servic
     shown = await ask("/v1/mesh/traffic", rights=rights, signals=TrafficMetrics((BUSY,), instances=(SICK,)))
     assert [one["CallerNodes"] for one in shown["FailingInstances"]] == callers
     assert "s1" not in json.dumps(shown)
+
+
+async def test_an_instance_has_its_own_counts_if_retries_hide_its_failures():
+    edge = EdgeMetrics("web", "api", "http", 20.0, Counts(1200))
+    shown = await ask("/v1/mesh/traffic", signals=TrafficMetrics((edge,), instances=(SICK,)))
+    assert "(9 of 10 attempts)" in shown["Services"][0]["Why"]
+
+
+async def test_a_suspect_has_the_error_rate_of_its_service_if_only_one_caller_fails():
+    trend = Trend(normal=Period(counts=Counts(600)))
+    edges = tuple(
+        EdgeMetrics(source, "api", "http", 1.0, Counts(59, failed), trend=trend)
+        for source, failed in (("admin", 0), ("web", 55))
+    )
+    shown = await ask("/v1/mesh/traffic", signals=TrafficMetrics(edges))
+    assert (shown["Services"][0]["Failed"], shown["Services"][0]["Requests"]) == (55, 118)
+    assert shown["Suspects"][0]["Text"] == "47 % of calls fail or hang (normally 0 %), all of them from web"
+
+
+@pytest.mark.parametrize(
+    ("source", "destination", "state", "query", "is_shown"),
+    [
+        ("web", "api", "idle", "", True),
+        ("web", "Old", "idle", "", False),
+        ("old", "api", "idle", "", False),
+        ("web", "old", "called", "", True),
+        ("web", "old", "idle", "service=old", True),
+        ("old", "api", "stopped", "", True),
+        ("older", "api", "stopped", "", False),
+        ("old", "older", "stopped", "", False),
+    ],
+)
+async def test_the_idle_edges_of_a_removed_service_are_omitted(source, destination, state, query, is_shown):
+    gap = Gap(seconds=90.0, since_s=60.0, was_steady=state == "stopped", is_idle=state != "called")
+    edge = EdgeMetrics(source, destination, "http", 0.0, Counts(int(state == "called")), trend=Trend(gap=gap))
+    shown = await ask("/v1/mesh/traffic", query, signals=TrafficMetrics((edge,)))
+    assert (len(shown["Edges"]), len(shown["Services"])) == (is_shown, is_shown)
+    assert bool(shown["Stopped"]) == (is_shown and state == "stopped")
+
+
+async def test_a_token_sees_only_the_removed_services_that_it_may_read():
+    rights = AclAuthorizer([Rule("service", name, False, "read") for name in ("api", "db", "old")])
+    assert (await ask("/v1/mesh/traffic", rights=rights, signals=TrafficMetrics((TCP,))))["Removed"] == ["old"]

@@ -35,7 +35,7 @@ export function success(failed, total) {
   if (failed === 0) return "100 %";
   if (failed >= total) return "0 %";
   const percent = (100 * (total - failed)) / total;
-  const shown = percent >= 99 ? Math.floor(percent * 100) / 100 : Math.floor(percent * 10) / 10;
+  const shown = Number(percent.toFixed(percent > 99 ? 2 : 1));
   return `${Math.min(99.99, Math.max(0.1, shown))} %`;
 }
 

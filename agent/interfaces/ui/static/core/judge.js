@@ -72,6 +72,24 @@ export function downServer(service) {
   return service?.Name === "consul" && service.FailingCheck === SERF_HEALTH_NAME ? service.FailingNode : "";
 }
 
+/** @typedef {{Source: string, Destination: string, Since: string, Note: string}} Stop */
+
+/** Return the stopped calls from and to a service. @param {{Stopped?: Stop[]} | undefined} traffic @param {string} service */
+export function stopsOf(traffic, service) {
+  return traffic?.Stopped?.filter(({ Source, Destination }) => Source === service || Destination === service) ?? [];
+}
+
+/** Return true if a call's steady traffic has stopped. @param {{Stopped?: Stop[]}} traffic @param {Call} call */
+export function hasStopped(traffic, call) {
+  return traffic.Stopped?.some(({ Source, Destination }) => Source === call.Source && Destination === call.Destination) ?? false;
+}
+
+/** Return true if a suspect host or link explains a service's problem. @param {any} traffic @param {string} service */
+export function isHostsFault(traffic, service) {
+  const { Services = [], Affected = [] } = traffic?.SuspectHosts ?? {};
+  return Services.includes(service) || Affected.includes(service);
+}
+
 /** Return true for the name of a person or a job, or of a group of them. @param {string} name */
 export function isUser(name) {
   return /^(user|group):/.test(name);
@@ -118,6 +136,7 @@ export function troubles(services, traffic) {
   const explained = new Map(Object.entries(ExplainedBy));
   const failing = Edges.filter((call) => call.Source && rank(ofCalls(call)) < 2); // clients outside the mesh are not services
   const involved = new Set([...failing.map((call) => call.Destination), ...Suspects.flatMap(({ Service, Affected }) => [Service, ...Affected.filter((name) => explained.has(name))])]);
+  for (const { Name } of Services) if (isHostsFault(traffic, Name)) involved.add(Name);
   const missing = unregistered(services, Services);
   const blocked = DeniedRequests.filter(({ Severity }) => Severity !== "hint");
   /** @type {Trouble[]} */

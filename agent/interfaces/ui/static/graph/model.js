@@ -2,7 +2,7 @@
 /** The contents of the service graph: which calls it shows, and the text and state of each node and edge. */
 
 import { byteRate, latency, rate, whole } from "../core/format.js";
-import { clusterOf, isActive, isTcp, isUser, ofCalls, ofHealth, rank, unregistered, worst } from "../core/judge.js";
+import { clusterOf, hasStopped, isActive, isHostsFault, isTcp, isUser, ofCalls, ofHealth, rank, unregistered, worst } from "../core/judge.js";
 import { problems, share, total, versionsOf } from "../screens/calls.js";
 import { inProgress, split } from "../screens/canary.js";
 
@@ -57,11 +57,12 @@ export function graphOf(page, calls, troubles, centre) {
   const dialed = new Map(calls.filter((call) => call.Outcome).reverse().map((call) => [call.Destination, call]));
   const splits = new Map(inProgress(page).map((canary) => [canary.Service, split(canary)]));
   // Finding a root cause or a missing registration needs the whole catalog.
-  const roles = page.isPartial("overview") ? new Map() : rolesOf(troubles, unregistered(overview.Services, traffic.Services));
+  const roles = page.isPartial("overview") ? new Map() : rolesOf(troubles, traffic, unregistered(overview.Services, traffic.Services));
+  const removed = new Set(traffic.Removed);
   const nodes = names.map((one) => {
     const [service, inbound, role, egress] = [health.get(one), totals.get(one), roles.get(one), dialed.get(one)];
     const isExternal = !one || Boolean(egress) || (!service && one.includes("."));
-    const quiet = isUser(one) ? one.split("/")[0].replace(":", ", ") : egress ? `${egress.Outcome} host` : sending.has(one) ? (clusterOf(one) ? "remote caller" : one ? "outbound only" : "clients") : "idle";
+    const quiet = isUser(one) ? one.split("/")[0].replace(":", ", ") : egress ? `${egress.Outcome} host` : sending.has(one) ? (clusterOf(one) ? "remote caller" : one ? "outbound only" : "clients") : removed.has(one.toLowerCase()) ? "deregistered" : "idle";
     return {
       name: one || OUTSIDE,
       role,
@@ -76,7 +77,10 @@ export function graphOf(page, calls, troubles, centre) {
   const path = onPaths(calls, troubles);
   const edges = calls.map((call) => {
     const line = edge(call, roles.get(call.Destination) === "affected", { isFew, isCentred: Boolean(centre) });
-    return path.has(call) ? { ...line, isOnPath: true, tone: worst(line.tone, "warning"), isMinor: false } : line;
+    const marked = { ...line, tone: worst(line.tone, "warning"), isOnPath: path.has(call), isMinor: line.isMinor && !path.has(call) };
+    if (hasStopped(traffic, call)) return { ...marked, text: "stopped", brief: "stopped", isMinor: !isFew };
+    const isSlow = troubles.some(({ suspect }) => suspect?.Kind === "slow" && suspect.Service === call.Destination && suspect.Affected.includes(call.Source));
+    return isSlow || marked.isOnPath ? marked : line;
   });
   return { nodes, edges: edges.sort((one, other) => rank(one.tone) - rank(other.tone) || Number(one.isAffected) - Number(other.isAffected)) };
 }
@@ -106,14 +110,14 @@ function edge(call, isToAffected, { isFew, isCentred }) {
   return { ...line, tone, text: brief && (line.isTcp ? flow(call) : brief), brief, isMinor: !(isFew && (isCentred || line.isTcp)) };
 }
 
-/** Return the role of each service that takes part in a failure. @param {Trouble[]} troubles @param {Set<string>} missing the unregistered services */
-function rolesOf(troubles, missing) {
+/** Return the role of each service that takes part in a failure. @param {Trouble[]} troubles @param {any} traffic @param {Set<string>} missing the unregistered services */
+function rolesOf(troubles, traffic, missing) {
   /** @type {Map<string, Role>} */
   const roles = new Map();
   for (const { service, begins, affected, suspect } of troubles) {
-    if (!begins) roles.set(service, "affected");
-    else if (suspect) roles.set(service, suspect === troubles[0].suspect ? "cause" : "suspect");
-    else if (affected.length && !troubles[0].suspect) roles.set(service, "cause");
+    if (!begins || isHostsFault(traffic, service)) roles.set(service, "affected");
+    else if (suspect) roles.set(service, suspect === traffic.Suspects[0] && !traffic.SuspectHosts ? "cause" : "suspect");
+    else if (affected.length && !traffic.Suspects?.length && !traffic.SuspectHosts) roles.set(service, "cause");
   }
   for (const service of missing) roles.set(service, "unregistered");
   return roles;
@@ -123,8 +127,10 @@ function rolesOf(troubles, missing) {
 function summary(calls, role, hasRoom) {
   const amount = isTcp(calls) ? connections(calls) : rate(calls.Rate);
   if (role === "unregistered") return "not registered";
-  if (role === "cause") return hasRoom ? `root cause, ${amount}` : "root cause";
   const found = problems(calls);
+  const symptom = found[0] ?? (calls.MeanMs && latency(calls.MeanMs));
+  if (role === "cause") return hasRoom ? `root cause, ${symptom || amount}` : "root cause";
+  if (role && hasRoom && !found.length && symptom) return `${amount}, ${symptom}`;
   if (!hasRoom) return found[0] ?? (calls.MeanMs ? `${amount}, ${latency(calls.MeanMs)}` : amount);
   if (isTcp(calls) && !found.length) return flow(calls);
   return (found.length > 1 ? found : [amount, found[0] ?? "100 % success"]).join(", ");

@@ -17,7 +17,7 @@ export function problems({ Requests, Failed, Denied }) {
 /** Add up metrics. Percentiles cannot be added, so the result has none. @param {Golden[]} all @returns {Golden | undefined} */
 export function total(all) {
   if (all.length < 2) return all[0];
-  const counts = ["Requests", "Failed", "ClientErrors", "Denied", "Rate", "Open", "Stalled", "SentRate", "ReceivedRate"].map((field) => [field, all.reduce((sum, one) => sum + (Object(one)[field] ?? 0), 0)]);
+  const counts = ["Requests", "Failed", "ClientErrors", "Denied", "Rate", "Open", "Stalled", "SentRate", "ReceivedRate", "BytesSent", "BytesReceived"].map((field) => [field, all.reduce((sum, one) => sum + (Object(one)[field] ?? 0), 0)]);
   return { ...all[0], ...Object.fromEntries(counts), P50Ms: null, P99Ms: null };
 }
 
@@ -26,7 +26,7 @@ export function share(part, all) {
   if (!part) return "0 %";
   const percent = Math.min(100, (100 * part) / all);
   if (percent > 99 && part < all) return "over 99 %";
-  return percent < 0.1 ? "under 0.1 %" : `${percent < 10 ? percent.toFixed(1).replace(".0", "") : Math.round(percent)} %`;
+  return percent < 0.1 ? "under 0.1 %" : `${percent < 10 ? Math.round(percent * 10) / 10 : Math.round(percent)} %`;
 }
 
 /**

@@ -17,10 +17,13 @@ const MINUTE_MS = 60_000;
 const HEIGHT = 36;
 const CHANGES = 12;
 const TICK_MS = 15 * MINUTE_MS;
-const LAST_FULL_MINUTE = MINUTES - 2; // the current minute is still incomplete
 
-/** @param {{Minutes: Minute[], Changes?: Change[]}} history @param {string} now the agent's time @param {boolean} isTcp @returns {Content} */
-export function hour({ Minutes, Changes = [] }, now, isTcp) {
+/**
+ * @param {{Minutes: Minute[], Changes?: Change[]}} history @param {string} now the agent's time @param {boolean} isTcp
+ * @param {any} current the last 60 seconds, as in the rest of the page; the latest bar covers another period
+ * @returns {Content}
+ */
+export function hour({ Minutes, Changes = [] }, now, isTcp, current) {
   const hasBytes = Minutes.some(bytesOf);
   if (!hasBytes && !Minutes.some((minute) => minute.Requests) && !Changes.length) return null;
   const latest = Math.max(Date.parse(now), ...[...Minutes, ...Changes].map(({ At }) => Date.parse(At)));
@@ -33,7 +36,7 @@ export function hour({ Minutes, Changes = [] }, now, isTcp) {
   /** @param {string} title @param {(minute: Minute) => number | null} of @param {(value: number) => string} format @param {string} tone */
   const row = (title, of, format, tone) => {
     const bars = Minutes.filter((minute) => of(minute) !== null).map((minute) => ({ place: place(minute.At), value: of(minute) ?? 0 }));
-    const label = summary(bars, format);
+    const label = summary(bars, current ? of(current) : null, format);
     return [
       h("dt", null, title, h("span", null, label)),
       h("dd", null, chart(`${title} over the last hour: ${label}`, bars, { marks, grid: ticks.map((tick) => tick.place) }, tone), axis(ticks)),
@@ -62,11 +65,10 @@ function bytesOf(minute) {
   return minute.BytesSent + minute.BytesReceived;
 }
 
-/** @param {Bar[]} bars @param {(value: number) => string} format */
-function summary(bars, format) {
-  const highest = Math.max(0, ...bars.map((bar) => bar.value));
-  const recent = bars.find((bar) => bar.place >= LAST_FULL_MINUTE);
-  return highest ? `peak ${format(highest)}${recent ? `, now ${format(recent.value)}` : ""}` : "none";
+/** @param {Bar[]} bars @param {number | null} current @param {(value: number) => string} format */
+function summary(bars, current, format) {
+  const highest = Math.max(current || 0, ...bars.map((bar) => bar.value));
+  return highest ? `peak ${format(highest)}${current === null ? "" : `, now ${format(current)}`}` : "none";
 }
 
 /** @param {string} label @param {Bar[]} bars @param {{marks: number[], grid: number[]}} lines @param {string} tone */
@@ -97,8 +99,8 @@ function changes(all) {
     h(
       "ul",
       { class: "changes" },
-      all.slice(0, CHANGES).map(({ At, Subject, Text, Status }) =>
-        h("li", null, time(At), " ", Status ? health(Status, name(Subject)) : h("strong", null, name(Subject)), " ", name(Text)),
+      all.slice(0, CHANGES).map(({ At, What, Subject, Text, Status }) =>
+        h("li", null, time(At), What === "intention" ? " intention " : " ", Status ? health(Status, name(Subject)) : h("strong", null, name(Subject)), " ", name(Text)),
       ),
     ),
     all.length > CHANGES && h("p", { class: "quiet" }, `and ${all.length - CHANGES} earlier changes`),

@@ -5,7 +5,7 @@ import "../graph/picture.js";
 
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { ofCalls, rank } from "../core/judge.js";
+import { hasStopped, ofCalls, rank } from "../core/judge.js";
 import { state } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { matching, table } from "../core/table.js";
@@ -32,7 +32,7 @@ const NO_METRICS = { Requests: 0, Failed: 0, ClientErrors: 0, Denied: 0, Rate: 0
 const LEGEND = {
   cause: "likely root cause",
   suspect: "also a suspect",
-  affected: "affected by an upstream",
+  affected: "affected",
   unregistered: "called, but not registered",
   remote: "in another datacenter or peer",
   external: "outside the mesh",
@@ -49,7 +49,7 @@ export function neighbours(page, calls, troubles, centre) {
   const text = (/** @type {Call} */ call) => `${call.Source} ${call.Destination}`;
   const path = onPaths(calls, troubles);
   const external = externalCalls(page, calls);
-  const urgency = (/** @type {Call} */ call) => (path.has(call) ? -1 : severity(call));
+  const urgency = (/** @type {Call} */ call) => (path.has(call) ? -1 : hasStopped(page.answers.traffic, call) ? rank("warning") : severity(call));
   const rows = [...calls, ...external].sort((one, other) => urgency(one) - urgency(other) || byName(one, other));
   const found = matching(page, rows, text);
   const count = namesIn(found).length;
@@ -66,7 +66,7 @@ export function neighbours(page, calls, troubles, centre) {
       // A new element starts a new layout. That must not depend on whether the external hosts were read first.
       h("mesh-graph", { key: `${isPart} ${external.length > 0} ${page.query.get("filter")}`, role: "group", "aria-label": "Graph of the calls in the table", graph }),
       legend(graph),
-      found.filter((call) => call.Denied).slice(0, DENIED_SHOWN).map((call) => h("p", { class: "quiet" }, allowCommand(call.Source, call.Destination))),
+      Boolean(centre) && found.filter((call) => call.Denied).slice(0, DENIED_SHOWN).map((call) => h("p", { class: "quiet" }, allowCommand(call.Source, call.Destination))),
     ),
     h("section", { "aria-label": "Calls" }, table(page, {
       caption: "Calls",
@@ -88,10 +88,11 @@ export function neighbours(page, calls, troubles, centre) {
 function externalCalls(page, calls) {
   const { egress, traffic } = page.answers;
   const measured = new Set(calls.map((call) => `${call.Source}\n${call.Destination}`));
+  const removed = new Set(traffic.Removed);
   const found = new Map();
   for (const { Service, Host, Protocol, Outcome, LastAt } of egress?.Hosts ?? []) {
     const pair = `${Service}\n${Host}`;
-    if (measured.has(pair) || Date.parse(traffic.At) - Date.parse(LastAt) > HOUR_MS || Date.parse(found.get(pair)?.LastAt) > Date.parse(LastAt)) continue;
+    if (measured.has(pair) || removed.has(Service.toLowerCase()) || Date.parse(traffic.At) - Date.parse(LastAt) > HOUR_MS || Date.parse(found.get(pair)?.LastAt) > Date.parse(LastAt)) continue;
     found.set(pair, { ...NO_METRICS, Source: Service, Destination: Host, Protocol, Outcome, LastAt }); // the latest outcome of any port
   }
   return [...found.values()];

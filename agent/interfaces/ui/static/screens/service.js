@@ -4,7 +4,7 @@
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { clusterOf, isTcp, isUser, troubles } from "../core/judge.js";
+import { clusterOf, isHostsFault, isTcp, isUser, stopsOf, troubles } from "../core/judge.js";
 import { facts, state, tabs, time } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { settings } from "../core/settings.js";
@@ -18,7 +18,7 @@ import { learnedRoutes } from "./learned.js";
 import { egressRead, neighbours } from "./neighbours.js";
 import { routing, routingReads } from "./routing.js";
 import { user, userReads } from "./user.js";
-import { describe, historyRead } from "./verdict.js";
+import { describe, historyRead, stopped, suspectHosts } from "./verdict.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
 
@@ -72,9 +72,11 @@ function overview(page, service) {
   const own = traffic.Services.filter((/** @type {any} */ one) => one.Name === service);
   const [inbound, tcp] = [total(own), own.find(isTcp)];
   const trouble = found.find((one) => one.service === service);
+  const stops = stopsOf(traffic, service);
+  const problems = [isHostsFault(traffic, service) && suspectHosts(page, traffic.SuspectHosts), trouble && describe(page, trouble), stops.length > 0 && stopped(stops)];
   if (!known && !calls.length) return h("p", { class: "none" }, "Service ", name(service), " does not exist, or your token cannot read it.");
   return [
-    trouble ? h("section", { class: "verdict" }, describe(page, trouble)) : h("p", null, untroubled(page, service)),
+    problems.some(Boolean) ? h("section", { class: "verdict" }, problems) : h("p", null, untroubled(page, service)),
     gatewayProblems(page, service),
     facts([
       ["Instances", known && whole(known.Instances)],
@@ -90,7 +92,7 @@ function overview(page, service) {
     canarySteps(page, service),
     known?.Kind === "mesh-gateway" ? h("p", { class: "none" }, "This gateway relays encrypted connections. They count for the called services.") : neighbours(page, calls, found, service),
     learnedRoutes(page, service),
-    history && hour(history, traffic.At, own.length > 0 && own.every(isTcp)),
+    history && hour(history, traffic.At, own.length > 0 && own.every(isTcp), inbound),
   ];
 }
 

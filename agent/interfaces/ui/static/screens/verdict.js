@@ -3,7 +3,7 @@
 
 import { h } from "../core/dom.js";
 import { counted, duration, rate, whole } from "../core/format.js";
-import { clusterOf, downServer, failingSince, isTcp, ofCalls, rank } from "../core/judge.js";
+import { clusterOf, downServer, failingSince, isHostsFault, isTcp, ofCalls, rank } from "../core/judge.js";
 import { minute, state, time, when } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { name } from "../core/text.js";
@@ -45,9 +45,10 @@ function hasFailingCalls({ calls }) {
 /** @param {Page} page @param {Trouble[]} troubles @param {Record<string, any>} answers @returns {Content} */
 export function verdict(page, troubles, { overview, traffic }) {
   const refused = (traffic?.Edges ?? []).filter((/** @type {Call} */ call) => call.Denied);
-  const { Services = [], Affected = [] } = traffic?.SuspectHosts ?? {};
-  const shown = shownOf(troubles.filter(({ service }) => !Services.includes(service) && !Affected.includes(service)));
-  const rest = troubles.length - shown.length;
+  const own = troubles.filter(({ service }) => !isHostsFault(traffic, service));
+  const shown = shownOf(own);
+  const affected = new Set(shown.flatMap((trouble) => trouble.affected));
+  const rest = own.filter((trouble) => !shown.includes(trouble) && (trouble.begins || !affected.has(trouble.service))).length;
   return h(
     "section",
     { class: "verdict", "aria-label": "Health summary" },
@@ -63,7 +64,7 @@ export function verdict(page, troubles, { overview, traffic }) {
 }
 
 /** @param {Page} page @param {{Nodes: string[], Text: string, Since: string | null, Services: string[], Affected: string[]}} suspect */
-function suspectHosts(page, { Nodes, Text, Since, Services, Affected }) {
+export function suspectHosts(page, { Nodes, Text, Since, Services, Affected }) {
   const nodes = Nodes.map((node, place) => [place ? " and " : "", h("a", { href: page.link(["nodes", node]) }, name(node))]);
   return h(
     "article",
@@ -74,8 +75,8 @@ function suspectHosts(page, { Nodes, Text, Since, Services, Affected }) {
   );
 }
 
-/** @param {{Source: string, Destination: string, Since: string, Note: string}[]} edges */
-function stopped(edges) {
+/** @param {import("../core/judge.js").Stop[]} edges */
+export function stopped(edges) {
   return h(
     "article",
     { key: "stopped calls", class: "warning" },
@@ -148,7 +149,7 @@ export function describe(page, trouble) {
       null,
       start && ["Failing since ", minute(start.at), start.isExact ? ". " : " or earlier. "],
       clusterOf(service) && affected.length > 0 && ["It is in the ", name(clusterOf(service)), ". ", h("a", { href: page.link(["explain"], { source: affected[0], destination: service }) }, "Find the hop that fails"), ". "],
-      begins ? (isFailing && !suspect && !isPartial && !clusterOf(service) ? "Its own calls do not explain this. " : "") : beyond.length > denied.length && ["Caused by its calls to ", list(beyond, link), ". "],
+      begins ? (isFailing && !suspect && !isPartial && !clusterOf(service) && !isHostsFault(page.answers.traffic, service) ? "Its own calls do not explain this. " : "") : beyond.length > denied.length && ["Caused by its calls to ", list(beyond, link), ". "],
       denied.length > 0 && ["Its calls to ", list(denied, link), " are denied. ", allowCommand(service, denied[0])],
       callers,
     ),
@@ -190,10 +191,10 @@ function refusals(page, calls) {
 }
 
 /**
- * Render the first few names and the number of remaining ones.
+ * Render the first few names, in alphabetical order, and the number of remaining ones.
  * @param {string[]} names @param {(name: string) => Content} link @returns {Content}
  */
 function list(names, link) {
-  const shown = names.slice(0, NAMES).map((one, place) => [place ? ", " : "", link(one)]);
+  const shown = names.slice(0, NAMES).sort().map((one, place) => [place ? ", " : "", link(one)]);
   return names.length > NAMES ? [shown, ` and ${names.length - NAMES} more`] : shown;
 }
