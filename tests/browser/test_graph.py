@@ -183,10 +183,12 @@ def test_the_summary_names_a_cut_link_and_stopped_traffic(browser, agent, rate, 
     app.run(60)
     with browser.visit(agent.url) as visit:
         serve(visit, "traffic", json.loads(trio.run(traffic_body, app)))
+        health = {"Instances": 1, "Passing": 1, "Warning": 0, "Critical": 0, "Tags": [], "Why": "", "Versions": []}
+        serve(visit, "overview", {"Nodes": 3, "Services": [{"Name": row.name, **health} for row in app.services]})
         visit.open("topology")
         summary = visit.page.get_by_label("Health summary")
         summary.get_by_text(expected).wait_for()
-        assert "healthy" not in summary.inner_text()
+        assert "are healthy" not in summary.inner_text()
         visit.check_access()
         visit.page.locator("mesh-graph .node").first.wait_for()
         assert visit.page.locator("mesh-graph .cause").count() == 0

@@ -22,6 +22,7 @@ const lacksSidecar = (service) => !service.InMesh && !service.Kind && service.Na
  * @param {any} traffic @param {string} service @param {import("../core/judge.js").Trouble | undefined} trouble
  */
 function ofTraffic(traffic, service, trouble) {
+  if (trouble?.deniedRequests) return trouble.deniedRequests.Text;
   if (isHostsFault(traffic, service)) {
     const { Nodes } = traffic.SuspectHosts;
     return `likely caused by the ${Nodes.length > 1 ? "link between" : "host"} ${Nodes.join(" and ")}`;
