@@ -264,13 +264,7 @@ class TrafficMetricsApi(Endpoints):
             for name, end in sorted(metrics.certificate_ends.items())
             if service in ("", fold(name)) and authorizer.allows("service", "read", name)
         }
-        not_listening: list[SilentApplication] = [
-            {"Service": one.service, "Node": one.node, "Address": one.address}
-            for one in metrics.silent
-            if service in ("", fold(one.service))
-            and authorizer.allows("service", "read", one.service)
-            and authorizer.allows("node", "read", one.node)
-        ]
+        not_listening = _not_listening(metrics, service, authorizer)
         failing = list(failing_instances(metrics.instances, edges, authorizer))
         slow = slow_instances(metrics.instances, authorizer)
         texts: dict[str, list[str]] = {}
@@ -427,6 +421,16 @@ def _denied_services(metrics: TrafficMetrics, service: str, authorizer: AclAutho
 def _concerns(service: str, *labels: str) -> bool:
     """Return whether the query's filter `service` is empty, or matches one of the labels."""
     return not service or any(is_label_of(label, service) for label in labels)
+
+
+def _not_listening(metrics: TrafficMetrics, service: str, authorizer: AclAuthorizer) -> list[SilentApplication]:
+    return [
+        {"Service": one.service, "Node": one.node, "Address": one.address}
+        for one in metrics.silent
+        if service in ("", fold(one.service))
+        and authorizer.allows("service", "read", one.service)
+        and authorizer.allows("node", "read", one.node)
+    ]
 
 
 def _metrics_of(gathered: EdgesGathered) -> TrafficMetrics:
