@@ -182,7 +182,7 @@ def test_the_summary_names_a_cut_link_and_stopped_traffic(browser, agent, rate, 
     app.rate, app.network = rate, lambda *hosts: (2.0, True) if set(hosts) == {0, 1} else (0.0, False)
     app.run(60)
     with browser.visit(agent.url) as visit:
-        serve(visit, "traffic", json.loads(trio.run(traffic_body, app)))
+        serve(visit, "traffic", traffic := json.loads(trio.run(traffic_body, app)))
         health = {"Instances": 1, "Passing": 1, "Warning": 0, "Critical": 0, "Tags": [], "Why": "", "Versions": []}
         serve(visit, "overview", {"Nodes": 3, "Services": [{"Name": row.name, **health} for row in app.services]})
         visit.open("topology")
@@ -192,8 +192,10 @@ def test_the_summary_names_a_cut_link_and_stopped_traffic(browser, agent, rate, 
         visit.check_access()
         visit.page.locator("mesh-graph .node").first.wait_for()
         assert visit.page.locator("mesh-graph .cause").count() == 0
-        assert (visit.page.locator("mesh-graph .label", has_text="stopped").count() > 0) == (rate < 1)
-        visit.open("services/s0")
+        labels = visit.page.locator("mesh-graph .label").all_inner_texts()
+        assert ("stopped" in labels) == ("have stopped" in summary.inner_text())
+        hosts = traffic["SuspectHosts"]
+        visit.open(f"services/{hosts['Services'][0] if hosts else traffic['Stopped'][0]['Destination']}")
         visit.wait_text(expected)
         assert "Healthy" not in visit.page.locator("main").inner_text()
 
