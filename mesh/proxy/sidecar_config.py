@@ -623,6 +623,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     otel_conventions: Annotated[bool, ProxySettings.otel_conventions] = False
     routed_ports: Annotated[RoutedPorts, HARMLESS_0_8] = UNROUTED  # of a container or unit; read by the agent
     otlp_name: Annotated[str, HARMLESS_0_8] = ""  # replaces `service` in spans and logs
+    former_captured: Annotated[tuple[tuple[str, int, float], ...], HARMLESS_0_9] = ()  # see `with_former_captured`
 
     @property
     def access_logs(self) -> tuple[AccessLogConfig, ...]:

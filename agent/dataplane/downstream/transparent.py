@@ -47,7 +47,7 @@ from mesh.proxy.directory import directory_key, listed_service
 from mesh.proxy.external_match import PortHosts, is_among, is_ip_address, is_proxy_request, may_name, requested_host
 from mesh.proxy.resources import ServedListener
 from mesh.proxy.sidecar_config import EndpointConfig, ExternalMatch, OutboundListener, SidecarConfig
-from mesh.proxyconfig.captured import captured_addresses
+from mesh.proxyconfig.captured import CAPTURED_MAX, OUTDATED_S, captured_addresses
 from mesh.proxyconfig.listener import ListenerConfig, TransparentConfig
 from mesh.redirection import SOCKET_MARK
 from mesh.traffic_metrics.egress import EgressKey, EgressProtocol, EgressRow, is_host_name, server_name_in
@@ -55,8 +55,6 @@ from mesh.traffic_metrics.egress import Outcome as EgressOutcome
 
 WAITING_MAX = 1024  # connections of one transparent listener that wait for their services to be loaded
 WAITING_S = 10.0  # long enough for a leader election or an agent restart
-CAPTURED_MAX = 4096  # former discovered addresses of one sidecar, which outdated rules may still redirect
-OUTDATED_S = 10.0  # until such an address counts as outside the mesh, where other rules redirect it too
 
 _DENIAL_KINDS = 16  # of repeated log lines, so that a busy pair of services rarely hides another
 _WEB_PORTS = (80, 443)  # their clients speak first, and name the host
@@ -320,6 +318,8 @@ class TransparentAcceptor(TcpAcceptor):
             self._relayed_ports.update(self._egress_ports)
         current, former = dict.fromkeys(captured_addresses(sidecar), math.inf), []
         served = {(listener.bind_address, listener.bind_port) for listener in sidecar.outbound}
+        for host, port, deadline_s in sidecar.former_captured:
+            self._captured.setdefault((host, port), self.reactor.now + deadline_s - time.time())
         for address, until in self._captured.items():
             if address not in current:  # one that is still served is leaving the mesh in order
                 former.append((address, 0.0 if address in served else min(until, self.reactor.now + OUTDATED_S)))
@@ -328,8 +328,8 @@ class TransparentAcceptor(TcpAcceptor):
     def _was_captured(self, original: Address) -> bool:
         """Return whether only a rule for a discovered address can have redirected a connection.
 
-        A new worker does not know the addresses of its predecessor. It recognizes them because no egress rule of the
-        workload redirects their port, and no listener has their address.
+        A new worker gets only the most recent addresses of its predecessor. It recognizes the others because no egress
+        rule of the workload redirects their port, and no listener has their address.
         """
         if (until := self._captured.get(original)) is None:
             is_egress = self._relayed_ports is None or original[1] in self._relayed_ports

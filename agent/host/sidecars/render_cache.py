@@ -27,6 +27,7 @@ from mesh.model.workload_identity import UNVERIFIED, declared_identity
 from mesh.model.workload_ports import deciding_services, workload_ports
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+from mesh.proxyconfig.captured import with_former_captured
 from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.origination import Origination
 from mesh.proxyconfig.render import render, with_rules
@@ -78,7 +79,10 @@ class CachedRenderer:
         key_sets: KeySets,
         credentials: Credentials | None = None,
         acls_enforced: Callable[[], bool] = bool,
+        *,
+        unix_time_s: Callable[[], float],
     ) -> None:
+        self._unix_time_s = unix_time_s
         self._acls_enforced = acls_enforced
         self._credentials = credentials
         self.awaiting_credentials: set[str] = set()  # the sidecars that have no configuration only for that reason
@@ -163,6 +167,8 @@ class CachedRenderer:
             config, faults = _servable_part(result.config, accepted)
             (self.partial.add if faults or unclear else self.partial.discard)(proxy_id)
             warnings, idle = (*result.warnings, *unclear, *faults), upstreams_without_instances(result.config)
+        if config is not None and config.workload_slot and (previous := former.config or accepted):
+            config = with_former_captured(config, previous, self._unix_time_s())
         idle -= {
             name for name in sidecar.upstreams if chains.problem(name, sidecar.namespace)
         }  # these have a warning of their own

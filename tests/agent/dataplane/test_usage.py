@@ -2,6 +2,7 @@
 
 import random
 import socket
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from mesh.model.egress import RoutedPorts
 from mesh.proxy.host_counts import no_rows
 from mesh.proxy.resources import ServedListener
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
+from mesh.proxyconfig.captured import OUTDATED_S, with_former_captured
 from mesh.proxyconfig.listener import listener_config
 from tests.agent.dataplane.redirection import TRANSPARENT
 from tests.support.agents.workers import Authority
@@ -105,7 +107,42 @@ async def test_a_formerly_captured_address_is_relayed_only_once_it_is_outside_th
                 relayed.append(sock.fileno() >= 0)
                 for accepted in tuple(listener.accepted):
                     accepted.abort()
-            clock[0] += transparent.OUTDATED_S
+            clock[0] += OUTDATED_S
+            reactor.turn()
+    reactor.dispose()
+    assert relayed == expected
+
+
+@pytest.mark.sources
+@pytest.mark.parametrize(
+    ("age_s", "leaves_in_order", "expected"),
+    [(0, False, [False, True]), (60, False, [True, True]), (0, True, [True, True])],
+)
+async def test_a_new_worker_does_not_relay_an_address_that_has_just_been_captured_while_it_learns(
+    monkeypatch, age_s, leaves_in_order, expected
+):
+    clock, relayed = [0.0], []
+    reactor = Reactor(clock=lambda: clock[0])
+    sidecar = replace(Authority().sidecar("web"), egress_mode="observe", workload_slot=21000)
+    builder = AcceptorBuilder(reactor, random.Random(1), Names(), UsageLog(), pytest.fail)
+    listener = builder.build(listener_config(sidecar, TRANSPARENT), Tracer(random.Random(1)), no_rows)
+    listener.update(listener_config(sidecar, TRANSPARENT), SidecarIdentity(sidecar))
+    monkeypatch.setattr(transparent, "time", SimpleNamespace(time=lambda: 1000.0 + age_s))
+    with socket.create_server(("127.0.0.1", 0)) as application:
+        monkeypatch.setattr(transparent, "original_destination", lambda _sock: application.getsockname())
+        leaving = OutboundListener(*application.getsockname(), TargetConfig("api", ()), role="virtual")
+        config = replace(sidecar, outbound=(replace(leaving, is_discovered=True),))
+        for outbound in ((leaving,) * leaves_in_order, (), ()):
+            config = with_former_captured(replace(sidecar, outbound=outbound), config, 1000.0)
+        listener.follow_captured(config)
+        for _ in expected:
+            with socket.create_connection(application.getsockname()) as sock:
+                sock.setblocking(False)
+                listener.accept(sock, sock.getsockname())
+                relayed.append(sock.fileno() >= 0)
+                for accepted in tuple(listener.accepted):
+                    accepted.abort()
+            clock[0] += OUTDATED_S
             reactor.turn()
     reactor.dispose()
     assert relayed == expected
