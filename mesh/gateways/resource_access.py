@@ -13,7 +13,7 @@ Each Secret of a route needs the permission for that Secret or for its namespace
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -220,7 +220,7 @@ def require_redirects(stored: Entries, rights: AclAuthorizer, written: Sequence[
     before, after = _Routing(stored), _Routing({**stored, **{entry.key: entry for entry in relevant}})
     exposed = after.reached((_GATEWAY,))
     for entry in relevant:
-        (sources, targets), former = _hops(entry), stored.get(entry.key)
+        sources, targets, former = _hops(entry).sources, _hops(entry).targets, stored.get(entry.key)
         if exposed.isdisjoint(sources):
             continue
         foreign = after.reached(targets) - set(targets if entry.kind == RESOURCE else ())
@@ -233,7 +233,7 @@ def require_redirects(stored: Entries, rights: AclAuthorizer, written: Sequence[
                     raise PermissionDenied(f"{rights.denial('service', 'write', name)}\nReason: {reason}")
 
 
-class _Hops(NamedTuple):
+class _Hops(msgspec.Struct, frozen=True, kw_only=True):
     """The services whose calls an entry routes, or `_GATEWAY`, and the services to which it routes them."""
 
     sources: tuple[str, ...]
@@ -276,7 +276,7 @@ def _hops(entry: ConfigEntry) -> _Hops:
                 route = document_of(entry)
                 called = filter(None, _services(route, with_providers=True))
                 sources, targets = list(_sources(route)), list(_catalog_names(called))
-        cache["hops"] = _Hops(tuple(dict.fromkeys(map(fold, sources))), tuple(map(fold, targets)))
+        cache["hops"] = _Hops(sources=tuple(dict.fromkeys(map(fold, sources))), targets=tuple(map(fold, targets)))
     return cache["hops"]
 
 

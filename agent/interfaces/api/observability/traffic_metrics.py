@@ -197,7 +197,8 @@ class HistoryChange(TypedDict):
 
     At: Annotated[str, "The time of the change"]
     What: Annotated[ChangeKind, "The kind of object that changed"]
-    Subject: Annotated[str, "The object that changed. An instance is named by its service, node and address."]
+    Subject: Annotated[str, "The object that changed"]
+    Title: Annotated[str, "The same object for people. An instance has its service, node and address, not its ID."]
     Text: Annotated[str, "A description of the change"]
     Status: Annotated[str, "The new status, for a check"]
 
@@ -388,7 +389,8 @@ class TrafficMetricsApi(Endpoints):
                 {
                     "At": rfc3339(one.at_s),
                     "What": one.kind,
-                    "Subject": one.title,
+                    "Subject": one.subject,
+                    "Title": one.title,
                     "Text": one.text,
                     "Status": one.status,
                 }

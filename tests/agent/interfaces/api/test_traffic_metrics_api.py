@@ -138,6 +138,7 @@ async def test_changes_are_listed_newest_first():
         "At": "1970-01-01T00:01:00Z",
         "What": "check",
         "Subject": "api-1 on n1",
+        "Title": "api-1 on n1",
         "Text": "check 'http' turned critical",
         "Status": "critical",
     }

@@ -9,7 +9,7 @@ import { share } from "./calls.js";
 
 /** @typedef {import("../core/dom.js").Content} Content */
 /** @typedef {{At: string, Requests: number, Failed: number, Denied: number, P99Ms: number | null, BytesSent: number, BytesReceived: number}} Minute */
-/** @typedef {{At: string, What: string, Subject: string, Text: string, Status?: string}} Change */
+/** @typedef {{At: string, What: string, Title: string, Text: string, Status?: string}} Change */
 /** @typedef {{place: number, value: number}} Bar `place`: minutes from the left edge */
 
 const MINUTES = 60;
@@ -99,8 +99,8 @@ function changes(all) {
     h(
       "ul",
       { class: "changes" },
-      all.slice(0, CHANGES).map(({ At, What, Subject, Text, Status }) =>
-        h("li", null, time(At), What === "intention" ? " intention " : " ", Status ? health(Status, name(Subject)) : h("strong", null, name(Subject)), " ", name(Text)),
+      all.slice(0, CHANGES).map(({ At, What, Title, Text, Status }) =>
+        h("li", null, time(At), What === "intention" ? " intention " : " ", Status ? health(Status, name(Title)) : h("strong", null, name(Title)), " ", name(Text)),
       ),
     ),
     all.length > CHANGES && h("p", { class: "quiet" }, `and ${all.length - CHANGES} earlier changes`),
