@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from jeepney import DBusAddress, HeaderFields, Message, MessageType, message_bus, new_method_call
 from jeepney.auth import BEGIN, make_auth_external
-from jeepney.low_level import calc_msg_size
+from jeepney.low_level import Header, calc_msg_size
 
 from agent.system.progress import timeout_steps
 from mesh.errors import Refused
@@ -70,15 +70,18 @@ class SystemdBus:
     def call(self, method: str, signature: str | None = None, *arguments: object) -> tuple[Any, ...]:
         """Call a method of systemd's manager, and return its results."""
         (response,) = self._exchange([new_method_call(_MANAGER, method, signature, arguments)])
+        if HeaderFields.signature in response.header.fields and not response.body:
+            raise Refused(f"systemd's response to {method} is not valid UTF-8; check the descriptions of its units")
         return _results(response)
 
     def properties(self, wanted: Sequence[tuple[str, str, str]]) -> list[Any]:
-        """Return the value for each unit, interface and property, or None if this systemd lacks it."""
+        """Return the value for each unit, interface and property, or None if it is missing or unreadable."""
         calls = [
             new_method_call(_unit_address(unit), "Get", "ss", (f"{_NAME}.{interface}", name))
             for unit, interface, name in wanted
         ]
-        return [None if _error(response) in _ABSENT else _results(response)[0][1] for response in self._exchange(calls)]
+        results = (() if _error(response) in _ABSENT else _results(response) for response in self._exchange(calls))
+        return [result[0][1] if result else None for result in results]
 
     def _exchange(self, calls: Sequence[Message]) -> list[Message]:
         results = []
@@ -102,7 +105,7 @@ class SystemdBus:
             data = bytes(buffer[:size])
             del buffer[:size]
             if MessageType(data[1]) in (MessageType.method_return, MessageType.error):
-                return Message.from_buffer(data)
+                return _parse(data)
 
     def _receive(self) -> None:
         for step_s in timeout_steps(TIMEOUT_S):
@@ -144,6 +147,14 @@ def _unit_address(unit: str) -> DBusAddress:
         for index, byte in enumerate(unit.encode())
     )
     return DBusAddress(f"{_PATH}/unit/{label}", _NAME, "org.freedesktop.DBus.Properties")
+
+
+def _parse(data: bytes) -> Message:
+    """Return a response, or only its header if a string is not UTF-8. systemd validates those only since 254."""
+    try:
+        return Message.from_buffer(data)
+    except UnicodeDecodeError:
+        return Message(Header.from_buffer(data)[0], ())
 
 
 def _error(response: Message) -> str:

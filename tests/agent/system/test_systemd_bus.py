@@ -1,0 +1,51 @@
+"""The D-Bus client, against a server that responds as systemd's private socket does."""
+
+import socket
+import threading
+from contextlib import closing, contextmanager
+
+import pytest
+from jeepney import DBusAddress, Parser, new_error, new_method_return, new_signal
+
+from agent.system.systemd_bus import SystemdBus
+from mesh.errors import Refused
+
+SIGNAL = new_signal(DBusAddress("/org/freedesktop/systemd1", interface="org.freedesktop.systemd1.Manager"), "Reloading")
+
+
+def serve(listener, respond):
+    with listener.accept()[0] as connection:
+        connection.recv(1024)
+        connection.sendall(b"OK " + b"0" * 32 + b"\r\n")
+        parser = Parser()
+        while data := connection.recv(4096):
+            for call in parser.feed(data):
+                connection.sendall(SIGNAL.serialise(1) + respond(call).serialise(2).replace(b"<byte>", b"\xff" * 6))
+
+
+@contextmanager
+def connected(path, respond):
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(path))
+        listener.listen()
+        (server := threading.Thread(target=serve, args=(listener, respond), daemon=True)).start()
+        with closing(SystemdBus(path, is_bus=False)) as bus:
+            yield bus
+        server.join()
+
+
+def test_a_missing_or_undecodable_property_leaves_the_others_readable(tmp_path):
+    def respond(call):
+        if (name := call.body[1]) == "Newer":
+            return new_error(call, "org.freedesktop.DBus.Error.UnknownProperty", "s", ("unknown",))
+        return new_method_return(call, "v", (("s", {"ExecStart": "tr -d <byte>", "User": ""}[name]),))
+
+    with connected(tmp_path / "s", respond) as bus:
+        wanted = [("api.service", "Service", name) for name in ("Newer", "ExecStart", "User")]
+        assert bus.properties(wanted) == [None, None, ""]
+
+
+def test_an_undecodable_result_is_an_error_with_the_methods_name(tmp_path):
+    with connected(tmp_path / "s", lambda call: new_method_return(call, "as", (["<byte>"],))) as bus:
+        with pytest.raises(Refused, match="response to ListJobs is not valid UTF-8"):
+            bus.call("ListJobs")
