@@ -142,6 +142,13 @@ class WorkloadSpec(
     exit_status: Annotated[int, Meta(ge=0, le=255)] = 0
     restarts: Annotated[int, Meta(ge=0, le=2**32)] = 0
     own_hosts: Annotated[dict[_HostsField, _OwnAddresses], Meta(max_length=OWN_NAMES_MAX)] = {}
+    started_at: Annotated[float, Meta(ge=0)] = 0.0
+
+    def without_new_reports(self) -> "WorkloadSpec":
+        """Return it without the fields that 0.8.0 rejects, and on which no rule or setting depends."""
+        return msgspec.structs.replace(
+            self, listening_ports=(), result="", exit_status=0, restarts=0, own_hosts={}, started_at=0.0
+        )
 
     @property
     def labels(self) -> dict[str, str]:

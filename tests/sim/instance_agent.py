@@ -47,6 +47,7 @@ class Agent:
         self.entries, self.applications, self.checks, self.stored_checks = {}, {}, {}, {}
         self.announced = {service: {} for service in SERVICES}
         self.is_cut_off, self.instances, self.log = False, HostInstances(), []
+        self.clock, self.registered_at, self.listening = count(1), {}, set()
         self.restart()
         self.knows_rules = True
 
@@ -60,8 +61,9 @@ class Agent:
             self.instances.load(service, former.records(service))
         for workload_id in self.entries:
             self.note_port(workload_id)
-        for number, service in enumerate(self.applications.values(), 1):
-            self.core.receive_service(service.service_id, service, restored_sequence(number), is_replaceable=True)
+        for service_id, service in self.applications.items():
+            time_s = self.registered_at[service_id]
+            self.core.receive_service(service_id, service, restored_sequence(time_s), time_s, is_replaceable=True)
         self.core.restore_crashes()
 
     def deliver(self):
@@ -94,8 +96,8 @@ class Agent:
         others = (key for key, other in self.entries.items() if own and other.entry.service == own.entry.service)
         return any(key != workload_id and not self.failing_checks(key) for key in others)
 
-    def has_listener(self, _port):
-        return False
+    def has_listener(self, port):
+        return port in self.listening
 
     def caller_view(self, service):
         filters = [f"Service.Meta.version == {version}" for version in self.routed] if self.knows_rules else None
@@ -150,7 +152,8 @@ class Agent:
             self.applications[service_id] = service
         else:
             self.drop_checks(lambda check: check.service_id == service_id)
-        self.core.receive_service(service_id, service, self.core.next_sequence(), is_replaceable=True)
+        sequence, time_s = self.core.next_sequence(), self.registered_at[service_id]
+        self.core.receive_service(service_id, service, sequence, time_s, is_replaceable=True)
 
     def set_maintenance(self, workload_id, reason):
         check_id = SERVICE_MAINTENANCE_PREFIX + workload_id
@@ -294,12 +297,13 @@ class Agent:
     def register_application(self, service):
         """Return the task for an application's registration, which has just arrived."""
 
-        def store(sequence):
+        def store(sequence, time_s):
             with self.index.expecting(service, sequence):
                 yield  # for root's process to find its port
                 while not self.index.may_store(sequence):
                     yield
+                self.registered_at[service.service_id] = time_s
                 self.set_application(service.service_id, replace(service))
 
-        next(task := store(self.core.next_sequence()))
+        next(task := store(self.core.next_sequence(), next(self.clock)))
         return task

@@ -51,6 +51,7 @@ class World:
         self.wanted, self.unsent, self.awaited = {}, {}, {}  # root's process, by workload ID
         self.tasks, self.reports, self.stopped, self.shown = [], {}, set(), {}
         self.seen, self.history, self.last_message, self.is_faulty = set(), History(), "", True
+        self.reports_starts = rng.random() < 0.8  # 0.8.0 does not
 
     def rejects(self, write):
         """Deny some of root's updates, which it then repeats."""
@@ -162,6 +163,7 @@ class World:
             ports, former = (UNITS[name],), self.wanted.get(name)
             spec = WorkloadSpec(service="shop", kind="unit", joins_registration=True, port_access="closed")
             spec = replace(spec, result=former.result, exit_status=9, restarts=former.restarts + 1) if former else spec
+            spec = replace(spec, started_at=next(self.agent.clock) * self.reports_starts)
         else:
             ports, meta = (80,), {"version": self.versions[name]}
             spec = WorkloadSpec(service="api", kind="container", network_namespace=process, meta=meta)
@@ -384,7 +386,7 @@ def holds_any_run(core, workload_id, _drained_at, now, receive_stop=HostWorkload
         (HostWorkloads, "receive_stop", holds_any_run, "a late drain holds the next run"),
         (HostWorkloads, "_hold_ended", lambda *_: None, "the wrong instances pass|a check is outdated"),
         (Applications, "may_store", lambda *_: True, "the wrong instances pass|outdated labels"),
-        (RunEnds, "separate", lambda *_: False, "the wrong instances pass"),
+        (RunEnds, "separate", lambda *_, **__: False, "the wrong instances pass"),
         (Planner, "_choose", lambda planner, key, _: planner._instances.registered.get(key), "its route excludes"),
     ],
     ids=lambda value: value if isinstance(value, str) and " " not in value else "",
@@ -404,3 +406,62 @@ def test_a_rollback_during_an_outage_returns_to_the_port_that_other_hosts_know()
         world.settle()
         world.agent.is_cut_off = True
     assert {registered.sidecar.port for registered in world.agent.entries.values()} == {*world.agent.announced["api"]}
+
+
+def shop_world():
+    world = World(random.Random(0), Counter(), [])
+    world.reports_starts, world.is_faulty = True, False
+    return world
+
+
+def listed_after(world, port=7001, *, registering=()):
+    """Let a unit register some IDs, deliver all messages, and return the listed IDs."""
+    for service_id in registering:
+        world.tasks.append(world.agent.register_application(Service(service_id=service_id, service="shop", port=port)))
+    while world.tasks or world.unsent or world.agent.core.due:
+        world.send_all()
+        world.work(steps=10)
+    return {*world.agent.catalog()}
+
+
+def test_a_runs_two_registrations_stay_listed_if_the_agent_restarts_between_them():
+    world = shop_world()
+    world.start("shop-1")
+    listed_after(world, registering=["first"])
+    world.restart_agent("")
+    assert listed_after(world, registering=["second"]) == {"first", "second"}
+
+
+def test_a_runs_two_registrations_stay_listed_if_a_crash_is_reported_after_both():
+    world = shop_world()
+    world.start("shop-1")
+    listed_after(world, registering=["killed"])
+    world.exit("shop-1", "signal")
+    world.start("shop-1")
+    unsent, world.unsent = world.unsent, {}
+    listed_after(world, registering=["first", "second"])
+    world.unsent = unsent
+    assert listed_after(world) == {"first", "second"}
+
+
+@pytest.mark.parametrize("is_found_first", [True, False])
+@pytest.mark.parametrize("user_of_former_port", ["nobody", "a program", "another unit"])
+def test_an_automatic_ports_killed_run_is_unlisted_unless_its_port_is_in_use(is_found_first, user_of_former_port):
+    world = shop_world()
+    world.start("shop-1")
+    world.change("shop-1", registers_port=True)
+    listed_after(world, registering=["killed"])
+    world.crash("shop-1")
+    world.start("shop-1")
+    world.change("shop-1", registers_port=True)
+    listed_after(world)
+    if user_of_former_port == "a program":
+        world.agent.listening.add(7001)
+    elif user_of_former_port == "another unit":
+        world.start("shop-2")
+        world.change("shop-2", ports=(7001,))
+    listed_after(world, 7009, registering=() if is_found_first else ["next"])
+    world.change("shop-1", ports=(7009,), closed_ports=())
+    listed_after(world)
+    listed = listed_after(world, 7009, registering=["next"] if is_found_first else ())
+    assert listed == ({"next"} if user_of_former_port == "nobody" else {"killed", "next"})

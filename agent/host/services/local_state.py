@@ -349,12 +349,14 @@ class LocalState:
         token: str = "",
         rights: AclAuthorizer = ALLOW_ALL,
         gateway_token: str = "",
+        arrived_at_s: float = 0.0,
     ) -> None:
         """Register or update a service with its checks and sidecar.
 
         Existing checks keep their status. Checks that the definition omits remain, unless `replace_checks` is set.
         `token` is used if the definition has none, and `gateway_token` is stored in its place. Raises PermissionDenied,
         InvalidRequest, Refused (scripts are disabled), LimitExceeded or StorageFailed, and then changes nothing.
+        `arrived_at_s` is the Unix time of a request that may have waited since.
         """
         for part in filter(None, (definition, definition.sidecar)):
             self._reject_scripts(part.checks, source)
@@ -367,7 +369,7 @@ class LocalState:
             registrant = secret_digest(token).hex() if gateway_token else ""
             token = gateway_token or definition.token or token
             services, checks, gone = self._merge_registration(
-                definition, source, token, registrant, replace_checks=replace_checks
+                definition, source, token, registrant, arrived_at_s, replace_checks=replace_checks
             )
             grant, widened = self.tenants.authorize([service_tenant(one) for one in services.values()], rights)
             services = {
@@ -428,7 +430,7 @@ class LocalState:
 
     def is_registered_as(self, definition: ServiceDefinition) -> bool:
         """Return whether registering a definition, with `replace_checks`, would change no service and no check."""
-        services, _, gone = self._merge_registration(definition, "api", "", "", replace_checks=True)
+        services, _, gone = self._merge_registration(definition, "api", "", "", 0.0, replace_checks=True)
         return not gone and all(
             (known := self._services.get(key))
             and (known.stored.service, known.stored.checks) == (entry.stored.service, entry.stored.checks)
@@ -436,12 +438,20 @@ class LocalState:
         )
 
     def _merge_registration(
-        self, definition: ServiceDefinition, source: Source, token: str, registrant: str, *, replace_checks: bool
+        self,
+        definition: ServiceDefinition,
+        source: Source,
+        token: str,
+        registrant: str,
+        arrived_at_s: float,
+        *,
+        replace_checks: bool,
     ) -> tuple[dict[str, ServiceEntry], dict[str, CheckEntry], set[str]]:
         """Compute the effect of a registration: the services to store, the checks to store and the checks to remove."""
         services: dict[str, ServiceEntry] = {}
         checks: dict[str, CheckEntry] = {}
         gone: set[str] = set()
+        arrived_at_s = arrived_at_s or self._runtime.unix_time_s()
         for part, sidecar_of in self._parts(definition):
             key = fold(part.service.service_id)
             rows = {fold(check.check_id): check for check in part.checks}
@@ -463,7 +473,7 @@ class LocalState:
             stored = StoredService(
                 part.service, (*kept, *part.checks), sidecar_of, token, runs_mesh_gateways=True, registrant=registrant
             )
-            stored = replace(stored, label_author=part.label_author, registered_at_s=self._runtime.unix_time_s())
+            stored = replace(stored, label_author=part.label_author, registered_at_s=arrived_at_s)
             services[key] = ServiceEntry(stored, source)
         if len(self._services) + sum(key not in self._services for key in services) > SERVICES_MAX:
             raise LimitExceeded(f"this agent has reached its limit of {SERVICES_MAX} services; deregister some first")

@@ -62,11 +62,11 @@ class Driver:
         state, keys = self._host.state, tuple(self._updates)
         self._updates.clear()
         for key in keys:
-            service, is_configured = state.service(key), state.is_configured(key)
-            sequence = self._core.next_sequence() if self.has_restored else restored_sequence(state.registered_at(key))
+            service, is_configured, time_s = state.service(key), state.is_configured(key), state.registered_at(key)
+            sequence = self._core.next_sequence() if self.has_restored else restored_sequence(time_s)
             sequence = UNORDERED if is_configured else sequence
             is_replaceable = not (is_configured or state.tenants.sidecars_of(fold(key)))
-            self._core.receive_service(key, service, sequence, is_replaceable=is_replaceable)
+            self._core.receive_service(key, service, sequence, time_s, is_replaceable=is_replaceable)
         self.wake()
 
     def wake(self) -> None:

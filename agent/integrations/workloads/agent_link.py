@@ -273,10 +273,20 @@ class AgentLink:
             result = await self._batches.submit(("update", workload_id))
             status = result.workloads.get(workload_id) if result else None
             spec = latest if isinstance(latest := self._wanted.get(workload_id), WorkloadSpec) else spec
-        status = status or _decode(await self._call("PUT", f"workload/{workload_id}", spec), WorkloadStatus)
+        status = status or _decode(await self._put(workload_id, spec), WorkloadStatus)
         self._follow_range(status)
         self.statuses[workload_id] = status
         return status
+
+    async def _put(self, workload_id: str, spec: WorkloadSpec) -> bytes:
+        """Send a workload. An agent that awaits its upgrade must not keep it stopped because of a mere report."""
+        try:
+            return await self._call("PUT", f"workload/{workload_id}", spec)
+        except Refused as error:
+            if "unknown field" not in str(error) or (plain := spec.without_new_reports()) == spec:
+                raise
+            _LOG.info("sending %s without the reports that need a newer agent: %s", workload_id, error)
+        return await self._call("PUT", f"workload/{workload_id}", plain)
 
     async def _send_batch(self, items: list[tuple[Literal["update", "successor"], str]]) -> WorkloadBatchResult | None:
         """Send the latest state of some workloads. Return None if the agent has rejected the whole request."""

@@ -27,7 +27,7 @@ _LISTEN: Final = "0A"  # a socket's state in /proc/net/tcp
 # The properties that all types of units have. The others belong to the interface of each type.
 _OF_ANY_UNIT: Final = (
     "Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "InvocationID", "ConsistsOf", "TriggeredBy",
-    "Before",
+    "Before", "InactiveExitTimestamp",
 )  # fmt: skip
 # Each property is one call. The ID of the run precedes its state, so a new run never gets the state of the last one.
 _OF_COMPANION: Final = "Id", "InvocationID", "ActiveState"
@@ -49,6 +49,7 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     result: str = ""
     n_restarts: str = ""
     exec_main_status: str = ""
+    inactive_exit_timestamp: str = ""  # in microseconds
     control_group: str = ""
     invocation: str = msgspec.field(name="InvocationID", default="")
     main_pid: str = msgspec.field(name="MainPID", default="0")

@@ -39,6 +39,7 @@ def announced_spec(
         result="",
         exit_status=0,
         restarts=0,
+        started_at=0.0,
     )
 
 

@@ -4,8 +4,11 @@ Many applications register a new ID at each start, and a killed one never deregi
 linked, those of its ended runs with the same name, address and port are superseded: the agent keeps them with their
 checks, and the catalog does not list them.
 
+With `-port auto`, so are those at the port that the unit has left, unless a program listens there.
+
 A registration does not name its process, so it belongs to the run during which it has arrived. Root's process can
-report a crash after the next run has registered. The latest registration then counts as that next run's.
+report a crash after the next run has registered, and an agent misses the stops while it is down. The time of the latest
+start then decides. Before 0.9.0 that was not reported, and only the latest registration counts as the next run's.
 """
 
 from collections import deque
@@ -28,6 +31,14 @@ def restored_sequence(registered_at_s: float) -> float:
     return UNORDERED + registered_at_s
 
 
+@dataclass(eq=False, kw_only=True)
+class _Entry:
+    service: Service
+    arrived_at: float  # a sequence number
+    time_s: float  # the Unix time of its arrival, or 0 if that is unknown
+    is_replaceable: bool
+
+
 class RunEnds:
     """The places of a unit's latest stops among the sequence numbers."""
 
@@ -38,10 +49,18 @@ class RunEnds:
         self._process: str | None = None
         self._reported_at = UNORDERED  # of the latest start or stop
         self._is_end_known = False
+        self._started_at_s = 0.0
 
-    def separate(self, earlier: float, later: float) -> bool:
-        """Return whether a run may have ended between two sequence numbers."""
-        return earlier < later and any(earlier < latest and earliest < later for earliest, latest in self._ends)
+    def separate(self, earlier: _Entry, later: _Entry, *, was_missed: bool) -> bool:
+        """Return whether a run has ended between two registrations. With `was_missed`, any stop may be unknown."""
+        if earlier.arrived_at >= later.arrived_at:
+            return False
+        between = [end for end in self._ends if earlier.arrived_at < end[1] and end[0] < later.arrived_at]
+        if any(AGENT_START < earliest == latest for earliest, latest in between):
+            return True
+        has_times = self._started_at_s and earlier.time_s and later.time_s
+        may_differ = not has_times or earlier.time_s < self._started_at_s <= later.time_s
+        return may_differ and (was_missed or bool(between))
 
     def receive_drain(self, sequence: int) -> None:
         self._ends.append((sequence, sequence))
@@ -50,7 +69,7 @@ class RunEnds:
     def receive_update(self, spec: WorkloadSpec, registered_run: str | None, sequence: int) -> None:
         """Look for a start or a stop. After the agent's restart, only the registered run is known."""
         run, process = registered_run if self._run is None else self._run, self._process
-        self._run, self._process = spec.run, spec.process
+        self._run, self._process, self._started_at_s = spec.run, spec.process, spec.started_at
         is_same_run = spec.run == run
         is_unchanged = (is_same_run or spec.process == process) if spec.process else (is_same_run and process == "")
         if run is None:
@@ -61,13 +80,6 @@ class RunEnds:
             elif not spec.process:
                 self._ends.append((sequence, sequence))
             self._reported_at, self._is_end_known = sequence, not spec.process
-
-
-@dataclass(eq=False, kw_only=True)
-class _Entry:
-    service: Service
-    arrived_at: float
-    is_replaceable: bool
 
 
 class Applications:
@@ -100,7 +112,9 @@ class Applications:
         rivals = (service for service in earlier if fold(service.service) == fold(own.service))
         return not any(rival.port == own.port or fold(rival.service_id) == fold(own.service_id) for rival in rivals)
 
-    def receive(self, service_id: str, service: Service | None, sequence: float, *, is_replaceable: bool) -> None:
+    def receive(
+        self, service_id: str, service: Service | None, sequence: float, time_s: float, *, is_replaceable: bool
+    ) -> None:
         """Take over an entry of the agent, or its absence. One that is not replaceable is never superseded."""
         key = fold(service_id)
         if former := self._entries.pop(key, None):
@@ -114,8 +128,8 @@ class Applications:
         else:
             sequence = next((number for number, other in self.expected.items() if other == service), sequence)
         if not is_superseded(service):
-            entry = self._entries[key] = _Entry(service=service, arrived_at=sequence, is_replaceable=is_replaceable)
-            self._by_name.setdefault(fold(service.service), {})[key] = entry
+            entry = _Entry(service=service, arrived_at=sequence, time_s=time_s, is_replaceable=is_replaceable)
+            self._entries[key] = self._by_name.setdefault(fold(service.service), {})[key] = entry
 
     def of_service(self, name: str, linked_id: str = "") -> list[Service]:
         """Return a service's registrations, the latest first. Among the unordered ones, `linked_id` comes first."""
@@ -125,14 +139,15 @@ class Applications:
 
         return [entry.service for entry in sorted(self._by_name.get(name, {}).values(), key=order)]
 
-    def superseded_by(self, linked_id: str, ends: RunEnds, *, is_new_link: bool) -> Iterator[Service]:
-        """Yield the registrations of a unit's ended runs that its linked one replaces."""
+    def superseded_by(
+        self, linked_id: str, ends: RunEnds, *, is_new_link: bool, left_port: int = 0
+    ) -> Iterator[Service]:
+        """Yield the registrations of a unit's ended runs that its linked one replaces, also at a port it has left."""
         if (linked := self._entries.get(fold(linked_id))) is None:
             return
-        place = linked.service.address, linked.service.port
+        address, ports = linked.service.address, (linked.service.port, left_port or linked.service.port)
         was_missed = is_new_link and linked.arrived_at < AGENT_START  # the previous agent has stopped before the link
         for entry in self._by_name[fold(linked.service.service)].values():
-            if entry.is_replaceable and (entry.service.address, entry.service.port) == place:
-                is_older = entry.arrived_at < linked.arrived_at
-                if is_older and (was_missed or ends.separate(entry.arrived_at, linked.arrived_at)):
-                    yield entry.service
+            is_in_place = entry.service.address == address and entry.service.port in ports
+            if entry.is_replaceable and is_in_place and ends.separate(entry, linked, was_missed=was_missed):
+                yield entry.service

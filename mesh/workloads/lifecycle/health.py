@@ -38,6 +38,8 @@ def crash_of(spec: WorkloadSpec) -> str:
     if spec.process or not spec.result or has_socket:
         return ""
     cause = _CAUSES.get(spec.result, "has failed with the result {result}")
+    if spec.result in ("exit-code", "signal", "core-dump") and not spec.exit_status:  # that is the main process's
+        cause = "has failed in a command other than its main process, such as an ExecStartPre="
     restarts = f" (automatic restarts: {spec.restarts})" if spec.restarts else ""
     return f"{spec.name} {cause.format(status=spec.exit_status, result=spec.result)}{restarts}; {_see_log(spec)}"
 

@@ -217,11 +217,11 @@ class HostWorkloads:
     # ---- changes in the agent
 
     def receive_service(
-        self, service_id: str, service: Service | None, sequence: float, *, is_replaceable: bool
+        self, service_id: str, service: Service | None, sequence: float, time_s: float, *, is_replaceable: bool
     ) -> None:
         """Take over a change to one of the agent's entries or to its checks. None stands for a deregistration."""
         former = self.applications.get(service_id)
-        self.applications.receive(service_id, service, sequence, is_replaceable=is_replaceable)
+        self.applications.receive(service_id, service, sequence, time_s, is_replaceable=is_replaceable)
         workload_id = (service.service_id if service else service_id).removesuffix(ASIDE_SUFFIX)
         for own_id in self._workloads.keys() & {workload_id, workload_id.removesuffix(SIDECAR_SUFFIX)}:
             self.due[own_id] = None

@@ -105,9 +105,8 @@ class Planner:
         if rejected and (rejected.enrollment, rejected.link) == (enrollment, link):
             return None
         # This precedes the link, because the next agent would not know that an existing link is new.
-        is_new_link = registered is not None and registered.entry.meta.get(LISTED_AS_KEY) != link.service_id
-        for service in self._applications.superseded_by(link.service_id, workload.ends, is_new_link=is_new_link):
-            return Supersede(workload_id=workload.id, service=service, successor_id=link.service_id)
+        if supersede := self._supersede(workload, enrollment.spec, link.service_id, registered):
+            return supersede
         spec, former = linked_spec(enrollment.spec, link), registered.sidecar if registered else None
         handshakes = former.meta.get(HANDSHAKES_KEY, "") if former else ""
         workload.attempt = Attempt(
@@ -131,6 +130,29 @@ class Planner:
             self._holds.publish(workload.id, now)
         self._accept(workload, instance)
         return None
+
+    def _supersede(
+        self, workload: Workload, spec: WorkloadSpec, linked_id: str, registered: Registered | None
+    ) -> Supersede | None:
+        """Return the write for the next registration of an ended run that a unit's link replaces."""
+        former_id = registered.entry.meta.get(LISTED_AS_KEY) if registered else None
+        is_new_link = registered is not None and former_id != linked_id
+        if former_id and is_new_link and spec.registers_port and (former := self._applications.get(former_id)):
+            workload.left_port = former.port
+        if not linked_id:
+            return None
+        port = workload.left_port if workload.left_port and self._is_abandoned(workload.left_port, spec) else 0
+        ended = self._applications.superseded_by(linked_id, workload.ends, is_new_link=is_new_link, left_port=port)
+        if service := next(ended, None):
+            return Supersede(workload_id=workload.id, service=service, successor_id=linked_id)
+        workload.left_port = 0
+        return None
+
+    def _is_abandoned(self, port: int, spec: WorkloadSpec) -> bool:
+        """Return whether neither another unit of a service nor any listener has a port."""
+        others = (instance.spec for instance in self._instances.of_service(spec.service))
+        is_taken = any(other and other.name != spec.name and port in other.ports for other in others)
+        return not (is_taken or self._host.has_listener(port))
 
     def _link(self, workload: Workload, spec: WorkloadSpec, registered: Registered | None) -> Link:
         """Return a workload's link. Without a claim, the kernel refuses calls to a stopped unit as without Mesh."""

@@ -40,6 +40,7 @@ class Workload:
     attempt: Attempt | None = None
     registration: Registration | None = None
     link: Link = field(default_factory=Link)
+    left_port: int = 0  # with `-port auto`, that of its former registration until it is linked again
     rejected: Attempt | None = None  # one that no request has caused; it is repeated only after a change
     predecessor: str = ""  # the exited workload whose port it has taken over
     resumed_maintenance: str = ""  # the reason, until its check is registered

@@ -1,5 +1,7 @@
 import pytest
 
+from mesh.model.host_workloads import WorkloadSpec
+from mesh.workloads.lifecycle.health import crash_of
 from mesh.workloads.unit_failure import UnitFailure
 
 KILLED = ("signal", 9, 0, True)
@@ -15,6 +17,7 @@ KILLED = ("signal", 9, 0, True)
         pytest.param([KILLED, ("success", 0, 1, False), ("success", 0, 1, True)], ("", 0, 0), id="later clean exit"),
         pytest.param([("success", 0, 4, True), ("success", 0, 5, False)], ("", 0, 0), id="only clean exits"),
         pytest.param([("signal", 0, 0, True)], ("", 0, 0), id="stopped during its start"),
+        pytest.param([KILLED, ("exec-condition", 0, 0, True)], ("", 0, 0), id="skipped by its ExecCondition"),
     ],
 )
 def test_a_failure_lasts_until_a_clean_exit_or_an_operators_command(states, expected):
@@ -22,3 +25,15 @@ def test_a_failure_lasts_until_a_clean_exit_or_an_operators_command(states, expe
     for result, exit_status, restarts, is_down in states:
         failure = failure.after_state(result, exit_status, restarts, is_down=is_down)
     assert (failure.result, failure.exit_status, failure.restarts) == expected
+
+
+@pytest.mark.parametrize(("exit_status", "cause"), [(3, "has exited with status 3"), (0, "such as an ExecStartPre=")])
+def test_a_failed_command_is_not_reported_with_the_status_of_the_main_process(exit_status, cause):
+    spec = WorkloadSpec(service="api", kind="unit", health="critical", result="exit-code", exit_status=exit_status)
+    assert cause in crash_of(spec)
+
+
+def test_each_field_after_0_8_0_is_a_setting_or_is_left_out_for_an_older_agent():
+    fields = WorkloadSpec.__struct_fields__
+    spec = WorkloadSpec(service="api", kind="unit", **dict.fromkeys(fields[fields.index("captured_digest") + 1 :], 7))
+    assert [name for name in fields if getattr(spec.without_new_reports(), name) == 7] == ["check_failures"]

@@ -13,6 +13,7 @@ internal error leaves that unit as it was. Only during its start does the error 
 import logging
 import math
 import os
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -209,6 +210,8 @@ class Units:
             await self._load()
         if self._units and trio.current_time() >= self._ports_due_at:
             self._ports_due_at = trio.current_time() + _PORT_CHECK_S
+            if failed := [unit for unit in self._units.values() if unit.last_failure.result and not unit.cgroup]:
+                await self._read_results(failed)  # no hook reports `systemctl reset-failed`, or the start limit
             tcp, udp = HostListeners(self._network.listeners()), self._network.udp_listeners()
             for unit, isolation in self._each("reading its socket units", self._units.values()):
                 with isolation:  # a socket unit gets a new cgroup at each start
@@ -263,7 +266,7 @@ class Units:
             raise RuntimeError(f"no unit can get new rules until Mesh can read {min(self._unknown)}")
         if is_first := unit.life.begin_start():
             unit.egress.forget_destinations()
-            unit.other_ports = OtherPorts()
+            unit.other_ports, unit.started_at = OtherPorts(), time.time()
             unit.life.end_start(unit.life.run, await self._enroll(unit))
         await self._apply(unit)
         if is_first or unit.defined_by in self._unloaded:

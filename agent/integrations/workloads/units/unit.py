@@ -65,6 +65,7 @@ class Unit:
         self.subject = f"unit {name}"  # in the reports of internal errors
         self.life = UnitLife()
         self.last_failure = UnitFailure()
+        self.started_at = 0.0  # of the latest start that this process has admitted; RestartMode=direct hides those
         self.is_current = False  # it has taken over systemd's state completely
         self.egress = WorkloadEgress(EGRESS_FOLDER / Path(self.hosts_file).name)
         self.state = UnitState(id=name)
@@ -268,6 +269,7 @@ class Unit:
             exit_status=self.last_failure.exit_status,
             restarts=self.last_failure.restarts,
             own_hosts={} if self.definition.hosts_mode == "never" else self._own_hosts,
+            started_at=self._reported_start,
             warnings=(
                 *self._egress_warnings(),
                 *self._hosts_warnings(),
@@ -276,6 +278,13 @@ class Unit:
                 *filter(None, [self.drop_in_problem, self._write_problem, address.warning * self.is_listening]),
             ),
         )
+
+    @property
+    def _reported_start(self) -> float:
+        """The time by which the agent assigns the application's registrations to runs."""
+        if not self.definition.joins_registration:
+            return 0.0
+        return self.started_at or int(self.state.inactive_exit_timestamp or 0) / 1e6
 
     @property
     def bypasses(self) -> tuple[str, ...]:

@@ -154,7 +154,7 @@ class AgentServicesApi(Endpoints):
         self._defaults = defaults
         self._checks = checks
         self._datacenter = datacenter
-        self._rng = runtime.random_source("agent-api")
+        self._runtime, self._rng = runtime, runtime.random_source("agent-api")
 
     # -- reads
 
@@ -267,11 +267,11 @@ class AgentServicesApi(Endpoints):
         for part in (definition, definition.sidecar):
             if part is not None:  # before any other error; the local state checks again once it has its lock
                 self._state.tenants.require_names(part.service, request.rights)
-        token = request.token
+        token, now_s = request.token, self._runtime.unix_time_s()
         # A token in the definition is the service's own already.
         tokens, parent = self._gateway_tokens, "" if definition.token else token
         async with tokens.issued(definition.service, parent) if tokens else nullcontext("") as own:
-            add = partial(self._state.add_service, definition, replace_checks=replace_checks)
+            add = partial(self._state.add_service, definition, replace_checks=replace_checks, arrived_at_s=now_s)
             store = partial(add, token=token, rights=request.rights, gateway_token=own)
             await (units.register_application(definition.service, store) if units else store())
         await self._written()

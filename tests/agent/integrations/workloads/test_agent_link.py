@@ -125,3 +125,22 @@ async def test_known_units_restart_in_one_batch_and_its_failures_are_repeated_si
     singles = {"current": [], "older": [*statuses], "denies one": ["api7"]}[agent]
     assert sorted(requests) == sorted(["batch", *singles])
     assert errors == ["denied"] * (agent == "denies one")
+
+
+async def test_a_crashed_unit_starts_again_while_the_agent_awaits_its_upgrade(nursery):
+    accepted = []
+
+    def respond(request):
+        body = json.loads(request.content)
+        for field in body.keys() - {"Service", "Kind", "Run"}:
+            return httpx.Response(400, text=f'Request decode failed: json: unknown field "{field}"')
+        accepted.append(body)
+        return httpx.Response(200, json=API | {"Serving": True, "Hosts": {}})
+
+    http = httpx.AsyncClient(base_url="http://agent", transport=httpx.MockTransport(respond))
+    link = AgentLink(AgentClient(http), nursery)
+    crash = {"result": "signal", "exit_status": 9, "restarts": 1, "started_at": 1.8e9}
+    await link.enroll("api", WorkloadSpec(service="api", kind="unit", run="2", **crash))
+    assert accepted == [{"Service": "api", "Kind": "unit", "Run": "2"}]
+    with pytest.raises(Refused, match="CheckFailures"):  # a setting is never dropped
+        await link.enroll("api", WorkloadSpec(service="api", kind="unit", check_failures=3, **crash))
