@@ -14,7 +14,6 @@ import logging
 import math
 import os
 import time
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -38,7 +37,8 @@ from agent.integrations.workloads.systemd import (
 )
 from agent.integrations.workloads.units.addresses import HostListeners, UnitRoutes
 from agent.integrations.workloads.units.confinement import apparmor_problem
-from agent.integrations.workloads.units.drop_ins import mounts_hosts_file, read_definitions, update_drop_in
+from agent.integrations.workloads.units.drop_in_updates import DropIns
+from agent.integrations.workloads.units.drop_ins import mounts_hosts_file, read_definitions
 from agent.integrations.workloads.units.missed_starts import note_missed_start, repeat_missed_starts
 from agent.integrations.workloads.units.tables import TableWriter
 from agent.integrations.workloads.units.unit import EGRESS_FOLDER, HOSTS, PORTS_FOLDER, Unit
@@ -91,8 +91,8 @@ class Units:
         self._reporter = reporter
         self._agent = agent
         self._sidecar_user = sidecar_user
-        self._definitions: dict[str, UnitDefinition] = {}
         self._units: dict[str, Unit] = {}
+        self._drop_ins = DropIns(self._units.values())
         self._network = Network(os.open("/proc/self/ns/net", os.O_RDONLY), TABLE)
         self._tables = TableWriter(self._network)
         self._retired: list[int] = []  # the descriptors of former cgroups
@@ -100,10 +100,8 @@ class Units:
         self._scans = Batches(self._scan, self._pause_s)
         self._start_jobs = Batches(_read_start_jobs, self._pause_s)
         self._rules = Batches(self._write_rules, self._pause_s)
-        self._reloads = Batches(self._reload_systemd)
         self._has_rules = False
         self._routes = UnitRoutes()
-        self._unloaded: Counter[str] = Counter()  # the changes of each drop-in that systemd has not read
         self._hosts_inode = 0
         self._needs_load = False  # after an internal error
         self._unknown: set[str] = set()  # the units that an internal error has kept out of `_units`
@@ -132,7 +130,9 @@ class Units:
             await self._apply()  # at boot, the agent opens the units' ports next
         task_status.started()
         with isolate(PROCESS, "updating drop-ins"):  # each unit's next start repeats that
-            await self._update_drop_ins(*self._definitions)  # a reload before READY=1 would undo `extend_timeout`
+            await self._drop_ins.update(
+                *self._drop_ins.definitions
+            )  # a reload before READY=1 would undo `extend_timeout`
         async with trio.open_nursery() as nursery:
             tasks: Tasks = {
                 "repeating the starts of units": partial(repeat_missed_starts, self._definition_of),
@@ -238,7 +238,7 @@ class Units:
             unit.require_names()
             if unit.label_problem and unit.definition.hosts_mode != "never":
                 raise Refused(f"cannot add {name}: {unit.label_problem}")
-        await self._update_drop_ins(name, is_added=True)
+        await self._drop_ins.update(name, is_added=True)
         await self._load()  # to mount the hosts files, which exist now
 
     async def _release(self, request: Request) -> None:
@@ -269,8 +269,8 @@ class Units:
             unit.other_ports, unit.started_at = OtherPorts(), time.time()
             unit.life.end_start(unit.life.run, await self._enroll(unit))
         await self._apply(unit)
-        if is_first or unit.defined_by in self._unloaded:
-            await self._update_drop_ins(unit.defined_by)
+        if is_first or self._drop_ins.awaits_reload(unit.defined_by):
+            await self._drop_ins.update(unit.defined_by)
         if unit.life.failure:
             raise Refused(unit.life.failure)
         unit.require_names()
@@ -349,10 +349,10 @@ class Units:
 
     async def _load(self) -> None:
         """Read all drop-ins, and follow the units that they define."""
-        self._definitions = read_definitions()
+        self._drop_ins.definitions = read_definitions()
         with suppress(FileNotFoundError):
             self._hosts_inode = HOSTS.stat().st_ino
-        names = (*self._definitions, companion_of("*"), "mesh-run-*.scope")
+        names = (*self._drop_ins.definitions, companion_of("*"), "mesh-run-*.scope")
         states, _ = reading = await self._states.submit(*((name, None) for name in names))
         self._needs_load = False
         self._unknown.clear()
@@ -363,7 +363,9 @@ class Units:
             if defined != (unit.defined_by, unit.definition):
                 self._forget(unit)
         followed: list[Unit] = []
-        for state in (state for state in states.values() if state.control_group or state.id in self._definitions):
+        for state in (
+            state for state in states.values() if state.control_group or state.id in self._drop_ins.definitions
+        ):
             with isolate(f"unit {state.id}", "reading its state", self._load_soon, expected=(OSError,)):
                 try:
                     followed += filter(None, [self._follow(state, reading)])
@@ -376,7 +378,7 @@ class Units:
         self._remove_unused_hosts_files()
 
     def _remove_unused_hosts_files(self) -> None:
-        used = {hosts_file(definition.service, name) for name, definition in self._definitions.items()}
+        used = {hosts_file(definition.service, name) for name, definition in self._drop_ins.definitions.items()}
         used |= {unit.hosts_file for unit in self._units.values()}
         for path in {*map(str, Path(HOSTS_FOLDER).iterdir())} - used:
             if path == hosts_file(Path(path).stem):  # the service's next command may find the disk full
@@ -389,8 +391,8 @@ class Units:
     def _definition_of(self, name: str) -> tuple[str, UnitDefinition] | None:
         if service := service_of_scope(name):
             return "", UnitDefinition(service=service)
-        found = (one for one in (name, template_of(name)) if one in self._definitions)
-        return next(((one, self._definitions[one]) for one in found), None)
+        definitions = self._drop_ins.definitions
+        return next(((key, definitions[key]) for key in (name, template_of(name)) if key in definitions), None)
 
     def _follow(self, state: UnitState, reading: _Reading) -> Unit | None:
         states, tcp = reading
@@ -504,43 +506,6 @@ class Units:
                 unit.has_own_intention = any("." not in name for name in names.keys() - status.wildcard_names)
                 unit.write_names(names, resolver.among(status.denied_hosts), self._agent.virtual_network)
                 return
-
-    async def _update_drop_ins(self, *names: str, is_added: bool = False) -> None:
-        """Rewrite outdated drop-ins. A change during ExecCondition applies to that start.
-
-        Reloading systemd concerns the whole host, so only a command or a start causes it, and never an intention alone.
-        """
-        problem = ""
-        try:
-            for name in names:
-                self._rewrite_drop_in(name, is_added=is_added)
-            if self._unloaded.keys() & names:
-                await self._reloads.submit(*names)
-        except (MeshError, OSError) as error:
-            problem = f"its drop-in could not be updated, which its next start tries again: {error}"
-            _LOG.error("cannot update the drop-in of %s: %s", ", ".join(names), error)
-        for unit in (unit for unit in self._units.values() if unit.defined_by in names):
-            unit.drop_in_problem = problem
-
-    def _rewrite_drop_in(self, name: str, *, is_added: bool = False) -> None:
-        units = (unit for unit in self._units.values() if unit.defined_by == name)
-        needs_mount = any(unit.needs_mount(is_added=is_added) for unit in units)
-        if name in self._definitions and update_drop_in(name, self._definitions[name], needs_mount=needs_mount):
-            self._unloaded[name] += 1
-
-    async def _reload_systemd(self, names: list[str]) -> None:
-        """Have systemd read these drop-ins, and all others that are outdated, whose starts then need no reload."""
-        if not self._unloaded.keys() & names:  # the previous batch had them
-            return
-        for name in self._definitions:
-            with (
-                isolate(f"unit {name}", "updating its drop-in"),
-                suppress(MeshError, OSError),
-            ):  # its start reports that
-                self._rewrite_drop_in(name)
-        pending = self._unloaded.copy()
-        await trio.to_thread.run_sync(call_systemd, "Reload")
-        self._unloaded -= pending
 
     async def _write_rules(self, _items: list[None]) -> None:
         while self._retired:  # no script is being read, and the next one does not name them
