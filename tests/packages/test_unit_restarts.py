@@ -89,6 +89,21 @@ def test_a_start_directly_after_a_flush_has_its_rules(units):
     units.host.require("nft flush ruleset && systemctl start early")
 
 
+def test_a_unit_whose_command_is_not_utf_8_starts(units):
+    write_unit(units.host, "bytes", "ExecStart=sh -c 'exec sleep 1d' \\xff")
+    units.host.require("mesh service add bytes -unit bytes && systemctl start bytes")
+
+
+def test_a_crash_is_reported_until_an_operator_resets_it(units):
+    host = units.host
+    write_unit(host, "fragile", "ExecStart=sleep 1d")
+    host.require("mesh service add fragile -unit fragile && systemctl start fragile")
+    host.require("systemctl kill --signal=KILL fragile")
+    host.eventually("mesh check || true", "fragile.service was killed by signal 9")
+    host.require("systemctl reset-failed fragile")
+    host.eventually("! mesh check | grep 'killed by signal'")
+
+
 @pytest.mark.parametrize("user", ["root", "nobody"])
 def test_the_properties_of_a_unit_are_those_that_systemctl_shows(units, user):
     host = units.host
@@ -102,6 +117,7 @@ def test_the_properties_of_a_unit_are_those_that_systemctl_shows(units, user):
     assert "sleep" in ours.pop("ExecStart")
     assert ours.pop("AmbientCapabilities") == theirs["AmbientCapabilities"].upper() == "CAP_NET_RAW"
     assert ours.pop("AppArmorProfile") == "-absent"
+    assert int(ours.pop("InactiveExitTimestamp")) > 0  # systemctl prints a date
     assert {name: set(value.split()) for name, value in ours.items()} == {
         name: set(theirs[name].split()) for name in ours
     }

@@ -14,7 +14,6 @@ from agent.host.workloads.driver import RESTART_POLL_S, Driver
 from agent.host.workloads.enrollments import Callers
 from agent.host.workloads.host_view import AgentView
 from agent.system.error_isolation import is_backing_off
-from agent.system.polling import poll_until
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 from mesh.workloads.lifecycle.host_workloads import HostWorkloads
@@ -39,6 +38,12 @@ class Drains:
         self._driver = driver
         self._views = views
         self._callers = callers
+        self._delivered = trio.Event()
+        host.sidecars.deliveries.add(self._receive_delivery)
+
+    def _receive_delivery(self) -> None:
+        self._delivered.set()
+        self._delivered = trio.Event()
 
     async def drain(self, workload_id: str) -> None:
         """Make a workload the last resort until its next run, and wait for the callers that can move. Raises NotFound.
@@ -58,9 +63,15 @@ class Drains:
         if core.holds.of(workload_id):
             with trio.move_on_after(WORKERS_S):
                 await self._read_reports(workload_id)
-                await poll_until(lambda: (config := self._host.config(workload_id)) is None or config.hold is not None)
+                await self._wait_for_hold(workload_id)
             with suppress(Unreachable):
                 await wait_for_last_calls(self._views, workload_id + SIDECAR_SUFFIX)
+
+    async def _wait_for_hold(self, workload_id: str) -> None:
+        """Wait until the workers hold a workload's calls, or until that hold has ended."""
+        while self._core.holds.of(workload_id) and (config := self._host.config(workload_id)) and config.hold is None:
+            with trio.move_on_after(RESTART_POLL_S):  # a delivery also waits for the workers of other groups
+                await self._delivered.wait()
 
     async def _move_callers(self, proxy_id: str, can_move: Callable[[], bool]) -> None:
         with trio.move_on_after(DRAIN_S_MAX) as limit, suppress(Unreachable):  # without a worker, there are no calls
@@ -73,8 +84,7 @@ class Drains:
     async def follow_holds(self) -> NoReturn:
         """Poll the workers about each hold. A busy worker must not delay `Driver.follow_restarts`."""
         while True:
-            await self._driver.wait_for_holds()
-            await trio.sleep(max(0.0, len(self._core.instances.holding()) / _REPORTS_PER_S - RESTART_POLL_S))
+            await self._driver.wait_for_holds(_REPORTS_PER_S)
             for instance, _ in self._core.instances.holding():
                 if not is_backing_off(f"workload {instance.workload_id}", _READING):
                     with self._driver.isolate(instance.workload_id, _READING):

@@ -20,6 +20,7 @@ _LOG = logging.getLogger("mesh.workloads")
 
 LOOK_S: Final = 2.0  # not every problem of a sidecar is announced
 RESTART_POLL_S: Final = 0.2  # for the time limits of restarts, and for a successor's HTTP check
+_HOLDS_PER_S: Final = 200  # of `handle_timer`, so that its cost does not grow with their number
 WRITES_MAX: Final = 32768  # in a row for one workload; it may supersede all of a host's services
 _UPDATING: Final = "updating its registration"
 
@@ -142,15 +143,16 @@ class Driver:
     async def follow_restarts(self) -> NoReturn:
         """End the restarts that are complete or overdue."""
         while True:
-            await self.wait_for_holds()
+            await self.wait_for_holds(_HOLDS_PER_S)
             self._core.handle_timer(trio.current_time(), lambda key: self.isolate(key, "following its restart"))
             self.flush()
 
-    async def wait_for_holds(self) -> None:
-        """Wait until a hold exists, and then for one interval."""
+    async def wait_for_holds(self, holds_per_s: float) -> None:
+        """Wait until a hold exists, and then for one interval, which is longer for many holds."""
         while not self._core.instances.holding():
             await self.changed.wait()
         await trio.sleep(RESTART_POLL_S)
+        await trio.sleep(max(0.0, len(self._core.instances.holding()) / holds_per_s - RESTART_POLL_S))
 
     def isolate(self, workload_id: str, task: str) -> Attempt:
         return isolate(f"workload {workload_id}", task, self.wake)

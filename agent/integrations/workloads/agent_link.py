@@ -18,6 +18,7 @@ from agent.system.batches import Batches
 from agent.system.error_isolation import isolate_request, retry_on_error
 from agent.system.files import replace_file
 from agent.system.logs.repeats import OutageLog
+from agent.system.ticks import next_multiple
 from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.host_workloads import (
@@ -150,7 +151,7 @@ class AgentLink:
         async def report() -> None:
             with trio.move_on_after(SUCCESSOR_S) as waiting, suppress(MeshError, OSError):  # the agent logs the end
                 while True:
-                    await trio.sleep(_SUCCESSOR_POLL_S)
+                    await trio.sleep_until(next_multiple(_SUCCESSOR_POLL_S))  # all workloads then share one batch
                     is_expected = True  # Docker responds to no `inspect` while that container starts
                     with trio.move_on_after(_SUCCESSOR_POLL_S):
                         is_expected = await is_pending()

@@ -46,6 +46,8 @@ def test_a_missing_or_undecodable_property_leaves_the_others_readable(tmp_path):
 
 
 def test_an_undecodable_result_is_an_error_with_the_methods_name(tmp_path):
-    with connected(tmp_path / "s", lambda call: new_method_return(call, "as", (["<byte>"],))) as bus:
-        with pytest.raises(Refused, match="response to ListJobs is not valid UTF-8"):
-            bus.call("ListJobs")
+    with (
+        connected(tmp_path / "s", lambda call: new_method_return(call, "as", (["<byte>"],))) as bus,
+        pytest.raises(Refused, match="response to ListJobs is not valid UTF-8"),
+    ):
+        bus.call("ListJobs")

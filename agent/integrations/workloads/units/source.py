@@ -53,7 +53,7 @@ from agent.system.error_isolation import (
 )
 from agent.system.netns.network import Network
 from agent.system.netns.requests import Request, RequestHandler
-from agent.system.ticks import poll_on_ticks
+from agent.system.ticks import next_multiple, poll_on_ticks
 from mesh.errors import ConfigError, MeshError, NotFound, ProtocolError, Refused
 from mesh.model.discovered import address_digest
 from mesh.model.egress import EgressMode, RoutedPorts
@@ -106,7 +106,7 @@ class Units:
         self._needs_load = False  # after an internal error
         self._unknown: set[str] = set()  # the units that an internal error has kept out of `_units`
         self._changed = trio.Event()  # a unit is starting or stopping
-        self._ports_due_at = trio.current_time()
+        self._ports_due_at = self._all_due_at = trio.current_time()
 
     @property
     def commands(self) -> Mapping[str, RequestHandler]:
@@ -204,7 +204,11 @@ class Units:
     async def repair(self) -> None:
         if self._needs_load:
             await self._load()
-        await self._apply()
+        if trio.current_time() < self._all_due_at:  # a new list, between two ticks
+            await self._apply_changes()
+        else:
+            self._all_due_at = next_multiple(TICK_S)
+            await self._apply()
         # Replacing a file detaches the mounts on it.
         if self._units and HOSTS.stat().st_ino != self._hosts_inode:
             await self._load()
@@ -312,6 +316,7 @@ class Units:
         invocation = unit.state.invocation
         await self._agent.drain(unit.id)
         unit.life.end_drain(run)
+        self._publish([unit])
         self._changed.set()
         self._agent.watch_successor(unit.id, partial(self._awaits_start, unit, invocation))
 
@@ -354,7 +359,7 @@ class Units:
             self._hosts_inode = HOSTS.stat().st_ino
         names = (*self._drop_ins.definitions, companion_of("*"), "mesh-run-*.scope")
         states, _ = reading = await self._states.submit(*((name, None) for name in names))
-        self._needs_load = False
+        self._needs_load, self._all_due_at = False, trio.current_time()
         self._unknown.clear()
         for unit in [unit for unit in self._units.values() if unit.defined_by]:
             if defined := self._definition_of(unit.name):  # these fields need no new registration
@@ -449,7 +454,17 @@ class Units:
         """
         if starting is None:
             await self._follow_exits()
-        units = [starting] if starting else list(self._units.values())
+        await self._apply_to([starting] if starting else list(self._units.values()), starting)
+
+    async def _apply_changes(self) -> None:
+        """Like `_apply`, but only for the units that have stopped, or whose statuses have changed."""
+        stopped, current = await self._follow_exits(), self._agent.current
+        await self._apply_to(
+            [unit for unit in self._units.values() if unit in stopped or unit.applied_status != current(unit.id)]
+        )
+
+    async def _apply_to(self, units: Sequence[Unit], starting: Unit | None = None) -> None:
+        statuses = [self._agent.current(unit.id) for unit in units]
         plans = self._plan_rules(units, starting)
         await self._rules.submit()
         for unit, ports, mode, routed in plans:
@@ -462,9 +477,11 @@ class Units:
             with isolation:
                 await self._write_names(unit)
         self._publish(units, starting)
+        for unit, status in zip(units, statuses, strict=True):
+            unit.applied_status = status
 
-    async def _follow_exits(self) -> None:
-        """Notice the units that have stopped. A template's instance is forgotten, unless it is about to start again."""
+    async def _follow_exits(self) -> set[Unit]:
+        """Return the units that have just stopped. A template's instance is forgotten, unless it will start again."""
         stopped = [unit for unit in self._units.values() if unit.is_current and not unit.is_running()]
         if exited := [unit for unit in stopped if unit.cgroup and unit.defined_by == unit.name]:
             await self._read_results(exited)
@@ -472,12 +489,14 @@ class Units:
         if any(unit.defined_by not in ("", unit.name) for unit in stopped):
             with suppress(MeshError):
                 pending = await self._start_jobs.submit()
+        noticed = {unit for unit in stopped if unit.cgroup or unit.life.is_healthy}
         for unit in stopped:
             if self._units.get(unit.name) is unit and not unit.is_running():  # it may have started meanwhile
                 unit.set_cgroup("")
                 unit.life.exit()
                 if unit.defined_by != unit.name and unit.name not in pending:
                     self._forget(unit)
+        return noticed
 
     def _plan_rules(self, units: Sequence[Unit], starting: Unit | None = None) -> list[_Plan]:
         """Update the rules that the next batch writes for some units."""

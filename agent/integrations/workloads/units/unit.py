@@ -99,6 +99,7 @@ class Unit:
         self.is_released = self.is_leaving = False  # its removal opens the port, and then notifies its callers
         self._clean_port = 0  # a closed port that has no connection from before
         self.rules_file = PORTS_FOLDER / f"{self.id}:rules"
+        self.applied_status: WorkloadStatus | None = None  # from which its rules and its names were last derived
         self.planned_ports: UnitPorts | None = None  # the latest result of `ports`
         self._stored_ports: UnitPorts | None = None
         with suppress(OSError, msgspec.MsgspecError):

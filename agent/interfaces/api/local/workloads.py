@@ -37,6 +37,8 @@ from mesh.names import fold
 _WRITE: Final = by_agent("agent", "write", AGENT)
 _HASH_CHARACTERS: Final = 16
 _BURST_S: Final = 0.02  # one start changes several registrations and checks
+_STATUS_S: Final = 0.001  # between two looks at the list, for each workload, because their cost grows with those
+_PAUSE_S_MAX: Final = 0.25
 
 
 class _ClaimProject(Protocol):
@@ -74,7 +76,7 @@ class AgentWorkloadsApi(Endpoints):
         with trio.move_on_after(request.read_options().wait_s):
             while found.hash == request.params.get("hash"):
                 if await self._workloads.wait_for_change():
-                    await trio.sleep(_BURST_S)
+                    await trio.sleep(max(_BURST_S, min(_PAUSE_S_MAX, _STATUS_S * len(found.workloads))))
                 found = self._current()
         return json_response(found, headers=(("X-Consul-ContentHash", found.hash),))
 

@@ -144,3 +144,18 @@ async def test_a_crashed_unit_starts_again_while_the_agent_awaits_its_upgrade(nu
     assert accepted == [{"Service": "api", "Kind": "unit", "Run": "2"}]
     with pytest.raises(Refused, match="CheckFailures"):  # a setting is never dropped
         await link.enroll("api", WorkloadSpec(service="api", kind="unit", check_failures=3, **crash))
+
+
+async def test_units_that_have_stopped_at_different_times_ask_about_successors_together(autojump_clock, nursery):
+    asked_at = set()
+
+    async def is_pending():
+        asked_at.add(trio.current_time())
+        return False
+
+    link = AgentLink(AgentClient(httpx.AsyncClient(transport=httpx.MockTransport(pytest.fail))), nursery)
+    for number in range(50):
+        link.watch_successor(f"api{number}", is_pending)
+        await trio.sleep(0.02)
+    await trio.sleep(10)
+    assert 4 <= len(asked_at) <= 6
