@@ -444,6 +444,19 @@ def test_a_runs_two_registrations_stay_listed_if_a_crash_is_reported_after_both(
     assert listed_after(world) == {"first", "second"}
 
 
+def test_a_run_replaces_the_previous_boots_registration_although_the_clock_was_set_back():
+    world = shop_world()
+    world.agent.clock = count(1000)
+    world.start("shop-1")
+    listed_after(world, registering=["before"])
+    world.exit("shop-1")
+    world.restart_agent("")
+    world.agent.clock = count(1)
+    world.start("shop-1")
+    listed_after(world)
+    assert listed_after(world, registering=["after"]) == {"after"}
+
+
 @pytest.mark.parametrize("is_found_first", [True, False])
 @pytest.mark.parametrize("user_of_former_port", ["nobody", "a program", "another unit"])
 def test_an_automatic_ports_killed_run_is_unlisted_unless_its_port_is_in_use(is_found_first, user_of_former_port):

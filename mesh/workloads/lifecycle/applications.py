@@ -58,7 +58,7 @@ class RunEnds:
         between = [end for end in self._ends if earlier.arrived_at < end[1] and end[0] < later.arrived_at]
         if any(AGENT_START < earliest == latest for earliest, latest in between):
             return True
-        has_times = self._started_at_s and earlier.time_s and later.time_s
+        has_times = self._started_at_s and 0 < earlier.time_s <= later.time_s  # unless the clock was set back
         may_differ = not has_times or earlier.time_s < self._started_at_s <= later.time_s
         return may_differ and (was_missed or bool(between))
 
