@@ -78,7 +78,7 @@ def test_an_instance_of_a_template_keeps_its_rules_through_a_slow_restart(units)
 
 def test_a_cgroup_that_another_program_has_removed_from_its_set_returns(units):
     sets = "nft list table inet mesh-units | grep -oP 'set \\Kcgroup_[0-9]+'"
-    units.host.require(f"for name in $({sets}); do nft flush set inet mesh-units $name; done")
+    units.host.require(f"for name in $({sets}); do echo flush set inet mesh-units $name; done | nft -f -")
     units.host.eventually("nft list table inet mesh-units", "app0.service")
     assert units.call_all() == 0
 
