@@ -19,7 +19,7 @@ from agent.system.error_isolation import isolate_request, retry_on_error
 from agent.system.files import replace_file
 from agent.system.logs.repeats import OutageLog
 from agent.system.ticks import next_multiple
-from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
+from mesh.errors import Code, MeshError, ProtocolError, Refused, Unreachable
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.host_workloads import (
     FailedCalls,
@@ -284,7 +284,7 @@ class AgentLink:
         try:
             return await self._call("PUT", f"workload/{workload_id}", spec)
         except Refused as error:
-            if "unknown field" not in str(error) or (plain := spec.without_new_reports()) == spec:
+            if error.code != Code.UNKNOWN_FIELD or (plain := spec.without_new_reports()) == spec:
                 raise
             _LOG.info("sending %s without the reports that need a newer agent: %s", workload_id, error)
         return await self._call("PUT", f"workload/{workload_id}", plain)
@@ -304,7 +304,7 @@ class AgentLink:
         try:
             return await self._client.call(method, f"/v1/agent/{path}", body, params)
         except ApiError as error:
-            raise Refused(error.body) from error
+            raise Refused(error.body, code=error.code) from error
 
 
 def is_outage(error: Exception) -> bool:
