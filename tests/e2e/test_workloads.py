@@ -715,6 +715,9 @@ def test_a_unit_that_registers_a_new_id_at_each_start_is_one_instance_that_fails
         root.enroll("mill", "mill", Run=run, Process=run, **fields)
         register(f"mill-{run}")
         assert listed() == listed("?passing") == [f"mill-{run}"]
+    checked = CliRunner().invoke(cli, ["check", f"-http-addr={root.agent.url}", f"-token={MANAGEMENT}"]).output
+    assert " OK" in checked
+    assert "not in the catalog" not in checked
     register("mill-3b")
     assert listed() == ["mill-3", "mill-3b"]  # both belong to the same run
     root.call("PUT", "/v1/agent/service/deregister/mill-3b")

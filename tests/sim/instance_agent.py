@@ -48,6 +48,7 @@ class Agent:
         self.announced = {service: {} for service in SERVICES}
         self.is_cut_off, self.instances, self.log = False, HostInstances(), []
         self.clock, self.registered_at, self.listening = count(1), {}, set()
+        self.own_sidecars = {}
         self.restart()
         self.knows_rules = True
 
@@ -95,6 +96,10 @@ class Agent:
         own = self.entries.get(workload_id)
         others = (key for key, other in self.entries.items() if own and other.entry.service == own.entry.service)
         return any(key != workload_id and not self.failing_checks(key) for key in others)
+
+    def sidecars_of(self, service_id):
+        linked = (other for other in self.entries.values() if other.entry.meta.get(LISTED_AS_KEY) == service_id)
+        return [registered.sidecar for registered in linked] + self.own_sidecars.get(service_id, [])
 
     def has_listener(self, port):
         return port in self.listening
@@ -155,6 +160,12 @@ class Agent:
         sequence, time_s = self.core.next_sequence(), self.registered_at[service_id]
         self.core.receive_service(service_id, service, sequence, time_s, is_replaceable=True)
 
+    def report_check(self, service_id):
+        """Notify the core of a registration whose checks have changed."""
+        if service := self.applications.get(service_id):
+            time_s = self.registered_at[service_id]
+            self.core.receive_service(service_id, service, self.core.next_sequence(), time_s, is_replaceable=True)
+
     def set_maintenance(self, workload_id, reason):
         check_id = SERVICE_MAINTENANCE_PREFIX + workload_id
         self.drop_checks(lambda check: check.check_id == check_id)
@@ -192,13 +203,16 @@ class Agent:
                     self.put_check(result.check_id, workload_id, result.status, result.output, run, is_stored=True)
             case outputs.AddMark() if write.service_id in self.entries or write.service_id in self.applications:
                 self.put_check(write.check_id, write.service_id, output=write.output)
-            case outputs.RemoveMark():
-                self.checks.pop(write.check_id, None)
+                self.report_check(write.service_id)
+            case outputs.RemoveMark() if mark := self.checks.pop(write.check_id, None):
+                self.report_check(mark.service_id)
             case outputs.ResumeMaintenance():
                 self.set_maintenance(workload_id, write.reason)
             case outputs.Supersede() if self.applications.get(write.service.service_id) is write.service:
                 marked = replace(write.service, meta=write.service.meta | {SUPERSEDED_KEY: write.successor_id})
                 self.set_application(marked.service_id, marked)
+            case outputs.Discard() if self.applications.get(write.service.service_id) is write.service:
+                self.set_application(write.service.service_id, None)
 
     def register(self, write):
         workload_id, spec, link = write.workload_id, write.registration.spec, write.registration.link

@@ -250,7 +250,7 @@ class SharedHost:
             mock.patch.object(os, "fsync"),
             mock.patch.multiple(unit_module, PORTS_FOLDER=self.folder / "units", EGRESS_FOLDER=self.folder),
         ):
-            runtime = WallClock(NOW_S - trio.current_time())
+            self.runtime = runtime = WallClock(NOW_S - trio.current_time())
             self._agent = Agent(self._config, runtime, io.StringIO(), node_id=OPERATOR, load_again=lambda: self._config)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._agent.run, _no_signals)

@@ -21,7 +21,7 @@ from mesh.model.catalog import Service
 from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
 from mesh.model.host_workloads import WorkloadFailure, WorkloadSpec, health_check_id
 from mesh.notifications import RUNS, History, Problem, after_run
-from mesh.workloads.lifecycle.applications import Applications, RunEnds
+from mesh.workloads.lifecycle.applications import SUPERSEDED_MAX, Applications, RunEnds
 from mesh.workloads.lifecycle.host_workloads import HostWorkloads
 from mesh.workloads.lifecycle.planner import Planner
 from tests.sim.instance_agent import SERVICES, Agent, version_of
@@ -442,6 +442,27 @@ def test_a_runs_two_registrations_stay_listed_if_a_crash_is_reported_after_both(
     listed_after(world, registering=["first", "second"])
     world.unsent = unsent
     assert listed_after(world) == {"first", "second"}
+
+
+def test_a_registration_with_its_own_sidecar_stays_listed():
+    world = shop_world()
+    world.start("shop-1")
+    listed_after(world, registering=["killed"])
+    world.agent.own_sidecars["killed"] = [Service(service_id="proxy", service="shop-sidecar-proxy")]
+    world.crash("shop-1")
+    world.start("shop-1")
+    assert listed_after(world, registering=["next"]) == {"killed", "next"}
+
+
+def test_a_crash_loop_leaves_only_the_latest_superseded_registrations_also_across_a_restart_of_the_agent():
+    world, ids = shop_world(), [f"run-{number}" for number in range(SUPERSEDED_MAX + 10)]
+    for service_id in ids:
+        world.crash("shop-1")
+        world.start("shop-1")
+        assert listed_after(world, registering=[service_id]) == {service_id}
+        if service_id == "run-20":
+            world.restart_agent("")
+    assert world.agent.applications.keys() == {*ids[-SUPERSEDED_MAX - 1 :]}
 
 
 def test_a_run_replaces_the_previous_boots_registration_although_the_clock_was_set_back():

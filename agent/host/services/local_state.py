@@ -523,11 +523,14 @@ class LocalState:
         sidecar, checks = entry.stored.service, [check.row for check in self._checks_with(key).values()]
         return ServiceDefinition(sidecar, ()) if only_calls(sidecar, checks) else None
 
-    async def remove_service(self, service_id: str) -> None:
-        """Deregister a service with its checks and its sidecar. Raises NotFound or StorageFailed."""
+    async def remove_service(self, service_id: str, *, only: Service | None = None) -> None:
+        """Deregister a service with its checks and its sidecar. Raises NotFound or StorageFailed.
+
+        With `only`, a later registration of the ID is not found.
+        """
         async with self._lock:
             key = fold(service_id)
-            if key not in self._services:
+            if key not in self._services or (only and self.service(key) is not only):
                 raise unknown_service(service_id)
             keys = [key]
             sidecar = self._services.get(key.removesuffix(ASIDE_SUFFIX) + SIDECAR_SUFFIX)

@@ -12,7 +12,6 @@ from agent.host.workloads.outputs import Executor
 from agent.system.error_isolation import Attempt, is_backing_off, isolate
 from agent.system.ticks import tick_after
 from mesh.errors import MeshError
-from mesh.names import fold
 from mesh.workloads.lifecycle.applications import UNORDERED, restored_sequence
 from mesh.workloads.lifecycle.host_workloads import HostWorkloads
 
@@ -66,8 +65,7 @@ class Driver:
             service, is_configured, time_s = state.service(key), state.is_configured(key), state.registered_at(key)
             sequence = self._core.next_sequence() if self.has_restored else restored_sequence(time_s)
             sequence = UNORDERED if is_configured else sequence
-            is_replaceable = not (is_configured or state.tenants.sidecars_of(fold(key)))
-            self._core.receive_service(key, service, sequence, time_s, is_replaceable=is_replaceable)
+            self._core.receive_service(key, service, sequence, time_s, is_replaceable=not is_configured)
         self.wake()
 
     def wake(self) -> None:

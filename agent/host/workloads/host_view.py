@@ -79,6 +79,9 @@ class AgentView:
     def has_only_neighbours(self, workload_id: str) -> bool:
         return (config := self.config(workload_id)) is not None and admits_only_neighbours(config)
 
+    def sidecars_of(self, service_id: str) -> Sequence[Service]:
+        return list(filter(None, map(self.state.service, self.state.tenants.sidecars_of(fold(service_id)))))
+
     def has_listener(self, port: int) -> bool:
         return has_listener(self.node().address, port)
 

@@ -79,6 +79,9 @@ class Executor:
                 await state.add_check(maintenance_check(workload_id, write.reason))
             case outputs.Supersede():
                 await state.supersede(write.service, write.successor_id)
+            case outputs.Discard():
+                with suppress(NotFound):
+                    await state.remove_service(write.service.service_id, only=write.service)
 
     def store_record(self, workload_id: str) -> None:
         if registered := self._host.registered(workload_id):

@@ -2,7 +2,7 @@
 
 Many applications register a new ID at each start, and a killed one never deregisters. When a unit's new registration is
 linked, those of its ended runs with the same name, address and port are superseded: the agent keeps them with their
-checks, and the catalog does not list them.
+checks, and the catalog does not list them. Their checks keep running, so it keeps only a service's latest ones.
 
 With `-port auto`, so are those at the port that the unit has left, unless a program listens there.
 
@@ -23,6 +23,7 @@ from mesh.names import fold
 
 AGENT_START: Final = 0  # the sequence number before that of the first request
 UNORDERED: Final = -(2.0**34)  # that of a registration in a configuration file, or from an agent before 0.9.0
+SUPERSEDED_MAX: Final = 32  # for each service
 _ENDS_MAX: Final = 32
 
 
@@ -89,6 +90,7 @@ class Applications:
         self.expected: dict[int, Service] = {}
         self._entries: dict[str, _Entry] = {}  # by folded ID
         self._by_name: dict[str, dict[str, _Entry]] = {}
+        self._superseded: dict[str, _Entry] = {}  # by folded ID; these are in neither of the others
 
     def get(self, service_id: str) -> Service | None:
         entry = self._entries.get(fold(service_id))
@@ -117,6 +119,7 @@ class Applications:
     ) -> None:
         """Take over an entry of the agent, or its absence. One that is not replaceable is never superseded."""
         key = fold(service_id)
+        self._superseded.pop(key, None)
         if former := self._entries.pop(key, None):
             del self._by_name[name := fold(former.service.service)][key]
             if not self._by_name[name]:
@@ -127,8 +130,10 @@ class Applications:
             sequence = former.arrived_at
         else:
             sequence = next((number for number, other in self.expected.items() if other == service), sequence)
-        if not is_superseded(service):
-            entry = _Entry(service=service, arrived_at=sequence, time_s=time_s, is_replaceable=is_replaceable)
+        entry = _Entry(service=service, arrived_at=sequence, time_s=time_s, is_replaceable=is_replaceable)
+        if is_superseded(service):
+            self._superseded[key] = entry
+        else:
             self._entries[key] = self._by_name.setdefault(fold(service.service), {})[key] = entry
 
     def of_service(self, name: str, linked_id: str = "") -> list[Service]:
@@ -138,6 +143,11 @@ class Applications:
             return -entry.arrived_at, entry.service.service_id != linked_id, entry.service.service_id
 
         return [entry.service for entry in sorted(self._by_name.get(name, {}).values(), key=order)]
+
+    def excess(self, name: str) -> Service | None:
+        """Return a service's oldest superseded registration, if it has more than SUPERSEDED_MAX."""
+        entries = [entry for entry in self._superseded.values() if fold(entry.service.service) == name]
+        return min(entries, key=lambda entry: entry.time_s).service if len(entries) > SUPERSEDED_MAX else None
 
     def superseded_by(
         self, linked_id: str, ends: RunEnds, *, is_new_link: bool, left_port: int = 0

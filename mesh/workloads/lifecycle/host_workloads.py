@@ -29,7 +29,7 @@ from mesh.model.host_workloads import (
 from mesh.model.internal_errors import Isolation, no_isolation
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.names import fold
-from mesh.workloads.lifecycle.applications import AGENT_START, Applications
+from mesh.workloads.lifecycle.applications import AGENT_START, SUPERSEDED_MAX, Applications
 from mesh.workloads.lifecycle.health import count_crashes, crash_loop_problem, crash_of, health_result
 from mesh.workloads.lifecycle.holds import Holds
 from mesh.workloads.lifecycle.inputs import Enrollment, HostView
@@ -37,6 +37,7 @@ from mesh.workloads.lifecycle.instances import Crash, HostInstances, Instance
 from mesh.workloads.lifecycle.outputs import (
     AddMark,
     Deregister,
+    Discard,
     Effect,
     FailCheck,
     Log,
@@ -292,10 +293,11 @@ class HostWorkloads:
             case ResumeMaintenance():
                 workload.resumed_maintenance = ""
             case Supersede():
-                text = (
-                    f"unlisting {write.service.service_id}, which {workload_id} has replaced with {write.successor_id}"
-                )
+                text = f"unlisting {write.service.service_id}, which an ended run of {workload_id} has left behind"
                 self.effects.append(Log(text=text))
+            case Discard():
+                reason = f"{write.service.service} has {SUPERSEDED_MAX} newer unlisted registrations"
+                self.effects.append(Log(text=f"deregistering the unlisted {write.service.service_id}: {reason}"))
 
     def _deregistered(self, workload: Workload, removed_id: str) -> None:
         if removed_id == workload.predecessor:

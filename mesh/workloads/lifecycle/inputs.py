@@ -60,6 +60,9 @@ class HostView(Protocol):
     def has_alternative(self, workload_id: str) -> bool:
         """Return whether a workload's callers can use another instance."""
 
+    def sidecars_of(self, service_id: str) -> Sequence[Service]:
+        """Return the sidecars that name a registration as their destination. A unit's names its linked one."""
+
     def has_listener(self, port: int) -> bool:
         """Return whether any process listens at a port of the host's address."""
 

@@ -93,6 +93,13 @@ class Supersede(msgspec.Struct, frozen=True, kw_only=True):
     successor_id: str
 
 
+class Discard(msgspec.Struct, frozen=True, kw_only=True):
+    """Deregister a superseded registration, unless the application has repeated it meanwhile."""
+
+    workload_id: str
+    service: Service
+
+
 Write = (
     Register
     | Deregister
@@ -103,6 +110,7 @@ Write = (
     | RemoveMark
     | ResumeMaintenance
     | Supersede
+    | Discard
 )
 
 

@@ -5,14 +5,17 @@ queued, so none can be outdated when it runs.
 """
 
 from collections.abc import Callable
+from itertools import filterfalse
 from typing import Final
 
 from msgspec.structs import replace
 
+from mesh.model.catalog import Service
 from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
 from mesh.model.discovered import DISCOVERED_KEY
 from mesh.model.host_workloads import (
     HANDSHAKES_KEY,
+    KIND_KEY,
     LISTED_AS_KEY,
     WorkloadSpec,
     drain_check_id,
@@ -30,6 +33,7 @@ from mesh.workloads.lifecycle.instances import HostInstances, Instance
 from mesh.workloads.lifecycle.outputs import (
     AddMark,
     Deregister,
+    Discard,
     Effect,
     FailCheck,
     Log,
@@ -90,7 +94,10 @@ class Planner:
             self._emit(SetHandshakes(workload_id=workload.id, value=""))
         if workload.needs_record and self._host.is_serving(workload.id):
             return StoreRecord(workload_id=workload.id)
-        return self._health(workload, instance.spec) or self._marks(workload, registered, instance.spec)
+        if write := self._health(workload, instance.spec) or self._marks(workload, registered, instance.spec):
+            return write
+        excess = self._applications.excess(instance.service) if workload.link.service_id else None
+        return Discard(workload_id=workload.id, service=excess) if excess else None
 
     # ---- the registration
 
@@ -143,10 +150,13 @@ class Planner:
             return None
         port = workload.left_port if workload.left_port and self._is_abandoned(workload.left_port, spec) else 0
         ended = self._applications.superseded_by(linked_id, workload.ends, is_new_link=is_new_link, left_port=port)
-        if service := next(ended, None):
+        if service := next(filterfalse(self._has_own_sidecar, ended), None):
             return Supersede(workload_id=workload.id, service=service, successor_id=linked_id)
         workload.left_port = 0
         return None
+
+    def _has_own_sidecar(self, application: Service) -> bool:
+        return any(KIND_KEY not in sidecar.meta for sidecar in self._host.sidecars_of(application.service_id))
 
     def _is_abandoned(self, port: int, spec: WorkloadSpec) -> bool:
         """Return whether neither another unit of a service nor any listener has a port."""

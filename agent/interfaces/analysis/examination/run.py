@@ -46,7 +46,7 @@ from agent.system.net.addresses import split_address
 from mesh.acl.host_tokens import SHARED_POLICY
 from mesh.findings import kinds
 from mesh.kubernetes.outsiders.finding import FINDINGS_KEY
-from mesh.model.host_workloads import KIND_KEY, WorkloadList
+from mesh.model.host_workloads import KIND_KEY, SUPERSEDED_KEY, WorkloadList
 from mesh.model.internal_errors import InternalErrors
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.users import is_user_name
@@ -416,7 +416,8 @@ def _check_kubernetes(queries: AgentQueries) -> Iterator[Finding]:
 
 
 def _check_catalog(queries: AgentQueries, own: cluster.AgentSelf) -> Iterator[Finding]:
-    if local := queries.cached("/v1/agent/services", dict):
+    services = queries.cached("/v1/agent/services", dict) or {}
+    if local := [key for key, service in services.items() if SUPERSEDED_KEY not in (service.get("Meta") or {})]:
         path = f"/v1/catalog/node/{segment(own.debug_config.get('NodeName', ''))}"
         response_type: Any = cluster.CatalogNode | None
         yield from queries.evaluate("services", path, response_type, partial(cluster.check_catalog, local=local))
