@@ -189,8 +189,12 @@ class World:
             self.change(name, closed_ports=(), health="passing")
 
     def register(self, name):
+        if name in UNITS and (run := self.running.get(name)):
+            self.send_registration(name, run)
+
+    def send_registration(self, name, run):
         """Register `shop-1` under a new ID at each start, and `shop-2` always under the same."""
-        if name in UNITS and (run := self.running.get(name)) and not run.registration_id:
+        if not run.registration_id:
             run.registration_id = f"own-{run.process if name == 'shop-1' else name}"
             labels = {"tags": (run.process,), "meta": {"version": run.version}}
             service = Service(service_id=run.registration_id, service="shop", port=UNITS[name], **labels)
@@ -237,6 +241,18 @@ class World:
     def crash_while_registering(self, name):
         for step in (self.start, self.register, self.crash, self.redeploy, self.register):
             step(name)
+
+    def crash_before_its_registration_is_read(self, name):
+        if name in UNITS:
+            self.start(name)
+            run = self.running[name]
+            self.crash(name)
+            self.send_registration(name, run)
+            self.start(name)
+
+    def report_check(self, name):
+        if run := self.running.get(name):
+            self.agent.report_check(run.registration_id)
 
     def relabel(self, name):
         self.versions[name] = self.rng.choice(VERSIONS)
@@ -347,6 +363,7 @@ OPERATIONS = (
     *(World.crash, World.crash, World.relabel, World.remove, World.confirm_rules, World.wait, World.run_checks),
     *(World.give_up, World.give_up, World.restart_root, World.restart_agent),
     *(World.redeploy_in_order, World.crash_while_registering, World.toggle_maintenance, World.toggle_server),
+    *(World.crash_before_its_registration_is_read, World.report_check),
 )
 
 
