@@ -461,6 +461,36 @@ def test_a_runs_two_registrations_stay_listed_if_a_crash_is_reported_after_both(
     assert listed_after(world) == {"first", "second"}
 
 
+@pytest.mark.parametrize("has_crashed_between", [True, False])
+def test_registrations_before_the_latest_start_are_separate_only_if_a_run_went_unreported(has_crashed_between):
+    world = shop_world()
+    world.start("shop-1")
+    listed_after(world)
+    for service_id in ("first", "second"):
+        listed_after(world, registering=[service_id])
+        if has_crashed_between or service_id == "second":
+            world.exit("shop-1", "signal")
+            world.start("shop-1")
+            unsent, world.unsent = world.unsent, {}
+    world.unsent = unsent
+    assert listed_after(world) == ({"second"} if has_crashed_between else {"first", "second"})
+
+
+def test_a_stopped_unit_has_no_passing_registration_although_the_agent_stopped_before_it_linked_the_latest():
+    world = shop_world()
+    world.start("shop-1")
+    listed_after(world, registering=["first"])
+    world.exit("shop-1", "signal")
+    world.start("shop-1")
+    list(world.agent.register_application(Service(service_id="second", service="shop", port=7001)))
+    world.restart_agent("")
+    world.exit("shop-1", "signal")
+    world.start("shop-1")
+    world.exit("shop-1", "signal")
+    listed_after(world)
+    assert world.agent.catalog() == {"second": False}
+
+
 def test_a_registration_with_its_own_sidecar_stays_listed():
     world = shop_world()
     world.start("shop-1")

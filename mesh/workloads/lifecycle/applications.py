@@ -9,6 +9,7 @@ With `-port auto`, so are those at the port that the unit has left, unless a pro
 A registration does not name its process, so it belongs to the run during which it has arrived. Root's process can
 report a crash after the next run has registered, and an agent misses the stops while it is down. The time of the latest
 start then decides. Before 0.9.0 that was not reported, and only the latest registration counts as the next run's.
+If the count of restarts shows that whole runs went unreported, each registration of that period has its own run.
 """
 
 from collections import deque
@@ -51,6 +52,9 @@ class RunEnds:
         self._reported_at = UNORDERED  # of the latest start or stop
         self._is_end_known = False
         self._started_at_s = 0.0
+        self._restarts: int | None = None
+        # The periods in which whole runs may have gone unreported: from a sequence number until a Unix time.
+        self._gaps: deque[tuple[float, float]] = deque(maxlen=_ENDS_MAX)
 
     def separate(self, earlier: _Entry, later: _Entry, *, was_missed: bool) -> bool:
         """Return whether a run has ended between two registrations. With `was_missed`, any stop may be unknown."""
@@ -58,6 +62,9 @@ class RunEnds:
             return False
         between = [end for end in self._ends if earlier.arrived_at < end[1] and end[0] < later.arrived_at]
         if any(AGENT_START < earliest == latest for earliest, latest in between):
+            return True
+        gaps = [(UNORDERED, self._started_at_s)] if was_missed else self._gaps
+        if any(since < earlier.arrived_at and 0 < later.time_s < until_s for since, until_s in gaps):
             return True
         has_times = self._started_at_s and 0 < earlier.time_s <= later.time_s  # unless the clock was set back
         may_differ = not has_times or earlier.time_s < self._started_at_s <= later.time_s
@@ -71,11 +78,14 @@ class RunEnds:
         """Look for a start or a stop. After the agent's restart, only the registered run is known."""
         run, process = registered_run if self._run is None else self._run, self._process
         self._run, self._process, self._started_at_s = spec.run, spec.process, spec.started_at
+        has_gap, self._restarts = self._restarts is None or spec.restarts > self._restarts + 1, spec.restarts
         is_same_run = spec.run == run
         is_unchanged = (is_same_run or spec.process == process) if spec.process else (is_same_run and process == "")
         if run is None:
             self._reported_at = sequence
         elif not is_unchanged:
+            if has_gap and not is_same_run:
+                self._gaps.append((max(self._reported_at, AGENT_START), spec.started_at))
             if not is_same_run and (spec.result or not self._is_end_known):  # it may have registered unreported
                 self._ends.append((self._reported_at, sequence))
             elif not spec.process:
