@@ -49,7 +49,7 @@ class Tenant(msgspec.Struct, frozen=True):
     """A registration on this host: a service with its checks, or one separately registered check (`is_check`).
 
     `token` is the secret of the ACL token that made the registration. `rights` holds that token's permissions at the
-    time of registration, and is None after the agent restarts.
+    time of registration, and is None after the agent restarts. `reserved` is set only by `Tenants.reserve`.
     """
 
     service: Service
@@ -58,6 +58,7 @@ class Tenant(msgspec.Struct, frozen=True):
     token: str = ""
     rights: AclAuthorizer | None = None
     is_check: bool = False
+    reserved: tuple[PortUse, ...] = ()
 
     def __repr__(self) -> str:
         return f"Tenant({self.key!r})"
@@ -105,6 +106,11 @@ def separate_key(check_id: str) -> str:
     The key starts with a NUL character, so it cannot collide with a service ID.
     """
     return f"\0{fold(check_id)}"
+
+
+def reservation_key(port: int) -> str:
+    """Return the key of the reservation for the rules that redirect to a port. No service or check has this key."""
+    return f"\0Redirection {port}"  # the keys of checks are case-folded
 
 
 class Tenants:
@@ -175,6 +181,14 @@ class Tenants:
         is_gone = tenant is None or former is None or former.owner != tenant.owner
         return ports + (self.inherit(key, ()) if is_gone else [])
 
+    def reserve(self, port: int, owner: str, uses: tuple[PortUse, ...]) -> None:
+        """Hold the ports of the rules that redirect to `port` for the service `owner`, even if it is not registered."""
+        self.put(reservation_key(port), Tenant(Service(service_id="", service=owner), reserved=uses))
+
+    def _is_reserved_for(self, owner: str, use: PortUse) -> bool:
+        holders = (self._tenants.get(held.key) for held in self._index.at(use.port, use.namespace))
+        return not use.host and any(holder and holder.reserved and holder.owner == owner for holder in holders)
+
     def _held(self, key: str) -> list[HeldPort]:
         owner = self._tenants[key].owner
         return [HeldPort(key, owner, use) for uses in self._uses[key].values() for use in uses]
@@ -207,6 +221,7 @@ class Tenants:
             self.unsettled.update(other.key for other in index.conflicts(held.use, owner))
 
     def _uses_of(self, tenant: Tenant, planned: Mapping[str, Tenant]) -> Iterator[PortUse]:
+        yield from tenant.reserved
         yield from check_uses(tenant.checks, self.is_local)
         if not tenant.is_check:
             application = planned.get(tenant.destination) or self._tenants.get(tenant.destination)
@@ -378,7 +393,8 @@ class Tenants:
             for held in (*self._index.conflicts(use, part.owner), *inherited):
                 if held.key == AGENT or held.key in planned or (use.use == "declare" and _serves_own(held.use)):
                     continue  # to register a port that another service has registered gives no access to it
-                is_shared = held.use.use == "declare" and _serves_own(use) and (use.host, use.port) in served
+                was_served = (use.host, use.port) in served or self._is_reserved_for(part.owner, use)
+                is_shared = held.use.use == "declare" and _serves_own(use) and was_served
                 yield held.owner, what, is_new and not is_shared
         if not agent_only and part.key in planned:
             yield from (one for one in self._referenced_services(part, former, planned) if one[0] != part.owner)

@@ -72,6 +72,21 @@ class StoredPorts(msgspec.Struct, frozen=True):
     ports: dict[str, int]
 
 
+class RedirectedSidecar(msgspec.Struct, frozen=True):
+    """A sidecar to whose `port` the rules of `mesh redirect-traffic` lead the callers of `service_ports`."""
+
+    rules_key: str  # the case-folded proxy ID in the rules
+    service: str
+    port: int
+    service_ports: tuple[int, ...]
+
+
+class StoredRedirections(msgspec.Struct, frozen=True):
+    """The content of the file in `redirected-ports/`."""
+
+    sidecars: tuple[RedirectedSidecar, ...]
+
+
 class FileChange(msgspec.Struct, frozen=True):
     """A pending write of a file, or its removal if `data` is None."""
 
@@ -118,6 +133,18 @@ class LocalFiles:
         folder, decoder = self._data_dir / "sidecar-ports", msgspec.json.Decoder(StoredPorts)
         found = await trio.to_thread.run_sync(_read_folder, folder, decoder)
         return found[0].ports if found else {}
+
+    def redirected_sidecars(self, sidecars: tuple[RedirectedSidecar, ...]) -> FileChange:
+        """Return a pending write of the redirected sidecars."""
+        return self._change("redirected-ports", "", StoredRedirections(sidecars))
+
+    async def read_redirected_sidecars(self) -> tuple[RedirectedSidecar, ...]:
+        """Return what `redirected_sidecars` has stored. Raises StorageFailed."""
+        if self._data_dir is None:
+            return ()
+        folder, decoder = self._data_dir / "redirected-ports", msgspec.json.Decoder(StoredRedirections)
+        found = await trio.to_thread.run_sync(_read_folder, folder, decoder)
+        return found[0].sidecars if found else ()
 
     def _change(self, folder: str, key: str, stored: msgspec.Struct | None) -> FileChange:
         # IDs may contain any character, including slashes, so the file name is a hash.

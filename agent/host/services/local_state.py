@@ -27,10 +27,11 @@ from agent.host.services.entries import (
 )
 from agent.host.services.entries import Source as Source
 from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
+from agent.host.services.redirected_ports import RedirectedPorts, is_claimed
 from agent.host.services.stored_upgrade import migrate
 from agent.host.services.unit_entries import check_aside, part_aside, yields_id
 from agent.system.net.addresses import LOOPBACK, join_address
-from agent.system.net.listening import is_dropped, is_local
+from agent.system.net.listening import is_local
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
@@ -44,7 +45,6 @@ from mesh.model.check import Check, CheckDefinition, CheckStatus, GatewayReport
 from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY, LISTED_AS_KEY, SUPERSEDED_KEY
 from mesh.model.workload_ports import only_calls
 from mesh.names import fold
-from mesh.redirection import claim_address
 
 SERVICES_MAX = 16384  # per host; each costs memory on every server
 CHECKS_MAX = 4 * SERVICES_MAX
@@ -99,6 +99,7 @@ class LocalState:
         self._files = LocalFiles(data_dir)
         self.tenants = Tenants(node_name, agent_ports, is_local)
         self._sidecar_ports = SidecarPorts(sidecar_ports, self.tenants.is_used, runtime.unix_time_s, recorded_ports)
+        self._redirected_ports = RedirectedPorts(self.tenants, self._files)
         self._stored_ports: dict[str, int] = {}
         self._loopback = loopback
         self._check_output_bytes_max = check_output_bytes_max
@@ -311,8 +312,11 @@ class LocalState:
 
     def _put_service(self, entry: ServiceEntry) -> None:
         key = fold(entry.stored.service.service_id)
+        if (former := self._services.get(key)) and former.stored.service != entry.stored.service:
+            self._redirected_ports.record(former.stored.service)
         self._services[key] = entry
         self._sidecar_ports.release(self.tenants.put(key, service_tenant(entry)))
+        self._redirected_ports.record(entry.stored.service)
         if is_reserved(entry.stored.service):
             _LOG.error("service %s is kept out of the catalog: its name or ID is reserved; choose another", key)
 
@@ -320,6 +324,7 @@ class LocalState:
         service = self._services.pop(key).stored.service
         if service.kind == SIDECAR_KIND:
             self._sidecar_ports.hold(service.port, key)
+            self._redirected_ports.record(service)
         self._sidecar_ports.release(self.tenants.put(key, None))
 
     def _put_check(self, key: str, entry: CheckEntry) -> None:
@@ -365,6 +370,7 @@ class LocalState:
         if source == "config":
             await self._reclaim_check_ids(definition)
         async with self._lock:
+            self._redirected_ports.refresh()
             definition = self._share_id(definition)
             registrant = secret_digest(token).hex() if gateway_token else ""
             token = gateway_token or definition.token or token
@@ -510,7 +516,12 @@ class LocalState:
             return [(definition, "")]
         key = fold(sidecar.service.service_id)
         known = self.service(key)
-        port = sidecar.service.port or (known.port if known else 0) or self._sidecar_ports.lowest_free(key)
+        port = (
+            sidecar.service.port
+            or (known.port if known else 0)
+            or self._redirected_ports.port_for(sidecar.service, definition.service)
+            or self._sidecar_ports.lowest_free(key)
+        )
         placed = with_sidecar_port(sidecar, definition.service, port, loopback=self._loopback)
         return [(definition, ""), (replace(placed, label_author=sidecar.label_author), definition.service.service_id)]
 
@@ -596,6 +607,7 @@ class LocalState:
             earlier = self._checks.get(key)
             for one in (definition, earlier.definition) if earlier else (definition,):
                 self.tenants.require_service(one.service_id, rights)
+            self._redirected_ports.refresh()
             grant = self.tenants.authorize_check(definition, service, rights)
             entry = replace(self._check_entry(definition, service, source, with_service=False), grant=grant)
             changes = self._check_changes(key, entry)
@@ -784,6 +796,7 @@ class LocalState:
         await self._files.apply(migrate(self._files, services, checks))
         self._stored_ports = await self._files.read_sidecar_ports()
         self._sidecar_ports.reserve(self._stored_ports)
+        await self._redirected_ports.restore()
         for stored in services:
             service_id = stored.service.service_id
             stored = replace(stored, checks=tuple(replace(check, service_id=service_id) for check in stored.checks))
@@ -824,10 +837,6 @@ def _of_service(row: Check, service: Service) -> Check:
     return replace(row, service_name=service.service, service_tags=service.tags)
 
 
-def _is_claimed(port: int, key: str = "") -> bool:
-    return is_dropped(claim_address(port, key)) and not is_dropped(claim_address(0))  # another firewall may drop all
-
-
 class SidecarPorts:
     """An allocator of the lowest free port in a range, for sidecars that are registered without a port."""
 
@@ -855,7 +864,7 @@ class SidecarPorts:
         return self._low <= port <= self._high and not self._is_used(port)
 
     def _is_vacant(self, port: int) -> bool:
-        return not (self._is_used(port) or _is_claimed(port))
+        return not (self._is_used(port) or is_claimed(port))
 
     def hold(self, port: int, key: str) -> None:
         """Keep the port of a deregistered sidecar from other sidecars while it drains."""
@@ -868,8 +877,8 @@ class SidecarPorts:
         A sidecar gets its reserved port. The port of another sidecar that drains, or has reserved it, is used last.
         The rules of `mesh redirect-traffic` outlast a registration, so their port is only for their own sidecar.
         """
-        for port in range(self._low, self._high + 1) if _is_claimed(0, key) else ():
-            if _is_claimed(port, key) and not self._is_used(port):
+        for port in range(self._low, self._high + 1) if is_claimed(0, key) else ():
+            if is_claimed(port, key) and not self._is_used(port):
                 return port
         if key in self._reserved and not self._is_used(self._reserved[key]):
             return self._reserved[key]

@@ -10,8 +10,9 @@ import msgspec
 import trio
 
 from agent.host.services.local_state import LocalState
+from agent.host.services.redirected_ports import is_guarded
 from agent.host.sidecars.external_proxies import ExternalProxies
-from agent.system.net.listening import is_dropped, listeners
+from agent.system.net.listening import listeners
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.authz.bypasses import open_ports_meta
@@ -21,7 +22,6 @@ from mesh.model.ports import application_ports
 from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import DENIED_NAMESPACE_KEY
 from mesh.names import fold
-from mesh.redirection import probe_address
 
 SCAN_INTERVAL_S: Final = 10.0  # an application may listen long after its registration
 
@@ -66,7 +66,7 @@ class ObservedMeta:
             families = (socket.AF_INET, socket.AF_INET6) if served else ()
             public = {found.port for family in families for found in listeners(family) if not found.is_loopback}
             for key in served.keys() | self._open_ports.keys():
-                ports = (port for port in served.get(key, ()) if port in public and not _is_guarded(port))
+                ports = (port for port in served.get(key, ()) if port in public and not is_guarded(port))
                 self._set(self._open_ports, key, open_ports_meta(ports, ()))
 
     def _plain_sidecars(self) -> Iterator[tuple[str, list[int]]]:
@@ -98,7 +98,3 @@ class ObservedMeta:
             table[key] = meta
         if meta != former:
             self.changes.tell(key)
-
-
-def _is_guarded(port: int) -> bool:
-    return is_dropped(probe_address(port)) and not is_dropped(probe_address(0))  # another firewall may drop all
