@@ -39,6 +39,9 @@ from mesh.names import fold
 
 AGENT: Final = ""  # the key and the owner of the agent's own ports; no service has an empty ID or name
 _NO_OWNER: Final = "\0"  # finds the conflicts with every service, including one's own
+_IF_INTENDED: Final = "If it is meant to be shared, have an operator make this registration"
+_OTHER_PORT: Final = f"Choose another port. {_IF_INTENDED}"
+_OTHER_VALUE: Final = f"Choose another value. {_IF_INTENDED}"
 _GENERATED_CHECK_ID: Final = re.compile(r"service:(.+?)(:[0-9]+)?")
 
 UNLIMITED: Final = Grant(writes_all=True, owners=frozenset((AGENT,)), reads_all=True)
@@ -307,9 +310,10 @@ class Tenants:
         for key, part in (following | planned).items():
             former = self._tenants.get(key)
             former = former if former is not None and former.owner == part.owner else None
-            for owner, what, is_new in self._reached_services(part, former, planned, agent_only=grant.writes_all):
+            reached = self._reached_services(part, former, planned, agent_only=grant.writes_all)
+            for owner, what, is_new, remedy in reached:
                 if is_new:
-                    self._require(rights, owner, what)
+                    self._require(rights, owner, what, remedy=remedy)
                 if key not in planned:
                     if is_new:
                         widened.setdefault(key, set()).add(owner)
@@ -373,12 +377,12 @@ class Tenants:
 
     def _reached_services(
         self, part: Tenant, former: Tenant | None, planned: Mapping[str, Tenant], *, agent_only: bool
-    ) -> Iterator[tuple[str, str, bool]]:
+    ) -> Iterator[tuple[str, str, bool, str]]:
         """Yield the other services, or the agent, whose ports or IDs the registration `part` uses.
 
-        Each item is (service name, text for an error message, is_new). `is_new` is false if `former`, the previous
-        version of the registration, already used that port or ID. If `agent_only` is true, check only the agent's
-        ports.
+        Each item is (service name, text for an error message, is_new, remedy). `is_new` is false if `former`, the
+        previous version of the registration, already used that port or ID. If `agent_only` is true, check only the
+        agent's ports.
         """
         before = self._uses[part.key].values() if former is not None else ()
         had = {use._replace(is_declared=False) for uses in before for use in uses}
@@ -386,7 +390,7 @@ class Tenants:
         for use in self._uses_of(part, planned):
             is_new, what = use._replace(is_declared=False) not in had, f"port {use.port} ({use.field}) is used by"
             if self._is_agents(use):
-                yield AGENT, what, is_new
+                yield AGENT, what, is_new, _OTHER_PORT
             if agent_only:
                 continue
             inherited = (one for one in self._inherited_index.conflicts(use, part.owner) if one.use.use == "listen")
@@ -395,9 +399,11 @@ class Tenants:
                     continue  # to register a port that another service has registered gives no access to it
                 was_served = (use.host, use.port) in served or self._is_reserved_for(part.owner, use)
                 is_shared = held.use.use == "declare" and _serves_own(use) and was_served
-                yield held.owner, what, is_new and not is_shared
+                yield held.owner, what, is_new and not is_shared, _OTHER_PORT
         if not agent_only and part.key in planned:
-            yield from (one for one in self._referenced_services(part, former, planned) if one[0] != part.owner)
+            for owner, what, is_new in self._referenced_services(part, former, planned):
+                if owner != part.owner:
+                    yield owner, what, is_new, _OTHER_VALUE
 
     def _is_agents(self, use: PortUse) -> bool:
         """Return whether `use` makes a sidecar listen on, or forward to, one of the agent's own ports."""
@@ -454,16 +460,21 @@ class Tenants:
             else authorizer.allows("service", "write", owner)
         )
 
-    def _require(self, authorizer: AclAuthorizer, owner: str, what: str, access: Access = "write") -> None:
+    def _require(
+        self, authorizer: AclAuthorizer, owner: str, what: str, access: Access = "write", *, remedy: str = ""
+    ) -> None:
+        """Raise PermissionDenied without the permission. A `remedy` replaces the advice to grant that permission."""
+        ending = f". {remedy}" if remedy else ""
         if owner == AGENT:
             if not authorizer.allows("agent", access, self._node):
-                raise PermissionDenied(f"{authorizer.denial('agent', access, self._node)}\nReason: {what} the agent")
+                denial = authorizer.denial("agent", access, self._node, suggests=not remedy)
+                raise PermissionDenied(f"{denial}\nReason: {what} the agent{ending}")
         elif not authorizer.allows("service", access, owner):
             if authorizer.allows("service", "read", owner):
-                raise PermissionDenied(f"{authorizer.denial('service', access, owner)}\nReason: {what} that service")
-            raise PermissionDenied(
-                f"Permission denied: {what} another service, on which the token lacks permission 'service:{access}'"
-            )
+                denial = authorizer.denial("service", access, owner, suggests=not remedy)
+                raise PermissionDenied(f"{denial}\nReason: {what} that service{ending}")
+            lacking = f"on which the token lacks permission 'service:{access}'"
+            raise PermissionDenied(f"Permission denied: {what} another service, {lacking}{ending}")
 
     # -- sidecars and checks
 

@@ -1,6 +1,7 @@
 """A token for one service reaches no other service on the same host. No test here opens a connection."""
 
 import json
+from copy import copy
 from pathlib import Path
 
 import pytest
@@ -142,6 +143,18 @@ async def test_a_denial_names_no_service_that_the_token_may_not_read():
     with pytest.raises(PermissionDenied, match=r"port 8080 \(LocalServicePort\) is used by another service") as denied:
         await register(state, meshed("shop", 8080), rights("service:write:shop*"))
     assert "billing" not in str(denied.value)
+
+
+@pytest.mark.parametrize("port", [8080, API_PORT])
+async def test_a_port_conflict_advises_another_port_and_no_permission_on_its_owner(port):
+    state = host()
+    await register(state, VICTIM, BILLING)
+    token = copy(SHOP)
+    token.accessor = "c151ab8f-c9cb-4457-b463-b85eb1a33ef2"
+    assert "mesh acl grant" in str(token.denial("service", "write", "billing"))
+    with pytest.raises(PermissionDenied, match=r"lacks permission '\w+:write'.*\nReason: .*Choose another port") as denied:
+        await register(state, meshed("shop", port), token)
+    assert "mesh acl grant" not in str(denied.value)
 
 
 async def test_a_path_that_an_operator_exposed_cannot_be_changed_to_another():
