@@ -27,6 +27,7 @@ class Cause(StrEnum):
     REVOKED = auto()
     SEVERAL_ENVOYS = auto()
     STARTING = auto()
+    TLS_ORIGINATION = auto()
     UNDECLARED_PROTOCOL = auto()
     UNKNOWN_NAMESPACE = auto()
     # Of a join

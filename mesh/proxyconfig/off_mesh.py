@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from mesh.authz import authorize
+from mesh.causes import Cause, Caused
 from mesh.model.catalog import EDGE_KINDS, Service
 from mesh.model.check import ServiceHealth
 from mesh.names import ServiceRef, fold, qualified_name, service_spiffe_id, short_name
@@ -241,7 +242,9 @@ class OffMesh:
             return base
         problems: list[str] = []
         rendered = self._egress.origination.render(tls, host, names, problems)
-        self._warnings += (f"calls to {base.name} fail because TLS cannot be originated: {one}" for one in problems)
+        for problem in problems:
+            text = f"calls to {base.name} fail because TLS cannot be originated: {problem}"
+            self._warnings.append(Caused(text, Cause.TLS_ORIGINATION))
         return replace(base, tls=rendered)
 
 

@@ -672,7 +672,8 @@ def _check_workers(workers: Sequence[Worker]) -> Iterator[Finding]:
 def check_proxies(proxies: Proxies) -> Iterator[Finding]:
     """Report the agent's sidecars and gateways that do not run as they were registered."""
     yield from _check_jwks([one for one in proxies.problems if one.cause == Cause.JWKS_FETCH])
-    for problem in (one for one in proxies.problems if one.cause != Cause.JWKS_FETCH):
+    yield from _check_origination([problem for problem in proxies.problems if problem.cause == Cause.TLS_ORIGINATION])
+    for problem in (one for one in proxies.problems if one.cause not in (Cause.JWKS_FETCH, Cause.TLS_ORIGINATION)):
         cause = cause_of(problem.reason, _PROXY_PROBLEMS, sent=problem.cause)
         kind, fix = _PROXY_PROBLEMS[cause] if cause else (kinds.PROXY_PROBLEM, _REGISTRATION_FIX)
         if cause is Cause.NO_ENVOY:
@@ -706,6 +707,21 @@ def _check_jwks(problems: Sequence[Problem]) -> Iterator[Finding]:
         names = list_names(sorted(proxies))
         fix = "check the issuer's address and that this host can reach it"
         yield Finding.of(kinds.JWKS_UNAVAILABLE, f"{names}: {reason}", fix, *service_refs(proxies), qualifier=source)
+
+
+def _check_origination(problems: Sequence[Problem]) -> Iterator[Finding]:
+    """Report each reason why TLS cannot be originated once, with the services whose proxies it affects."""
+    services: dict[str, set[str]] = {}
+    for problem in problems:
+        services.setdefault(problem.reason, set()).add(problem.service or problem.proxy_id)
+    fix = (
+        "provide the file or Secret on this host, or correct `tls` in the DestinationRule; if these services do not "
+        "call that host, limit the rule and its ServiceEntry with `exportTo`"
+    )
+    for reason, affected in services.items():
+        text = f"{reason} (for {list_names(sorted(affected))})"
+        objects = service_refs(affected)
+        yield Finding.of(kinds.PROXY_PROBLEM, text, fix, *objects, name="TLS origination", qualifier=reason)
 
 
 def check_not_listening(traffic: Traffic, overview: Overview) -> Iterator[Finding]:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from agent.common.definitions.resources import read_resources
 from agent.host.sidecars.scopes import lookup_scopes
+from agent.interfaces.analysis.checks.cluster import Problem, Proxies, check_proxies
 from mesh.effective.recording import Lookups
 from mesh.gateways.gateway_api.backend_tls import policy_status
 from mesh.gateways.key_access import refers_to
@@ -143,6 +144,18 @@ def test_files_provide_the_certificates():
     found = tls_of(ENTRY, rule, credentials=files)
     assert (found.client, found.ca) == (Credential("chain", "key"), Credential(ca_pem="ca"))
     assert "has not been loaded" in tls_of(ENTRY, rule).ca.problem
+
+
+def test_a_missing_ca_file_is_one_finding_for_all_sidecars():
+    config = effective({}, entries(ENTRY, tls_rule(HOST, "SIMPLE", caCertificates="/ca")))
+    labels = [host.label for host in egress_of(SIDECAR, config, ()).dialable(config.resources)]
+    upstreams = {label: UpstreamInputs(compile_chain(label, config, datacenter="dc1")) for label in labels}
+    (warning,) = render(facts(service=SIDECAR, config=config, upstreams=upstreams)).warnings
+    problems = (Problem(f"worker-{number}", warning, "worker", warning.cause) for number in range(36))
+    (finding,) = check_proxies(Proxies(tuple(problems)))
+    assert finding.text == f"{warning} (for worker)"
+    assert "provide the file or Secret on this host" in finding.mend
+    assert "registration" not in finding.mend
 
 
 def test_a_denied_secret_is_not_blamed_on_its_companion():
