@@ -1,6 +1,7 @@
 """`mesh redirect-traffic` as operators use it, on hosts that are network namespaces."""
 
 import json
+import pwd
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -129,7 +130,12 @@ def test_only_the_agent_is_exempt_on_the_ports_of_agents(host: Host, flags: list
 def test_an_agent_that_starts_later_or_on_another_port_is_reported(host: Host) -> None:
     def problems(gossip_port: int, rpc_port: int = 8300) -> list[str]:
         members = [{"Port": gossip_port, "Tags": {"port": str(rpc_port)}}]
-        with host.listen("127.0.0.1", 15001), host.listen("0.0.0.0", gossip_port, user_id=997), host.entered():
+        with (
+            host.listen("127.0.0.1", 15001),
+            host.listen("0.0.0.0", 21000, user_id=pwd.getpwnam("nobody").pw_uid),
+            host.listen("0.0.0.0", gossip_port, user_id=997),
+            host.entered(),
+        ):
             return [one.text for one in check_redirections(None, gossip_port, members) if one.level != "well"]
 
     flags = ("-service=web", "-proxy-uid=nobody", *_PORTS)

@@ -4,7 +4,7 @@ import os
 import pwd
 import resource
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -21,6 +21,7 @@ from agent.system.syscalls import is_clock_synchronized
 from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.objects import service_ref
+from mesh.proxy_settings import ProxySettings
 from mesh.redirection import AGENT_PORTS, Redirection, table_name
 
 _TCP: Final = (socket.SOCK_STREAM,)
@@ -107,6 +108,29 @@ def _guard_problem(rules: Redirection, listening: dict[int, int], sidecar: dict[
     return "" if sidecar_user in (None, *rules.local_users) else "block its sidecar, which now runs as another user"
 
 
+def inbound_finding(rules: Redirection, listening: Container[int], services: dict[str, Any] | None) -> Finding | None:
+    """Report rules that lead an application's callers to a port without its sidecar."""
+    if not rules.inbound_port or rules.inbound_port in listening:
+        return None
+    proxy_id, service = rules.proxy_id, rules.proxy_id.removesuffix("-sidecar-proxy")
+    remove = f"mesh redirect-traffic -remove -proxy-id={proxy_id}"
+    fix = f"start the agent or the sidecar's Envoy, or run: {remove}"
+    if services is not None and proxy_id not in services:
+        fix = f"start or register the application, or run: {remove}"
+    for sidecar_id, sidecar in sorted((services or {}).items()):
+        proxy = sidecar.get("Proxy") or {}
+        port = ProxySettings(proxy.get("Config") or {}).bind_port or sidecar.get("Port")
+        if proxy.get("LocalServicePort") in rules.service_ports and port != rules.inbound_port:
+            service = proxy.get("DestinationServiceName", service)
+            fix = f"{sidecar_id} has port {port}: run the `mesh redirect-traffic` command of {service} again"
+            if proxy_id not in (sidecar_id, f"{service}-sidecar-proxy"):
+                fix += f" with -service={service}, after: {remove}"
+    ports = ", ".join(map(str, rules.service_ports))
+    target = f"port {rules.inbound_port}, where nothing listens"
+    text = f"calls to port {ports} of {service} fail: they are redirected to {target}"
+    return Finding.of(kinds.REDIRECTION_NO_LISTENER, text, fix, service_ref(service), qualifier=proxy_id)
+
+
 def redirection_inputs() -> Iterator[Input]:
     """Yield what `check_redirections` reads from this host."""
     with suppress(ConfigError, click.ClickException):
@@ -146,6 +170,8 @@ def check_redirections(
             if services is not None and proxy_id not in services:
                 fix = f"register {service}, or run: mesh redirect-traffic -remove -proxy-id={proxy_id}"
             yield Finding.of(kinds.REDIRECTION_NO_LISTENER, text, fix, service_ref(service), qualifier=proxy_id)
+        elif rules is not None and (finding := inbound_finding(rules, listening, services)):
+            yield finding
         elif rules is not None and agent_user is not None and (ports := rules.redirected_ports(agent_user, needed)):
             text = f"the agent's own connections to port {ports[0]} are redirected to the sidecar of {service}"
             fix = f"run its `mesh redirect-traffic` command again, with -exclude-uid={agent_user}"

@@ -19,6 +19,7 @@ from agent.system.net.addresses import has_ipv6
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.discovered import AUTO_SIDECAR_KEY
+from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
 from mesh.redirection import AGENT_PORTS, OUTBOUND_PORT, Redirection
 
@@ -320,8 +321,7 @@ def _ports(proxy_id: str, flags: Flags) -> tuple[int, int, Sequence[int]]:
     sidecar = api.get_or_none(_path(proxy_id))
     if sidecar is None:
         known = api.get("/v1/agent/services", {"filter": 'Kind == "connect-proxy"'})
-        listed = ", ".join(sorted(known)) if isinstance(known, dict) else ""
-        api.fail(f"the local agent has no sidecar {proxy_id!r}; it has {printable(listed) or 'none'}")
+        sidecar = _automatic_sidecar(proxy_id, known if isinstance(known, dict) else {})
     proxy = _field(sidecar, "Proxy")
     if outbound is None:
         if _field(_field(sidecar, "Meta"), AUTO_SIDECAR_KEY):
@@ -343,6 +343,28 @@ def _ports(proxy_id: str, flags: Flags) -> tuple[int, int, Sequence[int]]:
         own = [_number(proxy, "LocalServicePort")]
         own += [_number(one, "Port") for one in named] if isinstance(named, list) else []
     return outbound, inbound, own
+
+
+def _automatic_sidecar(proxy_id: str, known: dict[str, Json]) -> Json:
+    """Return the sidecar from `connect.auto_sidecars` of the service that `proxy_id` is named after, or fail.
+
+    The application chooses its ID, which may change at each start. The rules keep `proxy_id` as their name.
+    """
+    found = [
+        known_id
+        for known_id, sidecar in sorted(known.items())
+        if _field(_field(sidecar, "Meta"), AUTO_SIDECAR_KEY)
+        and fold(f"{_field(_field(sidecar, 'Proxy'), 'DestinationServiceName')}{_SIDECAR_SUFFIX}") == fold(proxy_id)
+    ]
+    if len(found) > 1:
+        connect().fail(
+            f"the service has several sidecars here: {printable(', '.join(found))}. Deregister the instances that "
+            "have ended, or choose one with -proxy-id"
+        )
+    if not found:
+        listed = printable(", ".join(sorted(known))) or "none"
+        connect().fail(f"the local agent has no sidecar {proxy_id!r}; it has {listed}")
+    return known[found[0]]
 
 
 def _path(proxy_id: str) -> str:

@@ -152,7 +152,9 @@ async def test_a_port_conflict_advises_another_port_and_no_permission_on_its_own
     token = copy(SHOP)
     token.accessor = "c151ab8f-c9cb-4457-b463-b85eb1a33ef2"
     assert "mesh acl grant" in str(token.denial("service", "write", "billing"))
-    with pytest.raises(PermissionDenied, match=r"lacks permission '\w+:write'.*\nReason: .*Choose another port") as denied:
+    with pytest.raises(
+        PermissionDenied, match=r"lacks permission '\w+:write'.*\nReason: .*Choose another port"
+    ) as denied:
         await register(state, meshed("shop", port), token)
     assert "mesh acl grant" not in str(denied.value)
 
