@@ -192,7 +192,7 @@ def test_no_damage_to_a_stored_file_stops_the_agent_or_loses_another(tmp_path: P
         await state.add_service(service_definition({"Name": "other"}))
         path = next(path for path in (tmp_path / "services").iterdir() if b"web-1" in path.read_bytes())
         content = bytearray(path.read_bytes())
-        position = data.draw(st.integers(0, len(content) - 1))
+        position = data.draw(st.integers(0, 4095)) % len(content)  # the stored time varies in length
         if data.draw(st.booleans()):
             del content[position:]
         else:
