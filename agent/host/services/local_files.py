@@ -72,7 +72,7 @@ class StoredPorts(msgspec.Struct, frozen=True):
     ports: dict[str, int]
 
 
-class RedirectedSidecar(msgspec.Struct, frozen=True):
+class RedirectedSidecar(msgspec.Struct, frozen=True, kw_only=True):
     """A sidecar to whose `port` the rules of `mesh redirect-traffic` lead the callers of `service_ports`."""
 
     rules_key: str  # the case-folded proxy ID in the rules
@@ -81,7 +81,7 @@ class RedirectedSidecar(msgspec.Struct, frozen=True):
     service_ports: tuple[int, ...]
 
 
-class StoredRedirections(msgspec.Struct, frozen=True):
+class StoredRedirections(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file in `redirected-ports/`."""
 
     sidecars: tuple[RedirectedSidecar, ...]
@@ -136,7 +136,7 @@ class LocalFiles:
 
     def redirected_sidecars(self, sidecars: tuple[RedirectedSidecar, ...]) -> FileChange:
         """Return a pending write of the redirected sidecars."""
-        return self._change("redirected-ports", "", StoredRedirections(sidecars))
+        return self._change("redirected-ports", "", StoredRedirections(sidecars=sidecars))
 
     async def read_redirected_sidecars(self) -> tuple[RedirectedSidecar, ...]:
         """Return what `redirected_sidecars` has stored. Raises StorageFailed."""

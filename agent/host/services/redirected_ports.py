@@ -6,6 +6,8 @@ stores the service and the ports of each redirected sidecar that it sees, and re
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.services.local_files import LocalFiles, RedirectedSidecar
 from agent.system.net.listening import is_dropped
@@ -62,7 +64,8 @@ class RedirectedPorts:
         main_port = proxy.local_service_port or (application.service.port if application else 0)
         ports = {named.port for named in application_ports(proxy, main_port)}
         closed = _closed(ports.union(former.service_ports if former else ()))
-        if (sidecar := RedirectedSidecar(rules_key, owner, port, closed)) != known:
+        sidecar = RedirectedSidecar(rules_key=rules_key, service=owner, port=port, service_ports=closed)
+        if sidecar != known:
             self.refresh()
             self._sidecars = {kept: self._sidecars[kept] for kept in self._reserved} | {port: sidecar}
             self._files.defer([self._files.redirected_sidecars(tuple(self._sidecars.values()))])
@@ -71,7 +74,7 @@ class RedirectedPorts:
     def refresh(self) -> None:
         """Release the ports whose rules are gone. They are reserved again if the rules return, as after a flush."""
         reserved = {
-            port: RedirectedSidecar(sidecar.rules_key, sidecar.service, port, _closed(sidecar.service_ports))
+            port: replace(sidecar, service_ports=_closed(sidecar.service_ports))
             for port, sidecar in self._sidecars.items()
             if is_claimed(port, sidecar.rules_key)
         }
