@@ -7,8 +7,8 @@ checks, and the catalog does not list them. Their checks keep running, so it kee
 With `-port auto`, so are those at the port that the unit has left, unless a program listens there.
 
 A registration does not name its process, so it belongs to the run during which it has arrived. Root's process can
-report a crash after the next run has registered, and an agent misses the stops while it is down. The time of the latest
-start then decides. Before 0.9.0 that was not reported, and only the latest registration counts as the next run's.
+report a crash after the next run has registered, and an agent misses the stops while it is down. The times of the
+starts then decide. Before 0.9.0 those were not reported, and only the latest registration counts as the next run's.
 If the count of restarts shows that whole runs went unreported, each registration of that period has its own run.
 """
 
@@ -52,6 +52,7 @@ class RunEnds:
         self._reported_at = UNORDERED  # of the latest start or stop
         self._is_end_known = False
         self._started_at_s = 0.0
+        self._starts_s: deque[float] = deque(maxlen=_ENDS_MAX)  # the Unix times of the reported starts
         self._restarts: int | None = None
         # The periods in which whole runs may have gone unreported: from a sequence number until a Unix time.
         self._gaps: deque[tuple[float, float]] = deque(maxlen=_ENDS_MAX)
@@ -64,10 +65,10 @@ class RunEnds:
         if any(AGENT_START < earliest == latest for earliest, latest in between):
             return True
         gaps = [(UNORDERED, self._started_at_s)] if was_missed else self._gaps
-        if any(since < earlier.arrived_at and 0 < later.time_s < until_s for since, until_s in gaps):
+        if any(since < later.arrived_at and 0 < later.time_s < until_s for since, until_s in gaps):
             return True
         has_times = self._started_at_s and 0 < earlier.time_s <= later.time_s  # unless the clock was set back
-        may_differ = not has_times or earlier.time_s < self._started_at_s <= later.time_s
+        may_differ = not has_times or any(earlier.time_s < start_s <= later.time_s for start_s in self._starts_s)
         return may_differ and (was_missed or bool(between))
 
     def receive_drain(self, sequence: int) -> None:
@@ -78,6 +79,8 @@ class RunEnds:
         """Look for a start or a stop. After the agent's restart, only the registered run is known."""
         run, process = registered_run if self._run is None else self._run, self._process
         self._run, self._process, self._started_at_s = spec.run, spec.process, spec.started_at
+        if spec.started_at not in self._starts_s:
+            self._starts_s.append(spec.started_at)
         has_gap, self._restarts = self._restarts is None or spec.restarts > self._restarts + 1, spec.restarts
         is_same_run = spec.run == run
         is_unchanged = (is_same_run or spec.process == process) if spec.process else (is_same_run and process == "")
@@ -86,7 +89,7 @@ class RunEnds:
         elif not is_unchanged:
             if has_gap and not is_same_run:
                 self._gaps.append((max(self._reported_at, AGENT_START), spec.started_at))
-            if not is_same_run and (spec.result or not self._is_end_known):  # it may have registered unreported
+            if not is_same_run and (spec.result or has_gap or not self._is_end_known):  # it may have registered unseen
                 self._ends.append((self._reported_at, sequence))
             elif not spec.process:
                 self._ends.append((sequence, sequence))
