@@ -546,3 +546,16 @@ def test_an_automatic_ports_killed_run_is_unlisted_unless_its_port_is_in_use(is_
     listed_after(world)
     listed = listed_after(world, 7009, registering=["next"] if is_found_first else ())
     assert listed == ({"next"} if user_of_former_port == "nobody" else {"killed", "next"})
+
+
+def test_a_crash_that_an_older_root_process_never_reports_leaves_no_instance():
+    world = shop_world()
+    world.reports_starts = False
+    world.become_ready("shop-1")
+    world.exit("shop-1", "signal")
+    world.start("shop-1")
+    world.register("shop-1")
+    del world.unsent["shop-1"]  # root's process sends only the latest state
+    listed_after(world)
+    world.stop("shop-1")
+    world.settle()

@@ -92,6 +92,8 @@ class RunEnds:
             if not is_same_run and (spec.result or has_gap or not self._is_end_known):  # it may have registered unseen
                 self._ends.append((self._reported_at, sequence))
             elif not spec.process:
+                if not is_same_run:  # two runs have ended, and the known end may be the later one
+                    self._ends.append((self._reported_at, sequence))
                 self._ends.append((sequence, sequence))
             self._reported_at, self._is_end_known = sequence, not spec.process
 
