@@ -183,12 +183,7 @@ class SidecarManager:
         self._standby = Standby(self._records, self._cluster, leaves, lambda: self._host)
         self._key_sets = key_sets or KeySets(rng)
         self._renderer = CachedRenderer(
-            self._cluster,
-            host,
-            self._key_sets,
-            credentials,
-            self._isolation.acls_enforced,
-            unix_time_s=runtime.unix_time_s,
+            self._cluster, host, self._key_sets, credentials, self._isolation.acls_enforced, runtime.unix_time_s
         )
         self._credentials = credentials
         self._divided = supervisor if isinstance(supervisor, DividedPlane) else None

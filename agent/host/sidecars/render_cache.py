@@ -3,6 +3,7 @@
 import dataclasses
 import logging
 import operator
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
@@ -79,8 +80,7 @@ class CachedRenderer:
         key_sets: KeySets,
         credentials: Credentials | None = None,
         acls_enforced: Callable[[], bool] = bool,
-        *,
-        unix_time_s: Callable[[], float],
+        unix_time_s: Callable[[], float] = time.time,
     ) -> None:
         self._unix_time_s = unix_time_s
         self._acls_enforced = acls_enforced
