@@ -182,10 +182,8 @@ class SidecarManager:
         )
         self._standby = Standby(self._records, self._cluster, leaves, lambda: self._host)
         self._key_sets = key_sets or KeySets(rng)
-        self._renderer = CachedRenderer(
-            self._cluster, host, self._key_sets, credentials, self._isolation.acls_enforced, runtime.unix_time_s
-        )
-        self._credentials = credentials
+        self._credentials, enforced = credentials, self._isolation.acls_enforced
+        self._renderer = CachedRenderer(self._cluster, host, self._key_sets, credentials, enforced, runtime.unix_time_s)
         self._divided = supervisor if isinstance(supervisor, DividedPlane) else None
         self._delivery = Delivery(supervisor, tracing, rng)
         self._registrations = Registrations(services)
