@@ -88,7 +88,7 @@ class RunEnds:
             self._reported_at = sequence
         elif not is_unchanged:
             if has_gap and not is_same_run:
-                self._gaps.append((max(self._reported_at, AGENT_START), spec.started_at))
+                self._gaps.append((self._reported_at, spec.started_at))
             if not is_same_run and (spec.result or has_gap or not self._is_end_known):  # it may have registered unseen
                 self._ends.append((self._reported_at, sequence))
             elif not spec.process:
