@@ -2,7 +2,7 @@
 
 A case must fail if `tests/released/COMMIT/corrected.toml` lists it with the reason, and must pass otherwise. Without
 ARGS, a test is left out if a later release has the same one, or today's `tests/mesh`, which `test` and `slow` run.
-At the small size, only the last release then runs its costly search of the C module.
+At the small size, only the last release then runs its costly search of the C module, and it omits its `extended` tests.
 """
 
 import gc
@@ -68,7 +68,8 @@ def main(arguments: list[str]) -> int:
             repeated = [] if arguments else duplicates(Checkout(tests_of(commit)), seen, failing)
             if not arguments and commit != RELEASES[-1] and not sizes.is_full():
                 repeated.append("tests/mesh/test_native.py")
-            runs.append(pool.submit(run, commit, repeated, arguments))
+            is_reduced = commit == RELEASES[-1] and not (arguments or sizes.is_full())
+            runs.append(pool.submit(run, commit, repeated, ["-m", "not extended"] if is_reduced else arguments))
     return 0 if all(one.result() for one in runs) else 1
 
 

@@ -45,7 +45,7 @@ def test_mistakes_are_rare_in_many_applications():
     results = [first_and_culprit(seed, FAULTS[seed % len(FAULTS)], seed % 2) for seed in range(5000, 5520)]
     assert sum(first != culprit for first, culprit in results) <= 0.02 * len(results)
     polls = [bool(suspects) for seed in range(5000, 5010) for suspects in quiet_polls(seed, QUIET, 180)]
-    assert sum(polls) <= 0.01 * len(polls)
+    assert sum(polls) <= 0.01 * len(polls), "too many quiet polls have a suspect"
 
 
 def test_an_incident_keeps_its_onset_and_ends_with_its_fault():
