@@ -63,6 +63,7 @@ class Worker:
     pong: Pong | None = None  # its latest status
     report: Report | None = None
     istio: list[Increase] = field(default_factory=list)  # received, and not yet in the totals
+    is_draining: bool = False  # so the end of its control connection is no failure
 
     @property
     def pid(self) -> int:
@@ -129,6 +130,7 @@ class Worker:
         if not self.failure:
             with contextlib.suppress(LimitExceeded, Unreachable):
                 await self.statistics()
+        self.is_draining = True
         try:
             await self.client.call(request, timeout_s=CALL_TIMEOUT_S)
         except Unreachable as error:
@@ -182,7 +184,7 @@ class WorkerSlot:
         If it has connections, it stays until its replacement serves, and is then drained or killed. Either way, it
         cannot keep accepting connections under outdated rules.
         """
-        if worker.failure or worker.is_released:
+        if worker.failure or worker.is_released or (worker.is_draining and worker.client.over.is_set()):
             return
         worker.failure = reason
         if self.worker is worker and worker.serving and self.predecessor is None:

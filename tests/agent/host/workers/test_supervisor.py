@@ -252,6 +252,20 @@ async def test_worker_of_dev_mode_ends_with_its_agent_and_leaves_its_ports_to_th
     await gone(pid)
 
 
+async def test_a_configuration_that_a_drain_overtakes_is_no_failure(tmp_path, nursery, reaper, caplog):
+    supervisor = new(tmp_path)
+    await nursery.start(supervisor.run)
+    await supervisor.configure(EMPTY)
+    reaper.append(supervisor.pid)
+    (worker,) = supervisor.workers
+    slot = place_module.WorkerSlot(0, worker)
+    await supervisor.dismiss()
+    await worker.client.over.wait()
+    slot.give_up(worker, "the control connection to the worker has ended")
+    assert not worker.failure
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
 async def paused_worker(tmp_path, nursery, reaper):
     supervisor = new(tmp_path)
     await nursery.start(supervisor.run)
