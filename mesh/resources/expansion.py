@@ -48,11 +48,6 @@ def added_destinations(document: Document) -> int:
     return max(added, copied // COPIES_PER_DESTINATION)
 
 
-def copied_values(document: Document) -> int:
-    """Count the values that the products of a resource's lists add to those that it has."""
-    return sum(count for _field, _factors, count in _copies(document))
-
-
 def _added_size(document: Document, hosts: str, rules: str, matches: str, destinations: str) -> int:
     counts = [_rule_counts(rule, matches, destinations) for rule in document.table.tables(rules)]
     copies = _length(document.table, hosts) * _length(document.table, "exportTo")

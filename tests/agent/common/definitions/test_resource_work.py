@@ -15,7 +15,7 @@ from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import Refused
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.resources.document import Document, document_of
-from mesh.resources.expansion import added_destinations, copied_values
+from mesh.resources.expansion import _copies, added_destinations
 from mesh.resources.kinds import ALL_KINDS, MESH_SETTINGS
 from mesh.resources.translate import translate
 from mesh.traffic import chain, graph_change
@@ -63,7 +63,8 @@ def measure(monkeypatch):
                 await check_apply(backend, entries, (), datacenter="dc1")
             GatewayCompiler().compile(ConfigCompiler().compile({entry.key: entry for entry in (*stored, *entries)}))
         document = Document(kind.name, name, spec=manifest.get("spec", manifest))
-        allowed = CALLS_PER_VALUE * copied_values(document) + CALLS_PER_DESTINATION * added_destinations(document)
+        copied = sum(count for _field, _factors, count in _copies(document))
+        allowed = CALLS_PER_VALUE * copied + CALLS_PER_DESTINATION * added_destinations(document)
         own = (row for row in profile.getstats() if "/trio/" not in getattr(row.code, "co_filename", ""))
         return sum(row.callcount for row in own), allowed, bool(entries)
 
