@@ -5,13 +5,13 @@ import logging
 from pathlib import Path
 from typing import Literal, get_args
 
-from agent.cluster.acl.resolver import Resolver
+from agent.cluster.acl.resolver import Resolver, ResolverWrapper
 from agent.common.config.acl import AclTokens
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import ConfigError
-from mesh.model.acl import Default, Mode, Rule
+from mesh.model.acl import Rule
 
 _LOG = logging.getLogger("mesh.acl")
 
@@ -101,29 +101,19 @@ class OwnTokens:
             ) from None
 
 
-class WithRecovery:
+class WithRecovery(ResolverWrapper):
     """An ACL token resolver that accepts the `agent_recovery` token locally, even while no server is reachable.
 
     All other tokens are passed to the wrapped resolver.
     """
 
     def __init__(self, resolver: Resolver, tokens: OwnTokens, node: str) -> None:
-        self._resolver = resolver
+        super().__init__(resolver)
         self._tokens = tokens
         self._recovery = AclAuthorizer(
             (Rule("agent", node, is_prefix=False, level="write"), Rule("node", "", is_prefix=True, level="read")),
             accessor=RECOVERY_ACCESSOR,
         )
-
-    @property
-    def mode(self) -> Mode:
-        """The cluster's ACL mode: `off`, `warn` or `deny`."""
-        return self._resolver.mode
-
-    @property
-    def default(self) -> Default:
-        """The cluster's default ACL policy, which applies where no rule matches."""
-        return self._resolver.default
 
     def known(self, secret: str) -> AclAuthorizer | None:
         """Return the token's permissions if they are known without asking a server, or else None.

@@ -58,6 +58,21 @@ class Resolver(Protocol):
         ...
 
 
+class ResolverWrapper:
+    """The base of a resolver that handles some tokens itself, and leaves the others to another resolver."""
+
+    def __init__(self, resolver: Resolver) -> None:
+        self._resolver = resolver
+
+    @property
+    def mode(self) -> Mode:
+        return self._resolver.mode
+
+    @property
+    def default(self) -> Default:
+        return self._resolver.default
+
+
 class CachedToken(NamedTuple):
     """A cache entry for one ACL token: the server's response to the lookup, and the permissions built from it.
 

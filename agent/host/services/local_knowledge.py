@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from agent.cluster.acl.resolver import Resolver
+from agent.cluster.acl.resolver import Resolver, ResolverWrapper
 from agent.cluster.state.last_known import OUTAGE_ERRORS, PATIENCE_S
 from agent.cluster.state.stored_inputs import StoredInputs
 from agent.host.services.local_state import LocalState
@@ -16,7 +16,6 @@ from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.discovery.lookups import HostView
 from mesh.errors import UnknownToken
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped
-from mesh.model.acl import Default, Mode
 from mesh.model.catalog import Node, Service
 from mesh.model.check import NodeHealth
 from mesh.names import fold
@@ -107,19 +106,12 @@ class HostKnowledge:
         return self._are_acls_enforced() and self._tokens.has_ended(token or self._default_token())
 
 
-class WithReaders:
+class WithReaders(ResolverWrapper):
     """A resolver for the routes of lookups, which uses the stored tokens while no server responds."""
 
     def __init__(self, resolver: Resolver, host: HostKnowledge, is_enabled: Callable[[], bool]) -> None:
-        self._resolver, self._host, self._is_enabled = resolver, host, is_enabled
-
-    @property
-    def mode(self) -> Mode:
-        return self._resolver.mode
-
-    @property
-    def default(self) -> Default:
-        return self._resolver.default
+        super().__init__(resolver)
+        self._host, self._is_enabled = host, is_enabled
 
     def _stored(self, secret: str) -> AclAuthorizer | None:
         return self._host.rights(secret) if self._is_enabled() and not self._host.contact.is_rejected else None

@@ -15,7 +15,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from agent.cluster.acl.resolver import CachedToken, Resolver
+from agent.cluster.acl.resolver import CachedToken, Resolver, ResolverWrapper
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.follow import follow_reads
 from agent.cluster.state.stored_inputs import StoredInputs
@@ -24,7 +24,7 @@ from agent.system.backoff import Backoff
 from mesh.acl.authorizer import Access, AclAuthorizer
 from mesh.acl.owners import name_of
 from mesh.errors import MeshError, UnknownToken, Unreachable
-from mesh.model.acl import ANONYMOUS_SECRET, AclMode, Default, Mode, Resource, secret_digest
+from mesh.model.acl import ANONYMOUS_SECRET, AclMode, Resource, secret_digest
 from mesh.model.catalog import Service
 from mesh.model.query import GetAclMode, IndexedResult, ReadOptions
 from mesh.names import fold
@@ -167,19 +167,12 @@ class Registrants:
                 await self._stale.wait()
 
 
-class WithRegistrants:
+class WithRegistrants(ResolverWrapper):
     """A resolver that uses the stored tokens while the host is cut off."""
 
     def __init__(self, resolver: Resolver, registrants: Registrants) -> None:
-        self._resolver, self._registrants = resolver, registrants
-
-    @property
-    def mode(self) -> Mode:
-        return self._resolver.mode
-
-    @property
-    def default(self) -> Default:
-        return self._resolver.default
+        super().__init__(resolver)
+        self._registrants = registrants
 
     def known(self, secret: str) -> AclAuthorizer | None:
         return None if self._registrants.has_ended(secret) else self._resolver.known(secret)
