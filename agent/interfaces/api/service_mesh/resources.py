@@ -1,7 +1,7 @@
 """/v1/resources: batches of Istio resources, Gateway API resources and config entries."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import partial, wraps
 from typing import Annotated, Final, Literal, NotRequired, TypeAlias, TypedDict
 
 from msgspec.structs import replace
@@ -91,6 +91,7 @@ from mesh.traffic.effective import Entries
 
 _Notes: TypeAlias = Mapping[str, tuple[str, ...]]  # by the key or the display name of an entry
 _Changes: TypeAlias = list[tuple[Accepted, Change]]
+_Handler: TypeAlias = Callable[["ResourcesApi", ApiRequest], Awaitable[ApiResponse]]
 
 TEAM_BYTES_MAX = 64 * 1024  # of a body without mesh:write, whose permissions are known only once it is parsed
 
@@ -200,6 +201,19 @@ class RequestExplanation(TypedDict):
 
 
 _WRITE_PRECHECK = Precheck(("mesh", "service", "intention"), lambda authorizer, _: authorizer.require("mesh", "write"))
+
+
+def _rejects_as_apply(handler: _Handler) -> _Handler:
+    """Make a handler that examines manifests respond with 400 to those that exceed a limit, as applying them does."""
+
+    @wraps(handler)
+    async def rejecting(routes: "ResourcesApi", request: ApiRequest) -> ApiResponse:
+        try:
+            return await handler(routes, request)
+        except Refused as error:
+            raise InvalidRequest(str(error)) from error
+
+    return rejecting
 
 
 def _is_ingress(entry: ConfigEntry) -> bool:
@@ -487,6 +501,7 @@ class ResourcesApi(StateFamily):
         body=(),
         answer=RequestExplanation,
     )
+    @_rejects_as_apply
     async def _explain(self, request: ApiRequest) -> ApiResponse:
         backend, proposed = await self._to_analyze(request)
         params = request.params
@@ -573,6 +588,7 @@ class ResourcesApi(StateFamily):
         body=(),
         answer=tuple[TrafficChange, ...],
     )
+    @_rejects_as_apply
     async def _changes(self, request: ApiRequest) -> ApiResponse:
         backend, proposed = await self._to_analyze(request)
         deleted = [removed.entry for removed in await _readable_removed(request, backend, proposed)]
@@ -587,6 +603,7 @@ class ResourcesApi(StateFamily):
         answer=list[AnalysisFinding],
         headers=(FILTERED_HEADER,),
     )
+    @_rejects_as_apply
     async def _analyse(self, request: ApiRequest) -> ApiResponse:
         backend, proposed = await self._to_analyze(request)
         findings = await analyse(backend, proposed, datacenter=self._datacenter)

@@ -482,3 +482,17 @@ async def test_the_notes_of_an_apply_and_the_analysis_have_codes_and_objects(api
     assert (finding["Code"], finding["Objects"]) == ("no-workload", [cause])
     assert f"{finding['Text']}; {finding['Advice']}" in row["Notes"]
     assert finding in (await api.http.post("/v1/resources/analysis")).json()
+
+
+@pytest.mark.parametrize("route", ["analysis", "changes", "explanation?source=web&destination=a"])
+async def test_manifests_with_an_oversized_chain_are_a_client_error_wherever_they_are_examined(api, route):
+    entries = (
+        {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}},
+        {"Kind": "service-router", "Name": "a", "Routes": [{"Destination": {"Service": "b"}}] * 1000},
+        {"Kind": "service-resolver", "Name": "b", "Failover": {"*": {"Datacenters": [f"dc{n}" for n in range(10)]}}},
+    )
+    body = "\n---\n".join(map(json.dumps, entries))
+    applied = await api.http.put("/v1/resources", content=body)
+    examined = await api.http.post(f"/v1/resources/{route}", content=body)
+    assert (applied.status_code, examined.status_code) == (400, 400)
+    assert "destinations, more than the limit" in examined.text
