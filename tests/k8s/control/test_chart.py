@@ -364,6 +364,11 @@ def test_metrics_settings_that_cannot_work_are_rejected(values, error):
     assert error in template(f"--set={values}")
 
 
+@pytest.mark.parametrize(("value", "name"), [("modes", "modes"), ("controller.apis", "apis")])
+def test_a_list_that_is_set_to_null_is_rejected_by_name(value, name):
+    assert f"missing property '{name}'" in template(f"--set={value}=null")
+
+
 def test_a_new_ca_of_the_controller_replaces_the_node_agents():
     only = ("--show-only=templates/node.yaml", "--set=controller.existingTlsSecret=own")
     assert template(*only, "--set=controller.ca=old") != template(*only, "--set=controller.ca=new")
