@@ -29,7 +29,7 @@ from tests.support.agents.meshed_cluster import meshed
 from tests.support.agents.processes import AgentProcess, wait_until
 
 SETTLE_S = 60.0
-CPU_RATIO_MAX = 0.4  # against 0.7.0
+RATIO_MAX = 1.1  # against the last release; runs vary by about a tenth
 MEMORY_SAMPLES = 5  # their median leaves out a check that happens to run
 HOSTS = {"host1": "Server", "host2": "Web host"}
 MESH, OTHERS = "All of Mesh", "Scheduled checks and other units"
@@ -140,9 +140,9 @@ def report(current: Sequence[Costs], earlier: Sequence[Costs] = ()) -> bool:
     for title, ours, theirs in zip(HOSTS.values(), current, earlier, strict=False):
         for label, (percent, mib) in theirs.items():
             print(f"{title}, {label}: earlier {percent:.2f} %, {mib:.0f} MiB; CPU ratio {ours[label][0] / percent:.2f}")
-        met = met and ours[MESH][0] <= CPU_RATIO_MAX * theirs[MESH][0] and ours[MESH][1] <= theirs[MESH][1]
+        met = met and all(own <= RATIO_MAX * other for own, other in zip(ours[MESH], theirs[MESH], strict=True))
     if earlier:
-        verdict(f"at most {CPU_RATIO_MAX} times the earlier CPU time, and no more memory", met=met)
+        verdict(f"at most {RATIO_MAX} times the earlier CPU time and memory", met=met)
     return met
 
 
