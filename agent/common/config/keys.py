@@ -450,7 +450,7 @@ KEYS: dict[str, Key] = {
     ),
     "limits.rpc_max_conns_per_client": Key(
         "integer",
-        "Maximum RPC connections to a server per client IP; 0 or -1 is unlimited.",
+        "Maximum RPC connections to a server per agent certificate, or else per IP address; 0 or -1 is unlimited.",
         "limits.rpc_max_conns_per_client",
         0,
         negative_as=0,
