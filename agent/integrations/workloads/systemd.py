@@ -160,7 +160,7 @@ def follow_units(names: Collection[str], known: Mapping[str, UnitState]) -> dict
 
     A unit that is still in the run of its `known` state keeps the settings of that.
     """
-    return with_systemd(partial(_follow_units, names, known))
+    return with_systemd(partial(_follow_units, names, known)) if names else {}
 
 
 def _follow_units(names: Collection[str], known: Mapping[str, UnitState], bus: SystemdBus) -> dict[str, UnitState]:

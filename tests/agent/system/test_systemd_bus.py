@@ -7,6 +7,8 @@ from contextlib import closing, contextmanager
 import pytest
 from jeepney import DBusAddress, Parser, new_error, new_method_return, new_signal
 
+from agent.integrations.workloads.systemd import follow_units
+from agent.system import systemd_bus
 from agent.system.systemd_bus import SystemdBus
 from mesh.errors import Refused
 
@@ -51,3 +53,11 @@ def test_an_undecodable_result_is_an_error_with_the_methods_name(tmp_path):
         pytest.raises(Refused, match="response to ListJobs is not valid UTF-8"),
     ):
         bus.call("ListJobs")
+
+
+def test_a_host_without_units_in_the_mesh_does_not_need_systemd(tmp_path, monkeypatch):
+    for name in ("PRIVATE_SOCKET", "SYSTEM_BUS", "_BOOTED"):
+        monkeypatch.setattr(systemd_bus, name, tmp_path / "missing")
+    assert follow_units((), {}) == {}
+    with pytest.raises(Refused, match="cannot reach systemd"):
+        follow_units(("web.service",), {})
