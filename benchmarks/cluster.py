@@ -30,7 +30,6 @@ class Machine(Shell):
     def __init__(self, name: str, host: Host, folder: Path, program: str) -> None:
         super().__init__(name, host, folder / name)
         self.host = host
-        self.agent_settings: dict[str, object] = {}
         self.agent_environment: dict[str, str] = {}
         self._spent_s: dict[int, float] = {}
         self.require(f"mount -t tmpfs tmpfs /run && PATH={Path(program).parent}:$PATH")
@@ -71,8 +70,8 @@ class Machine(Shell):
         assert "bytes_received" in sockets, "Mesh skipped the mTLS hop, so a comparison with peers would be unfair"
 
     def pin_workers(self, count: int = WORKERS) -> None:
-        """Restart the agent with a fixed number of workers, `agent_settings` and `agent_environment`."""
-        settings = json.dumps({**self.agent_settings, "proxy_workers": count})
+        """Restart the agent with a fixed number of workers and `agent_environment`."""
+        settings = json.dumps({"proxy_workers": count})
         variables = shlex.join(f"{name}={value}" for name, value in self.agent_environment.items())
         self.require(
             f"echo {shlex.quote(settings)} >{CONFIG_DIR}/benchmark.json\n"

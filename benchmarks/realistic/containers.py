@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+from agent.cli.setup.root_process import SETTINGS_FILE
 from agent.integrations.workloads.source import BROKER_SOCKET, RUN_DIR
 from agent.system.netns.network import Network
 from benchmarks.cluster import Machine, stop_pacing
@@ -34,9 +35,10 @@ def networks(count: int) -> Iterator[list[Host]]:
 
 def enable(host: Machine) -> None:
     """Do what `mesh workloads enable` does with systemd, except for the agent's restart."""
-    host.agent_settings["netns_broker"] = str(BROKER_SOCKET)
+    settings = json.dumps({"netns_broker": str(BROKER_SOCKET)})
     host.require(
-        f"mkdir {RUN_DIR} bin && ln -s /bin/true bin/systemctl\n"  # the host has no units
+        f"echo {shlex.quote(settings)} >{SETTINGS_FILE}\n"
+        f"mkdir {RUN_DIR} bin && ln -s /bin/true bin/systemctl\n"  # older releases call it
         "PATH=$PWD/bin:$PATH setsid --fork mesh workloads run >workloads.log 2>&1\n"
         f"until [ -S {BROKER_SOCKET} ]; do sleep 0.1; done"
     )
