@@ -118,6 +118,11 @@ class SystemdBus:
         raise Refused(f"systemd did not respond within {TIMEOUT_S:g} s")
 
 
+def is_booted() -> bool:
+    """Return whether systemd manages this host, as sd_booted(3) does."""
+    return _BOOTED.is_dir()
+
+
 def with_systemd(work: Callable[[SystemdBus], T]) -> T:
     """Run a function with a new connection, and repeat it if systemd is executing itself again. Raises Refused."""
     deadline = time.monotonic() + TIMEOUT_S
@@ -127,7 +132,7 @@ def with_systemd(work: Callable[[SystemdBus], T]) -> T:
                 return work(bus)
         except OSError as error:
             is_expected_back = isinstance(error, ConnectionResetError | BrokenPipeError) or not os.geteuid()
-            if not (is_expected_back and _BOOTED.is_dir() and time.monotonic() < deadline):
+            if not (is_expected_back and is_booted() and time.monotonic() < deadline):
                 raise Refused(f"cannot reach systemd: {error.strerror or error}") from error
         time.sleep(_RETRY_S)
 

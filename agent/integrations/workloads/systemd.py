@@ -18,7 +18,7 @@ import msgspec
 
 from agent.integrations.workloads.source import RUN_DIR
 from agent.system.progress import run_process
-from agent.system.systemd_bus import SystemdBus, with_systemd
+from agent.system.systemd_bus import SystemdBus, is_booted, with_systemd
 from mesh.errors import Refused
 from mesh.workloads.bypasses import capability_names, unit_bypasses
 from mesh.workloads.units import companion_of, is_template
@@ -159,8 +159,9 @@ def follow_units(names: Collection[str], known: Mapping[str, UnitState]) -> dict
     """Return the properties that root's process needs, also of the socket units that activate these units.
 
     A unit that is still in the run of its `known` state keeps the settings of that.
+    A host without systemd has no units.
     """
-    return with_systemd(partial(_follow_units, names, known)) if names else {}
+    return with_systemd(partial(_follow_units, names, known)) if is_booted() else {}
 
 
 def _follow_units(names: Collection[str], known: Mapping[str, UnitState], bus: SystemdBus) -> dict[str, UnitState]:

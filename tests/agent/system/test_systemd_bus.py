@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 import pytest
 from jeepney import DBusAddress, Parser, new_error, new_method_return, new_signal
 
-from agent.integrations.workloads.systemd import follow_units
+from agent.integrations.workloads.systemd import follow_units, show_units
 from agent.system import systemd_bus
 from agent.system.systemd_bus import SystemdBus
 from mesh.errors import Refused
@@ -55,9 +55,9 @@ def test_an_undecodable_result_is_an_error_with_the_methods_name(tmp_path):
         bus.call("ListJobs")
 
 
-def test_a_host_without_units_in_the_mesh_does_not_need_systemd(tmp_path, monkeypatch):
+def test_a_host_without_systemd_has_no_units_to_follow(tmp_path, monkeypatch):
     for name in ("PRIVATE_SOCKET", "SYSTEM_BUS", "_BOOTED"):
         monkeypatch.setattr(systemd_bus, name, tmp_path / "missing")
-    assert follow_units((), {}) == {}
+    assert follow_units(("mesh-run-*.scope",), {}) == {}
     with pytest.raises(Refused, match="cannot reach systemd"):
-        follow_units(("web.service",), {})
+        show_units(("web.service",))
