@@ -21,6 +21,7 @@ from jeepney import DBusAddress, HeaderFields, Message, MessageType, message_bus
 from jeepney.auth import BEGIN, make_auth_external
 from jeepney.low_level import Header, calc_msg_size
 
+from agent.system.init_system import has_systemd
 from agent.system.progress import timeout_steps
 from mesh.errors import Refused
 
@@ -29,7 +30,6 @@ T = TypeVar("T")
 PRIVATE_SOCKET: Final = Path("/run/systemd/private")
 SYSTEM_BUS: Final = Path("/run/dbus/system_bus_socket")
 TIMEOUT_S: Final = 20.0
-_BOOTED: Final = Path("/run/systemd/system")
 _NAME: Final = "org.freedesktop.systemd1"
 _PATH: Final = "/org/freedesktop/systemd1"
 _MANAGER: Final = DBusAddress(_PATH, _NAME, f"{_NAME}.Manager")
@@ -118,11 +118,6 @@ class SystemdBus:
         raise Refused(f"systemd did not respond within {TIMEOUT_S:g} s")
 
 
-def is_booted() -> bool:
-    """Return whether systemd manages this host, as sd_booted(3) does."""
-    return _BOOTED.is_dir()
-
-
 def with_systemd(work: Callable[[SystemdBus], T]) -> T:
     """Run a function with a new connection, and repeat it if systemd is executing itself again. Raises Refused."""
     deadline = time.monotonic() + TIMEOUT_S
@@ -132,7 +127,7 @@ def with_systemd(work: Callable[[SystemdBus], T]) -> T:
                 return work(bus)
         except OSError as error:
             is_expected_back = isinstance(error, ConnectionResetError | BrokenPipeError) or not os.geteuid()
-            if not (is_expected_back and is_booted() and time.monotonic() < deadline):
+            if not (is_expected_back and has_systemd() and time.monotonic() < deadline):
                 raise Refused(f"cannot reach systemd: {error.strerror or error}") from error
         time.sleep(_RETRY_S)
 

@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from agent.common.parsing.secret_files import read_secret
+from agent.system.init_system import has_systemd
 from mesh.errors import ConfigError
 
 CONFIG_DIR: Final = Path("/etc/mesh.d")
@@ -99,11 +100,6 @@ def agent_users() -> set[int]:
 def needs_root() -> bool:
     """Return whether an agent is installed, and this user could not read its stored token."""
     return CONFIG_DIR.is_dir() and os.geteuid() != 0
-
-
-def has_systemd() -> bool:
-    """Return whether systemd manages this host, as sd_booted(3) does."""
-    return Path("/run/systemd/system").is_dir()
 
 
 def start_advice() -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from agent.cli.common.client import LOCAL_ADDRESS, Api
 from agent.cli.common.context import context_file
-from agent.cli.common.installation import CREDENTIAL, has_systemd
+from agent.cli.common.installation import CREDENTIAL
 from agent.cli.diagnosis import quick_run
 from agent.cli.diagnosis.host_findings import redirection_inputs
 from agent.cli.diagnosis.installed_host import installation_inputs
@@ -19,6 +19,7 @@ from agent.cli.diagnosis.quick_run import Input, read_input
 from agent.cli.diagnosis.raw_requests import Request
 from agent.cli.diagnosis.receivers import stored_request
 from agent.system.files import replace_file
+from agent.system.init_system import has_systemd
 
 
 def listener_inputs(host: str, port: int) -> tuple[Input, Input]:

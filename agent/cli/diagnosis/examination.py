@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Final
 
 from agent.cli.common.client import LOCAL_ADDRESS, Api, CallFailed
-from agent.cli.common.installation import has_systemd
 from agent.cli.diagnosis import host_findings
 from agent.cli.diagnosis.check_queries import Queries
 from agent.interfaces.analysis.checks import (
@@ -14,6 +13,7 @@ from agent.interfaces.analysis.checks import (
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.suspects import with_known_causes
 from agent.interfaces.analysis.examination.run import AgentExamination
+from agent.system.init_system import has_systemd
 from mesh.findings import kinds
 from mesh.findings.declaration import SERVERS_TOPIC
 from mesh.findings.objects import node_ref

@@ -10,8 +10,8 @@ from typing import Final
 import click
 import msgspec
 
-from agent.cli.common.installation import has_systemd
 from agent.system.files import replace_file, sync_folder
+from agent.system.init_system import has_systemd
 from mesh.redirection import table_name
 
 FOLDER: Final = Path("/var/lib/mesh-redirect")  # not the agent's, whose user must not choose firewall rules

@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from agent.cli.common.installation import CONFIG_DIR, CREDENTIAL, DATA_DIR, has_systemd
+from agent.cli.common.installation import CONFIG_DIR, CREDENTIAL, DATA_DIR
 from agent.cli.diagnosis.host_findings import before_an_agent, check_clock
 from agent.cli.setup.contents import AGENT_FILE, FIRST_START_FILE, Settings
 from agent.cli.setup.local_agent import systemctl
@@ -16,6 +16,7 @@ from agent.common.config import load
 from agent.common.config.documents import FORMATS, read_file, suffix_of
 from agent.common.config.interfaces import InterfaceAddress, interface_addresses
 from agent.common.parsing.user_files import folder_entries
+from agent.system.init_system import has_systemd
 from mesh.errors import Refused
 
 _CONTAINER_INTERFACES: Final = ("docker", "br-", "podman", "cni", "virbr", "lxcbr", "lxdbr", "veth")

@@ -25,13 +25,13 @@ from agent.cli.common.installation import (
     CREDENTIAL,
     DATA_DIR,
     LOG_FILE,
-    has_systemd,
     host_token,
     start_advice,
 )
 from agent.cli.common.platform import require_linux
 from agent.cli.setup.changes import Changes
 from agent.cli.setup.contents import AGENT_FILE, Settings, as_file
+from agent.system.init_system import has_systemd
 from agent.system.process import LOCK_FILE
 from agent.system.progress import run_process, timeout_steps
 from agent.system.reload_requests import request_reload

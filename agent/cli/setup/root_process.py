@@ -12,6 +12,7 @@ from agent.cli.setup.local_agent import systemctl
 from agent.integrations.workloads import redirection_records
 from agent.integrations.workloads.source import BROKER_SOCKET
 from agent.integrations.workloads.systemd import run_program
+from agent.system.init_system import has_systemd
 from mesh.errors import Refused
 
 SETTINGS_FILE: Final = installation.CONFIG_DIR / "workloads.json"
@@ -23,7 +24,7 @@ def start_root_process(changes: Changes, kind: Literal["containers", "units"]) -
     """Start mesh-workloads.service, have it test the kernel, and connect the agent to its broker. Raises Refused."""
     if not AGENT_FILE.exists():
         raise Refused("this host is in no cluster yet: run `mesh init` to start one, or `mesh join TOKEN`")
-    if not installation.has_systemd() or not find_program("mesh-runtime"):
+    if not has_systemd() or not find_program("mesh-runtime"):
         raise Refused("containers and units need systemd, and Mesh's deb or rpm package")
     if not find_program("nft"):
         raise Refused("`nft` was not found: install the package nftables")

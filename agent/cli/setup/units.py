@@ -13,7 +13,6 @@ import click
 from msgspec.structs import replace
 
 from agent.cli.common.client import Api
-from agent.cli.common.installation import has_systemd
 from agent.cli.common.propagation import wait_for_proxies
 from agent.cli.setup import host_checks, local_agent
 from agent.cli.setup.changes import Changes
@@ -28,6 +27,7 @@ from agent.integrations.workloads.units.drop_ins import (
     read_definitions,
     wanted_drop_in,
 )
+from agent.system.init_system import has_systemd
 from mesh.errors import MeshError, Refused
 from mesh.model.host_workloads import KIND_KEY, REGISTRATION_HINT
 from mesh.workloads.units import (

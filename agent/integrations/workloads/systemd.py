@@ -17,8 +17,9 @@ from typing import Any, Final
 import msgspec
 
 from agent.integrations.workloads.source import RUN_DIR
+from agent.system.init_system import has_systemd
 from agent.system.progress import run_process
-from agent.system.systemd_bus import SystemdBus, is_booted, with_systemd
+from agent.system.systemd_bus import SystemdBus, with_systemd
 from mesh.errors import Refused
 from mesh.workloads.bypasses import capability_names, unit_bypasses
 from mesh.workloads.units import companion_of, is_template
@@ -161,7 +162,7 @@ def follow_units(names: Collection[str], known: Mapping[str, UnitState]) -> dict
     A unit that is still in the run of its `known` state keeps the settings of that.
     A host without systemd has no units.
     """
-    return with_systemd(partial(_follow_units, names, known)) if is_booted() else {}
+    return with_systemd(partial(_follow_units, names, known)) if has_systemd() else {}
 
 
 def _follow_units(names: Collection[str], known: Mapping[str, UnitState], bus: SystemdBus) -> dict[str, UnitState]:

@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 import pytest
 from jeepney import DBusAddress, Parser, new_error, new_method_return, new_signal
 
-from agent.integrations.workloads.systemd import follow_units, show_units
+from agent.integrations.workloads import systemd
 from agent.system import systemd_bus
 from agent.system.systemd_bus import SystemdBus
 from mesh.errors import Refused
@@ -56,8 +56,10 @@ def test_an_undecodable_result_is_an_error_with_the_methods_name(tmp_path):
 
 
 def test_a_host_without_systemd_has_no_units_to_follow(tmp_path, monkeypatch):
-    for name in ("PRIVATE_SOCKET", "SYSTEM_BUS", "_BOOTED"):
+    for module in (systemd, systemd_bus):
+        monkeypatch.setattr(module, "has_systemd", lambda: False)
+    for name in ("PRIVATE_SOCKET", "SYSTEM_BUS"):
         monkeypatch.setattr(systemd_bus, name, tmp_path / "missing")
-    assert follow_units(("mesh-run-*.scope",), {}) == {}
+    assert systemd.follow_units(("mesh-run-*.scope",), {}) == {}
     with pytest.raises(Refused, match="cannot reach systemd"):
-        show_units(("web.service",))
+        systemd.show_units(("web.service",))

@@ -1,0 +1,8 @@
+"""Detects the host's init system. Every command imports this module, so it imports little."""
+
+from pathlib import Path
+
+
+def has_systemd() -> bool:
+    """Return whether systemd manages this host, as sd_booted(3) does."""
+    return Path("/run/systemd/system").is_dir()
