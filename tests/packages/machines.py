@@ -2,6 +2,7 @@
 
 To try the packages by hand, `python -m tests.packages.machines dist server1 host1` starts such hosts, with `dist` at
 /packages, and prints the command that enters each. They end with this program, and leave nothing behind.
+They can run units and containers, so they need `.ci/install compose_root`.
 """
 
 import os
@@ -253,7 +254,7 @@ def machines(
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-    with machines(sys.argv[2:], Path(sys.argv[1])) as started:
+    with machines(sys.argv[2:], Path(sys.argv[1]), COMPOSE_ROOT) as started:
         for one in started.values():
             print(f"{one.name} ({one.address}): {shlex.join(one.enter)} bash", flush=True)
         signal.pause()
