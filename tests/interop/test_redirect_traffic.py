@@ -224,7 +224,20 @@ def test_missing_network_privileges_are_reported_with_a_fix() -> None:
         timeout=180,
     )
     assert result.returncode == 1
-    assert result.stderr == "Error: only root can read or change nftables rules: run this with sudo\n"
+    assert result.stderr.endswith("if this host is a container, give it the capability CAP_NET_ADMIN\n")
+
+
+def test_the_restorer_names_a_missing_capability_and_keeps_running() -> None:
+    script = """import trio
+from agent.integrations.workloads.redirections import keep_redirections
+async def main():
+    with trio.move_on_after(0):
+        await keep_redirections()
+trio.run(main)"""
+    command = ["setpriv", "--inh-caps=-net_admin", "--bounding-set=-net_admin", sys.executable, "-c", script]
+    result = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[2], timeout=180)
+    assert result.returncode == 0, result.stderr
+    assert "the capability CAP_NET_ADMIN" in result.stderr
 
 
 @pytest.fixture

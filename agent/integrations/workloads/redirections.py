@@ -6,6 +6,7 @@ The kernel reports each change of the host's rules, so this task never wakes up 
 import errno
 import logging
 import socket
+from contextlib import ExitStack
 from typing import Final, NoReturn
 
 import trio
@@ -19,16 +20,28 @@ from mesh.errors import ConfigError
 _LOG = logging.getLogger("mesh.workloads")
 
 _RULE_CHANGES: Final = 1 << 6  # the mask of NFNLGRP_NFTABLES
+_NO_ACCESS: Final = errno.EPERM, errno.EPROTONOSUPPORT
 _QUEUE_BYTES: Final = 4096  # one notification is enough, so the kernel may drop the others
 
 
 async def keep_redirections() -> NoReturn:
     """Check the redirections now, and after each change of the host's rules, at most once in a tick."""
     outage = OutageLog(_LOG, logging.ERROR)
-    with open_socket(NETFILTER) as changes:
-        changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _QUEUE_BYTES)
-        changes.settimeout(0)
-        changes.bind((0, _RULE_CHANGES))
+    with ExitStack() as stack:
+        try:
+            changes = stack.enter_context(open_socket(NETFILTER))
+            changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _QUEUE_BYTES)
+            changes.settimeout(0)
+            changes.bind((0, _RULE_CHANGES))
+        except OSError as error:
+            if error.errno not in _NO_ACCESS:
+                raise
+            _LOG.warning(
+                "cannot follow the nftables rules, so lost redirections are not restored: %s; "
+                "this needs nftables in the kernel, and the capability CAP_NET_ADMIN",
+                error.strerror,
+            )
+            await trio.sleep_forever()
         while True:
             _discard_notifications(changes)
             if problems := await _restore_all():

@@ -20,6 +20,10 @@ _LISTING_TIMEOUT_S = 5.0
 LISTING_BYTES_MAX = 1 << 20
 _NS_GET_USERNS = 0xB701  # linux/nsfs.h
 _FIRST_USER_NAMESPACE = 0xEFFFFFFD  # its inode, PROC_USER_INIT_INO
+_NOT_ROOT = "only root can read or change nftables rules: run this with sudo"
+_NO_CAPABILITY = (
+    "the kernel has denied access to nftables rules: if this host is a container, give it the capability CAP_NET_ADMIN"
+)
 
 
 class RulesRejected(ConfigError):
@@ -39,7 +43,7 @@ def run_nft(*arguments: str, script: str = "") -> str:
     if result.returncode == 0:
         return result.stdout
     if "Operation not permitted" in result.stderr:
-        raise _NotPermitted("only root can read or change nftables rules: run this with sudo")
+        raise _NotPermitted(_NO_CAPABILITY if os.geteuid() == 0 else _NOT_ROOT)
     reason = next(iter(result.stderr.splitlines()), f"status {result.returncode}")
     raise (ConfigError if "Permission denied" in result.stderr else RulesRejected)(
         f"nft failed, and nothing was changed: {reason}"
