@@ -238,6 +238,7 @@ def test_a_redirection_returns_until_it_is_removed_or_its_unit_is_stopped():
         redirect(host, host, "shop", "nobody", 9004)
         for actions in (["reload"], ["restart"], ["stop", "start"]):
             lose_rules(host, " && ".join(f"systemctl {action} nftables" for action in actions))
+        assert "will not start at boot" not in host.run("mesh check")[1]
         host.require("systemctl stop mesh-workloads")
         host.eventually("mesh check || true", "redirected ports stay open")
         lose_rules(host, "nft flush ruleset && systemctl start mesh-workloads")

@@ -53,7 +53,8 @@ def check_installation(*, agent_responds: bool) -> Iterator[Finding]:
     if root.unit_file_state == "enabled" or uses_docker or (is_root and read_definitions()):
         yield from _check_unit(root, _ROOT_EFFECT, responds=not is_root or root_process_responds())
     elif redirection_records.recorded():
-        yield from _check_unit(root, _RESTORER_EFFECT, responds=root_process_responds())
+        # mesh-redirect@.service starts it at boot.
+        yield from _check_unit(root, _RESTORER_EFFECT, responds=root_process_responds(), must_be_enabled=False)
     if uses_docker:
         yield _check_runtime()
     if is_root and (names := [removal.name for removal in pending_removals()]):
@@ -101,7 +102,7 @@ def _check_without_agent(agent: UnitState) -> Iterator[Finding]:
             yield finding._replace(mend=finding.advice and "start the agent, which renews certificates")
 
 
-def _check_unit(unit: UnitState, effect: str, *, responds: bool) -> Iterator[Finding]:
+def _check_unit(unit: UnitState, effect: str, *, responds: bool, must_be_enabled: bool = True) -> Iterator[Finding]:
     name = unit.id.removesuffix(".service")
     log = f"journalctl -u {name}"
     if unit.load_state == "masked":
@@ -117,7 +118,7 @@ def _check_unit(unit: UnitState, effect: str, *, responds: bool) -> Iterator[Fin
         problem = fix = ""
     if problem:
         yield Finding.of(kinds.UNIT_DOWN, f"the unit {problem}, so {effect}", fix, name=unit.id)
-    elif unit.unit_file_state == "disabled":
+    elif must_be_enabled and unit.unit_file_state == "disabled":
         yield Finding.of(
             kinds.UNIT_DISABLED, "the unit will not start at boot", f"systemctl enable {name}", name=unit.id
         )
