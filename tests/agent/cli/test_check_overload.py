@@ -43,3 +43,12 @@ def test_a_slow_suspect_is_overloaded_only_if_its_calls_have_increased():
     loads = {"api": 3.0, "db": 1.0}
     suspects = tuple(SuspectRow(service=name, kind="slow", text="", load_factor=loads[name]) for name in loads)
     assert list(findings(edge("web", "api"), edge("web", "db"), suspects=suspects)) == ["api"]
+
+
+def test_a_service_that_waits_for_one_frozen_instance_is_not_overloaded():
+    late = (
+        InstanceRow(service="api", text="", causes={"timeout": 50}, working_peers=0),
+        InstanceRow(service="db", text="", causes={"timeout": 12}, working_peers=1),
+    )
+    assert not findings(edge("web", "api"), edge("api", "db"), failing_instances=late)
+    assert not findings(edge("web", "api"), failing_instances=late[:1], explained_by={"api": ["cache"]})

@@ -66,13 +66,14 @@ def _load_factors(by_service: Mapping[str, Sequence[EdgeRow]]) -> dict[str, floa
 
 def _overloaded(traffic: Traffic) -> dict[str, str]:
     """Return the evidence for each service that seems overloaded, and does not merely wait for another."""
-    late = {
-        fold(instance.service)
+    timeouts = [
+        (instance, sum(instance.causes.get(cause, 0) for cause in (TIMEOUT, CANCELLED, STALLED)))
         for instance in traffic.failing_instances
-        if not instance.working_peers
-        and sum(instance.causes.get(cause, 0) for cause in (TIMEOUT, CANCELLED, STALLED)) >= CALLS_MIN
-    }
-    waiting = {fold(edge.source) for edge in traffic.edges if fold(edge.destination) in late - {fold(edge.source)}}
+    ]
+    late = {fold(instance.service) for instance, count in timeouts if count >= CALLS_MIN and not instance.working_peers}
+    slow = {fold(instance.service) for instance, count in timeouts if count >= FAILURES_MIN}  # one instance is enough
+    waiting = {fold(edge.source) for edge in traffic.edges if fold(edge.destination) in slow - {fold(edge.source)}}
+    waiting |= set(map(fold, traffic.explained_by))
     found = dict.fromkeys(late - waiting, "calls to all its instances time out")
     for suspect in traffic.suspects:
         key = fold(suspect.service)
