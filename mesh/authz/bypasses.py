@@ -88,7 +88,10 @@ def _bypass(name: str, services: Sequence[Service], linked: Container[str]) -> B
         text = f"{name} has a published or open port ({listed}), where callers bypass its rules"
         advice = "unless the port is meant for everyone, remove it from `ports:` and from the label mesh.open-ports"
         if not any(KIND_KEY in service.meta for service in services if OPEN_PORTS_KEY in service.meta):
-            advice = "have the application listen only on 127.0.0.1, or close the port with `mesh service add -unit`"
+            advice = (
+                "have the application listen only on 127.0.0.1, or close the port with `mesh service add -unit`, "
+                f"or with `mesh redirect-traffic -service={name} -proxy-outbound-port=0` if it has no unit"
+            )
         return Bypass(cause="open-port", text=text, advice=advice)
     if advertised:
         listed = ", ".join(sorted(advertised))
