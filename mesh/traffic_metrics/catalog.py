@@ -1,5 +1,6 @@
 """The facts that the ranking of suspects needs, and that traffic does not show: health and placement."""
 
+from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
@@ -34,6 +35,9 @@ def catalog_of(summary: CatalogSummary, journal: Journal, metrics: TrafficMetric
     down = {name for name, service in services.items() if service.instances.critical == service.instances.total}
     # A service outside the catalog may be external. Calls to a removed one may still be counted, or fail over.
     idle = {fold(change.service) for change in journal.changes if change.kind == "instance"} - services.keys()
+    # An instance without a health check stays passing when its application stops.
+    silent = Counter(fold(instance.service) for instance in metrics.silent)
+    idle |= {name for name, count in silent.items() if name in services and count >= services[name].instances.total}
     idle -= {fold(edge.destination) for edge in metrics.edges if not edge.trend.gap.is_idle}
     began_s = max((edge.last_at_s for edge in metrics.edges), default=0.0) - WINDOW_S
     recovered = (name for name, since in journal.since.items() if since.status == "passing" and since.at_s > began_s)

@@ -79,6 +79,7 @@ class Application:
         self.is_replicated = is_replicated
         self.network = None  # takes the hosts of a call, and returns its delay and whether it fails
         self.lost_nodes = set()
+        self.silent = ()  # the instances that do not listen. Their services have no health check.
         self.denied = set()  # the names of callers and services
         self.epoch_s = 1_800_000_000 + rng.randrange(60)
         self._memories = [Memory() for _ in range(HOSTS)]
@@ -105,6 +106,7 @@ class Application:
         reports = MetricsSum()
         for host, memory in enumerate(self._memories):
             reports.add(report_with_trends(memory, request or MetricsRequest()), f"n{host}")
+        reports.add(TrafficMetrics(silent=self.silent))
         return msgspec.msgpack.decode(msgspec.msgpack.encode(reports.total()), type=TrafficMetrics)
 
     def ranking(self):
@@ -115,7 +117,8 @@ class Application:
     def summary(self):
         def of(service):
             nodes = tuple(f"n{host}" for host in (range(HOSTS) if self.is_replicated else [service.host]))
-            health = StatusCounts(critical=len(nodes)) if service.is_down else StatusCounts(passing=len(nodes))
+            is_critical = service.is_down and all(instance.service != service.name for instance in self.silent)
+            health = StatusCounts(critical=len(nodes)) if is_critical else StatusCounts(passing=len(nodes))
             lost = next((FailingCheck(SERF_HEALTH_NAME, node, "") for node in nodes if node in self.lost_nodes), None)
             return ServiceSummary(service.name, nodes=nodes, instances=health, failing=lost)
 

@@ -16,7 +16,7 @@ from mesh.traffic_metrics import trends
 from mesh.traffic_metrics.catalog import Catalog
 from mesh.traffic_metrics.counts import NOTHING
 from mesh.traffic_metrics.instances import InstanceMetrics, worst_instances
-from mesh.traffic_metrics.report import EdgeMetrics, by_destination, shown_counts
+from mesh.traffic_metrics.report import EdgeMetrics, Silent, by_destination, shown_counts
 from mesh.traffic_metrics.suspects import Doubt, Kind, Ranking, Suspect, SuspectNodes
 from mesh.traffic_metrics.trends import Period
 
@@ -138,10 +138,16 @@ def describe_suspect(
     *,
     is_complete: bool,
     has_catalog: bool = True,
+    silent: Iterable[Silent] = (),
 ) -> SuspectService:
     """Return a suspect with the evidence that the caller may read. `is_complete` means that all agents reported."""
     own = [row for row in instances if fold(row.service) == fold(suspect.service)]
+    stopped = {
+        fold(e.destination) for e in edges if fold(e.source) == fold(suspect.service) and e.trend.gap.has_stopped
+    }
+    lost = format_list(sorted({row.service for row in silent if fold(row.service) in stopped}), NAMED_MAX)
     gaps = {
+        f"its calls to {lost} have stopped, and an instance there does not listen": bool(lost),
         "no server returned its recent changes": changes is None,
         "the health and the hosts of its upstreams could not be read": not has_catalog,
         "your token may not read all of its upstreams": not authorizer.allows_all("service", "read"),

@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 
@@ -240,3 +241,10 @@ def test_a_raised_health_score_matters_only_with_other_members(members, level):
     assert [finding.level for finding in cluster.check_agent(AgentSelf({}, stats)) if finding.name == "gossip"] == [
         level
     ]
+
+
+def test_an_address_without_a_listener_is_reported_once_and_is_harmless_only_if_unused():
+    repeated = msgspec.structs.replace(SILENT, silent=SILENT.silent * 3)
+    found = {finding.name: finding for finding in cluster.check_not_listening(repeated, SOME)}
+    assert len(list(cluster.check_not_listening(repeated, SOME))) == len(found) == 3
+    assert {name for name, finding in found.items() if "harmless" not in finding.advice} == {"called", "spread"}

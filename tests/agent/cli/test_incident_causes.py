@@ -16,6 +16,7 @@ from mesh.findings import kinds
 from mesh.findings.objects import node_ref
 from mesh.model.acl import Rule
 from mesh.model.change import ServiceSince
+from mesh.traffic_metrics.report import Silent
 from tests.sim.incidents import REFUSED, Application, inject
 from tests.support.agents.incident_api import traffic_body
 
@@ -42,7 +43,9 @@ async def traffic_of(app, **options):
 async def findings_of(app, *others, denials=(), **options):
     services = (cluster.Service(row.name, row.instances.critical, 1, "") for row in app.summary().services)
     overview = cluster.Overview(tuple(services))
-    of_traffic = check_traffic(await traffic_of(app, **options), overview, (), lambda _: (), reported_denials=denials)
+    traffic = await traffic_of(app, **options)
+    of_traffic = check_traffic(traffic, overview, (), lambda _: (), reported_denials=denials)
+    of_traffic = *cluster.check_not_listening(traffic, overview), *of_traffic
     return sort_findings(with_known_causes([ADVICE, *others, *cluster.check_services(overview), *of_traffic]))
 
 
@@ -69,6 +72,24 @@ async def test_a_crashed_database_explains_its_callers_although_its_edge_is_idle
     assert "likely root cause: it has no healthy instance" in first.text
     assert effects_of(rest, first) == {"s3", "s0"}
     assert not any(finding.is_suspect for finding in rest)
+
+
+async def test_a_stopped_service_without_a_health_check_is_the_suspect_and_not_its_caller():
+    app = shop()
+    app.database.is_down, app.silent = True, (Silent("db", "n1", "127.0.0.1:5432"),)
+    app.run(60)
+    first, *rest = await findings_of(app)
+    assert (first.code, first.name, first.level, first.is_suspect) == ("not-listening", "db", "failure", True)
+    assert not any(finding.is_suspect for finding in rest)
+
+
+async def test_a_caller_is_blamed_only_with_a_doubt_if_some_instances_of_a_lost_upstream_do_not_listen():
+    app = shop()
+    app.is_replicated, app.database.is_down, app.silent = True, True, (Silent("db", "n1", "127.0.0.1:5432"),)
+    app.run(60)
+    (suspect,) = (await traffic_of(app)).suspects
+    assert suspect.service == "s3"
+    assert list(suspect.doubts) == ["its calls to db have stopped, and an instance there does not listen"]
 
 
 async def test_an_upstream_that_went_down_long_before_does_not_explain_a_new_fault():

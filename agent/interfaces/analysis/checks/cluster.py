@@ -769,12 +769,14 @@ def check_not_listening(traffic: Traffic, overview: Overview) -> Iterator[Findin
     known = {fold(one.name): one for one in overview.services}
     called = {fold(one.name) for one in traffic.services}
     lost = Counter(fold(one.service) for one in traffic.silent)
-    for one in traffic.silent:
+    stopped = {fold(row.destination) for row in traffic.stopped}
+    for one in dict.fromkeys(traffic.silent):  # the leftover registrations of a process have the same address
         name = fold(one.service)
         service = known.get(name)
         if service is not None and not service.critical:
             level: Level = "failure" if name in called and lost[name] >= service.instances else "warning"
-            fix = "start the application, or register the port that it listens on; harmless if nothing calls it"
+            fix = "start the application, or register the port that it listens on"
+            fix += "" if name in called or name in stopped else "; harmless if nothing calls it"
             yield Finding.of(
                 kinds.NOT_LISTENING,
                 str(one),

@@ -323,6 +323,7 @@ class TrafficMetricsApi(Endpoints):
                     authorizer,
                     is_complete=is_complete,
                     has_catalog=has_catalog,
+                    silent=metrics.silent,
                 )
                 for suspect in ranking.suspects
                 if _concerns(service, suspect.service, *suspect.affected)
