@@ -4,6 +4,7 @@ import pytest
 
 from tests.k8s.support import CHART, NODES, SYSTEM, eventually, kubectl, provide_volumes, run
 from tests.k8s.worker_node import CNI_CONFIG, CNI_PROGRAMS
+from tests.support import crashes
 
 OWN = f"--namespace={SYSTEM}"
 GOOD, BAD = NODES[0], NODES[-1]
@@ -26,6 +27,7 @@ def install(*values):
 
 @pytest.mark.parametrize("mode", ["node", "sidecar"])
 def test_helm_names_the_node_and_the_cause_and_installs_nothing(mode):
+    crashes.allow("restarted after exit code 1 ", source="/mesh-node-test-")
     output = install(f"modes={{{mode}}}")
     assert f"the node {BAD.name} failed" in output
     assert "lacks CONFIG_NF_TABLES_INET" in output
