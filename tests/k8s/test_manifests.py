@@ -14,7 +14,7 @@ from tests.k8s.node import IMAGE_VARIABLE
 from tests.k8s.support import PATIENCE_S, ROOT, eventually, provide_volumes
 from tests.support import crashes
 
-LARGEST_IMAGE = 75e6
+LARGEST_IMAGE, TOLERATED_IMAGE = 75e6, 82e6
 
 kubectl = partial(support.kubectl, "--namespace=mesh")
 rolled_out = partial(support.rolled_out, "mesh")
@@ -115,7 +115,8 @@ def installed():
 def test_the_image_is_small():
     size = os.path.getsize(os.environ[IMAGE_VARIABLE])
     print(f"\n  {size / 1e6:.1f} MB")
-    assert size <= LARGEST_IMAGE
+    assert size <= TOLERATED_IMAGE
+    assert size <= LARGEST_IMAGE, "the image is larger than its bar"
 
 
 def test_the_api_server_accepts_every_file():
