@@ -166,4 +166,4 @@ def test_a_host_port_without_a_service_is_reported_until_its_pod_is_annotated(op
 def test_a_rejected_caller_in_the_nodes_network_causes_an_event(ops):
     """The agent looks once a minute, so this comes last."""
     assert not is_served(from_node(get("service", "site", "-n", ops.name)["spec"]["clusterIP"]))
-    eventually(lambda: warnings(ops), lambda out: "like hostNetwork pods, annotate" in out)
+    eventually(lambda: warnings(ops), lambda out: "like a hostNetwork pod, annotate" in out)
