@@ -110,13 +110,10 @@ def _stopped_unit(proxy_id: str) -> str:
 
 
 def _has_rules(table: str) -> bool:
-    exists = any(found["name"] == table for found in _listed("table", "tables", "inet"))
-    return exists and bool(_listed("rule", "table", "inet", table))
-
-
-def _listed(kind: str, *selection: str) -> list[dict[str, object]]:
-    """Return the objects of one kind in the output of `nft list`."""
-    return [item[kind] for item in json.loads(run_nft("-j", "list", *selection))["nftables"] if kind in item]
+    # nft 1.0.6 may truncate its JSON at a table with flags, such as that of the units.
+    if f"table inet {table}" not in run_nft("list", "tables").splitlines():
+        return False
+    return any("rule" in item for item in json.loads(run_nft("-j", "list", "table", "inet", table))["nftables"])
 
 
 def _path(proxy_id: str, suffix: str = _SUFFIX) -> Path:
