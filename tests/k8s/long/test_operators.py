@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from tests.k8s.pods.shop import create_namespace
+from tests.k8s.pods.traffic import catalog_pods
 from tests.k8s.support import (
     IMAGE_NAME,
     NODES,
@@ -65,7 +66,8 @@ def assert_in_mesh(namespace, mode):
     pods = get("pods", f"--namespace={namespace}")["items"]
     wanted = "mesh-guard" if mode == "node" else "mesh-sidecar"
     assert all(pod["spec"]["initContainers"][-1]["name"] == wanted for pod in pods)
-    assert f"_{namespace}-sidecar-proxy" in kubectl(*command, "catalog", "services")
+    names = kubectl(*command, "catalog", "services").split()
+    assert any(catalog_pods(name) for name in names if name.endswith(f"_{namespace}"))
     assert "cut off" not in kubectl(*command, "check", fails=True)
 
 

@@ -3,7 +3,8 @@
 import re
 import subprocess
 
-from tests.k8s.support import PATIENCE_S, ROOT, eventually, kubectl, mesh
+from tests.k8s.pods.traffic import catalog_pods
+from tests.k8s.support import PATIENCE_S, ROOT, eventually, kubectl
 
 
 def blocks_of(page):
@@ -19,7 +20,7 @@ def test_the_first_page_leads_to_a_canary():
 
 def test_a_previewed_node_port_is_opened():
     run_blocks(blocks_of("differences.md"))
-    eventually(lambda: mesh("catalog", "services"), lambda names: "hello_hello-sidecar-proxy" in names)
+    eventually(lambda: catalog_pods("hello_hello"))
     run_blocks([blocks_of("differences.md")[-1].splitlines()[-1]])  # now that the pod has joined
     kubectl("delete", "namespace", "hello", "--wait=false")
 
