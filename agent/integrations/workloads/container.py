@@ -253,6 +253,7 @@ class Container:
         self.virtual_network = virtual_network
         self.network.route_virtual_ips(virtual_network)
         async with self._setting_rules:
+            self._read_direct_traffic()
             reach, was_changed = self.reach, await self.network.set_rules(self.rules)
             self.egress.applied, self.egress.applied_routed = reach.egress_mode, reach.routed_ports
             self.captured_digest = address_digest(reach.captured)
@@ -262,11 +263,18 @@ class Container:
         """Set its rules if their inputs have changed. Only `set_rules` repeats a failed attempt."""
         async with self._setting_rules:
             if self._applied != (inputs := (self.record.labels, self.reach)):
+                self._read_direct_traffic()
                 with suppress(MeshError, OSError):
                     await self.network.update_rules(self.rules)
                     self.egress.applied, self.egress.applied_routed = inputs[1].egress_mode, inputs[1].routed_ports
                     self.captured_digest = address_digest(inputs[1].captured)
                 self._applied = inputs
+
+    def _read_direct_traffic(self) -> None:
+        """Read the destinations that its rules have recorded, because new rules start with empty sets."""
+        if self.egress.applied == self.egress.mode:
+            with suppress(OSError):  # the rules matter more
+                self.egress.scan(self.network, CONTAINER_TABLE)
 
     def scan(self) -> bool:
         """Read its address and its listeners, and return whether its reachable ports have changed. Raises OSError."""

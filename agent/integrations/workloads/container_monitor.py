@@ -17,9 +17,6 @@ from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.errors import MeshError
 from mesh.proxy_settings import HOLD_S_MAX
-from mesh.workloads.labels import (
-    CONTAINER_TABLE,
-)
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -62,7 +59,6 @@ class ContainerMonitor:
                         _LOG.warning("restored the nftables rules of the container %s", record.name)
                     else:
                         backoff.reset()
-                container.egress.scan(container.network, CONTAINER_TABLE)
                 self.publish(container)
                 logged = ""
             except (MeshError, OSError) as error:
