@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2027-01-03T14:36:41Z"
+date: "2027-01-04T23:34:57Z"
 gatewayAPIChannel: standard
 gatewayAPIVersion: v1.7.0
 implementation:
@@ -8,7 +8,7 @@ implementation:
   organization: mesh
   project: mesh
   url: https://mesh.example
-  version: 0.8.0.dev202701031317+g5431946d
+  version: 0.9.0.dev202701042225+gb40219ab
 kind: ConformanceReport
 mode: default
 profiles:
