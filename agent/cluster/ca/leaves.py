@@ -113,6 +113,7 @@ class _Entry:
         self.service = key.service
         self.unverified = ""  # why the CA did not grant the declared namespace at the last attempt
         self.is_verified = False  # the leaf states the declared namespace
+        self.has_lost_root = False  # the root that signed the leaf has been removed, so peers reject the leaf
         self.denials = 0  # consecutive attempts that did not get the declared namespace
         self.token = ""  # the ACL token of the most recent requester
         self.tried_token = ""  # of the last request to the CA
@@ -275,7 +276,7 @@ class LeafManager:
         token: str = "",
         declaration: Declaration | None = None,
     ) -> Leaf:
-        """Return an unexpired leaf certificate for the service, requesting one if necessary.
+        """Return an unexpired and trusted leaf certificate for the service, requesting one if necessary.
 
         `token` is the requester's ACL token, which is needed for a service that is not registered on this node. Raises
         InvalidIdentity if the name is not valid in a SPIFFE ID, Refused if the leader rejects the CSR, LimitExceeded if
@@ -293,7 +294,7 @@ class LeafManager:
             with trio.move_on_after(timeout_s):
                 while True:
                     leaf = self.current(service, declaration)
-                    if leaf is not None:
+                    if leaf is not None and not entry.has_lost_root:
                         return leaf
                     if entry.refusal is not None:
                         raise entry.refusal
@@ -397,6 +398,8 @@ class LeafManager:
                 continue
             if former.trust_domain == roots.trust_domain:
                 self._renew_for_root(entry, entry.leaf, now_s)
+                if not self._is_trusted(entry.leaf.issued):
+                    entry.has_lost_root, entry.retry_at = True, 0.0  # even within the pause after a renewal
             else:
                 entry.leaf, entry.due_s = None, 0.0  # a certificate from another trust domain is useless
             self._wake_scheduler(entry)
@@ -654,7 +657,7 @@ class LeafManager:
 
     def _store_leaf(self, entry: _Entry, leaf: Leaf, now_s: float) -> None:
         entry.leaf = leaf
-        entry.failures, entry.refusal, entry.expiry_logged = 0, None, False
+        entry.failures, entry.refusal, entry.expiry_logged, entry.has_lost_root = 0, None, False, False
         entry.denied_at = math.inf
         entry.retry_at = trio.current_time() + RENEWAL_PAUSE_S
         entry.due_s = renewal_at_s(leaf.issued, now_s=now_s, rng=self._rng, outage_s=OUTAGE_S)
@@ -685,7 +688,7 @@ class LeafManager:
         else:
             pause_s = backoff_s(entry.failures, rng=self._rng, first_s=RETRY_S_MIN, last_s=RETRY_S_MAX)
         if isinstance(error, Refused | InvalidIdentity | PermissionDenied | UnknownToken):
-            entry.refusal = error if entry.leaf is None else None
+            entry.refusal = error if entry.leaf is None or entry.has_lost_root else None
             denied_s = denial_backoff_s(entry.failures, rng=self._rng, first_s=DENIED_RETRY_S)
             pause_s = denied_s if isinstance(error, _DENIALS) else RETRY_S_MAX
         if self._is_revoked(entry):

@@ -19,9 +19,11 @@ from agent.common.config.values import ROOT_CHANGE_SPREAD_S
 from agent.system.polling import poll_until
 from mesh.ca import authority
 from mesh.ca.leaf import pem_to_der
+from mesh.ca.rotation import without_old_roots
 from mesh.ca.svid import verify_svid
 from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, PermissionDenied, Refused
 from mesh.model.ca import LEAF_LIFETIME_S, CaConfig, IssuedLeaf
+from mesh.model.command import CaRootsSet
 from tests.support.credentials.certificates import KEY, NOW_S
 from tests.support.credentials.root_rotation import rotate
 from tests.support.host.deadlines import DEADLINE_S
@@ -244,6 +246,39 @@ async def test_a_root_change_spreads_the_renewal_of_all_leaves_over_30_seconds(a
     assert max(times) <= ROOT_CHANGE_SPREAD_S + 1
     assert sum(at < 10 for at in times) < 30  # spread, not in one go
     assert all(manager.current(name).issued.root_id == new.root_id for name in names)
+
+
+async def replace_and_remove_the_root(backend):
+    new, store = await rotate(backend), backend.fsm.store
+    await backend.apply(
+        CaRootsSet(store.cluster_id, without_old_roots(store.roots.rows), cas_index=store.roots.changed_at)
+    )
+    return new
+
+
+async def test_a_leaf_whose_root_is_removed_is_replaced_immediately_even_if_it_is_new(autojump_clock, backend, nursery):
+    manager = manager_of(backend)
+    await nursery.start(manager.run)
+    await manager.leaf("web")
+    new = await replace_and_remove_the_root(backend)
+    await trio.sleep(leaves.RENEWAL_PAUSE_S / 4)
+    assert manager.current("web").issued.root_id == new.root_id
+
+
+async def test_a_caller_never_gets_a_leaf_whose_root_is_removed(autojump_clock, backend, nursery):
+    manager = manager_of(backend)
+    await nursery.start(manager.run)
+    await manager.leaf("web")
+    sign = backend.sign_leaf
+
+    async def sign_slowly(csr_der):
+        await trio.sleep(5)
+        return await sign(csr_der)
+
+    backend.sign_leaf = sign_slowly
+    new = await replace_and_remove_the_root(backend)
+    await trio.sleep(2)
+    assert (await manager.leaf("web")).issued.root_id == new.root_id
 
 
 async def test_retries_stop_for_a_service_that_is_removed_before_it_has_a_leaf(autojump_clock, backend, nursery):
