@@ -340,13 +340,13 @@ async def test_connections_never_wait_for_a_worker_that_the_next_agent_does_not_
     await supervisor.configure(host.config())
     await host.all_ready(supervisor)
     await supervisor.stop(drain=False)
-    drain, streams = Worker.drain, []
+    stop_accepting, streams = Worker.stop_accepting, []
 
     async def callers_come_next(self, request):
-        await drain(self, request)
+        await stop_accepting(self, request)
         streams.extend(host.stream() for _ in range(30))
 
-    monkeypatch.setattr(Worker, "drain", callers_come_next)
+    monkeypatch.setattr(Worker, "stop_accepting", callers_come_next)
     await host.supervise(nursery, 1)
     with trio.fail_after(READY_S):
         while not streams:

@@ -144,13 +144,13 @@ REJECTED = {
         "PUT", "/v1/config", {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": OVERRIDES},
         500, "limit of 1000",
     ),
-    "splitters of splitters": ("POST", "/v1/resources/analysis", joined(*DOUBLING), 500, "limit of 5000"),
+    "splitters of splitters": ("POST", "/v1/resources/analysis", joined(*DOUBLING), 400, "limit of 5000"),
     "routes to a splitter": (
         "PUT", "/v1/resources", joined(WIDE, router("r", ["wide"] * 50)), 400, '"r" would have 5001 destinations',
     ),
     "many routers": (
         "POST", "/v1/resources/changes", joined(WIDE, *(router(name, ["wide"] * 40) for name in names("r", 13))),
-        500, "limit of 50000 added",
+        400, "limit of 50000 added",
     ),
     "hosts and rules": ("POST", "/v1/resources/analysis", virtual_service("a", 100, 51), 400, "multiply to 5100"),
     "many resources": (

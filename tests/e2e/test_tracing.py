@@ -166,6 +166,11 @@ def test_a_gateway_starts_the_trace(mesh):
     assert [span.resource["service.name"] for span in spans] == ["edge", "api"]
 
 
+def denied_exporters(mesh):
+    failures = json.loads(mesh.agent.get("/v1/mesh/traffic"))["ExportFailures"]
+    return {failure["Service"] for failure in failures if "PERMISSION_DENIED" in failure["Reason"]}
+
+
 @run_on(WORKERS)
 def test_a_denied_export_is_reported_and_leaves_the_applications_trace_whole(mesh):
     for source in ("web", "api"):
@@ -174,7 +179,7 @@ def test_a_denied_export_is_reported_and_leaves_the_applications_trace_whole(mes
         assert "intentions deny the exports from api, web to collector" in apply(mesh, settings(IN_MESH, 99))
         _, headers = new_trace()
         mesh.wait(lambda: received(mesh, headers).items() >= headers.items())
-        mesh.wait(lambda: len(json.loads(mesh.agent.get("/v1/mesh/traffic"))["ExportFailures"]) == 2)
+        mesh.wait(lambda: denied_exporters(mesh) == {"api", "web"})
         assert "the collector returned PERMISSION_DENIED" in " ".join(mesh.mesh("check", "-strict", status=1).split())
     finally:
         for source in ("web", "api"):
