@@ -73,9 +73,8 @@ class Serf:
                 await trio.sleep(0.05)
 
     async def members(self) -> dict[str, dict]:
-        result = await trio.run_process(
-            ["serf", "members", "-format=json", f"-rpc-addr={self.host}:7373"], capture_stdout=True
-        )
+        result = await self._run("members", "-format=json")
+        assert result.returncode == 0, (result.stdout, result.stderr, self.process.poll(), self.log.read_text())
         return {member["name"]: member for member in json.loads(result.stdout)["members"]}
 
     async def wait_members(self, names: Iterable[str], status: str, **tags: str) -> None:
@@ -197,7 +196,8 @@ async def test_five_mesh_and_five_serf_agents_interoperate(tmp_path):
             )
             for n in range(1, 6)
         ]
-        await serfs[0].wait_listening()
+        for serf in serfs:
+            await serf.wait_listening()
         killed = stack.enter_context(mesh_process("mesh5", f"{net}.15", f"{net}.1", (KEY,)))
         async with trio.open_nursery() as nursery:
             received: dict[str, list[GossipEvent]] = {f"mesh{n}": [] for n in range(1, 5)}
