@@ -553,6 +553,15 @@ class Engine:
         """Return a container's details. This waits while the container starts or gets a signal."""
         return decode(await self._call("GET", f"/containers/{container_id}/json"), Details)
 
+    async def was_created_before(self, summary: Summary, unix_time_s: float) -> bool:
+        """Return whether a container is older than that time. The list of containers has only whole seconds."""
+        if summary.created != int(unix_time_s):
+            return summary.created < unix_time_s
+        try:
+            return (await self.inspect(summary.id)).created.timestamp() < unix_time_s
+        except NotFound:  # it has been removed since
+            return False
+
     async def info(self) -> DockerInfo:
         return decode(await self._call("GET", "/info"), DockerInfo)
 

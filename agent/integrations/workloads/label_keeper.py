@@ -85,10 +85,8 @@ class LabelKeeper:
             await poll_on_ticks(lambda: file_names(REMOVED_PROJECTS), _UNDO_INTERVAL_S)
             for path, project in added_projects(REMOVED_PROJECTS).items():
                 try:
-                    listed = await self._docker.containers()
-                    may_return = any(
-                        project.includes(other.labels or {}) and other.created < project.written_at for other in listed
-                    )
+                    own = [other for other in await self._docker.containers() if project.includes(other.labels or {})]
+                    may_return = any([await self._docker.was_created_before(old, project.written_at) for old in own])
                     if (
                         all([await self._effects.undo(name, self._runs) for name in project.services])
                         and not may_return

@@ -87,8 +87,11 @@ async def set_labels(backend: Backend, command: LabelCallersSet) -> LabelCallers
         if (caller in before) != (caller in after) and is_only_from_labels(rule):
             _LOG.info("mesh.allow has %s the intention %s", "created" if caller in after else "deleted", pair)
         elif caller in before and command.node in before[caller].label_hosts and caller not in command.callers:
-            authors = " and ".join(authors_of(rule))
-            _LOG.warning("mesh.allow no longer has %s here, but that intention stays: %s set it", pair, authors)
+            if command.keeps_intentions and is_only_from_labels(rule):
+                _LOG.info("the intention %s from mesh.allow stays for as long as that service has instances", pair)
+            else:
+                authors = " and ".join(authors_of(rule))
+                _LOG.warning("mesh.allow no longer has %s here, but that intention stays: %s set it", pair, authors)
     if command.sites:
         sites = (await backend.read(GetLabelSites(name=command.service), ReadOptions())).value
     callers = {caller: caller in after and after[caller].action == "allow" for caller in command.callers}

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from agent.integrations.workloads.engine import Engine, Podman, RuntimeState
+from agent.integrations.workloads.engine import Engine, Podman, RuntimeState, Summary
 from agent.integrations.workloads.hosts_file import write_hosts
 from mesh.errors import NotFound
 from mesh.proxyconfig.plain_names import NameAddresses, name_address
@@ -50,6 +50,15 @@ async def test_podmans_failed_start_is_repeated_only_with_the_runtime(tmp_path, 
     }
     async with serving(tmp_path, responses, Podman) as engine:
         assert (await engine.inspect("web")).should_run == (runtime == "mesh")
+
+
+async def test_a_container_is_compared_with_a_time_in_the_second_of_its_creation(tmp_path):
+    responses = {"/containers/web/json": {"Name": "web", "Config": {}, "Created": "1970-01-01T00:01:40.500000001Z"}}
+    web, gone = (Summary(id=name, state="running", created=100) for name in ("web", "gone"))
+    async with serving(tmp_path, responses) as engine:
+        times = (99.9, 100.4, 100.6, 101.0)
+        assert [await engine.was_created_before(web, time_s) for time_s in times] == [False, False, True, True]
+        assert not await engine.was_created_before(gone, 100.6)
 
 
 async def cache_is_in_mesh(engine, hosts_file):
