@@ -559,8 +559,10 @@ class Engine:
             return summary.created < unix_time_s
         try:
             return (await self.inspect(summary.id)).created.timestamp() < unix_time_s
-        except NotFound:  # it has been removed since
-            return False
+        except ApiError as error:
+            if error.status != httpx.codes.NOT_FOUND:
+                raise
+            return False  # it has been removed since the list
 
     async def info(self) -> DockerInfo:
         return decode(await self._call("GET", "/info"), DockerInfo)
