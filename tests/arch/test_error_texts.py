@@ -59,6 +59,7 @@ EXCEPTIONS = {
     "'Operation not permitted' in result.stderr",
     "'Permission denied' in result.stderr",
     "f'table inet {self._table}' in (await self._call(lambda: run_nft('list', 'tables'))).splitlines()",
+    "f'table inet {table}' not in run_nft('list', 'tables').splitlines()",
     "re.search('ip daddr != ([0-9./]+) ', _nft('list', 'table', 'inet', table_name(proxy_id)))",
     # Formats that other releases read and write, whose wording a test below fixes
     "KEY_MISMATCH in problem",
