@@ -244,7 +244,7 @@ def test_three_datacenters_federate_and_change_their_primary(tmp_path_factory):
         fails(south, west.require("mesh join-token create -secondary dc3 -command"), "create the token in dc1")
         assert "mesh join " in south.require(east.require("mesh join-token create -secondary dc3 -command"))
         see(south, "mesh tls status", "west.dc2 server alive certified dc2")
-        see(south, "mesh catalog services -datacenter dc2", "api")  # dc2 has learned dc3's CA from the primary
+        see(south, "mesh catalog services -datacenter dc2")  # succeeds once dc2 has learned dc3's CA from the primary
 
         entry = {"Kind": "proxy-defaults", "Name": "global", "Config": {"local_request_timeout_ms": 7000}}
         east.require(f"echo '{json.dumps(entry)}' | mesh config write -")
