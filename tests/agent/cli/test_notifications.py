@@ -2,8 +2,11 @@
 
 import socket
 
+import httpx
 import pytest
 
+from agent.cli.common.client import Api
+from agent.cli.diagnosis.examination import Examination
 from agent.cli.diagnosis.notifications import claims_of
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver
 from agent.interfaces.analysis.checks.cluster import Member
@@ -42,6 +45,22 @@ def test_an_error_names_the_cause_but_not_the_url():
 )
 def test_only_a_live_hosts_fresh_claim_for_the_same_receiver_counts(tag, status, topics):
     assert "".join(claim.topic for claim in claims_of(Member("h", status, {"notify": tag}), "abcd", 1000)) == topics
+
+
+def test_a_claim_counts_although_it_arrives_while_the_run_waits_for_a_leader():
+    tags = {}
+
+    def respond(request):
+        if request.url.path == "/v1/agent/members":
+            return httpx.Response(200, json=[{"Name": "other", "Status": 1, "Tags": tags}])
+        if request.url.path == "/v1/status/leader":
+            tags["notify"] = "abcd:990:0:s"
+        return httpx.Response(500, text="No known Consul servers")
+
+    with httpx.Client(base_url="http://agent.example", transport=httpx.MockTransport(respond)) as http:
+        examination = Examination(Api(http, "http://agent.example", {}), clients_check_cluster=False)
+        examination.check_with_agent()
+    assert [claim.topic for member in examination.members for claim in claims_of(member, "abcd", 1000)] == ["s"]
 
 
 @pytest.mark.parametrize(("open_count", "is_blamed"), [(0, False), (1, True), (2, False)])

@@ -112,6 +112,8 @@ class AgentExamination:
         problems = {finding.check for finding in (*found, *of_members) if finding.level in ("warning", "failure")}
         if queries.is_here and problems.intersection(_SERVER_PORT_SYMPTOMS):
             found[:0] = check_server_ports([member for member in members if member.name != self.node])
+        if not self.has_leader:  # the queries have waited for one, and other hosts may have claimed the problem since
+            self.members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...]) or members
 
     def _check_cluster(self, own: cluster.AgentSelf | None) -> Iterator[Finding]:
         queries, members = self._queries, self.members
