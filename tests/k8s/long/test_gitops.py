@@ -27,6 +27,7 @@ from tests.k8s.support import (
     run,
 )
 from tests.k8s.worker_node import CNI_CONFIG, CNI_PROGRAMS
+from tests.support import crashes
 from tests.support.credentials.secrets import secret
 from tests.support.gateways.ingresses import ingress, path, with_tls
 
@@ -131,6 +132,7 @@ def test_a_first_tls_ingress_and_its_login_need_only_kubectl():
 
 def test_a_lost_secret_is_reported_and_not_replaced():
     saved = get("secret", "mesh", OWN)
+    crashes.allow("restarted after exit code 1 ", source="/setup ")
     kubectl("delete", "secret", "mesh", OWN)
     kubectl("rollout", "restart", "deployment/mesh-controller", OWN)
     logs = ("logs", OWN, CONTROLLERS, "--container=setup")
