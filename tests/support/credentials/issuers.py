@@ -21,9 +21,13 @@ CLAIMS = {
 }
 
 
-@cache
 def key(kind="RS256", number=0):
     """A private key for an algorithm; another one for each number."""
+    return _key(kind, number)
+
+
+@cache  # it would take a call with defaults for another call
+def _key(kind, _number):
     if kind[:2] in ("RS", "PS"):
         return rsa.generate_private_key(65537, 2048)
     if kind == "EdDSA":
