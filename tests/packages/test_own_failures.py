@@ -187,7 +187,8 @@ def test_a_unit_and_a_site_leave_without_a_server_which_catches_up(hosts):
 
 def test_the_stack_leaves_without_a_server_or_an_agent_and_returns(hosts):
     server, host = hosts.values()
-    host.eventually("grep public /var/lib/mesh/expiry.json")
+    # The file is written once a minute, so it may still have the expired certificate of an earlier test.
+    host.eventually("jq -e '(.public_left_s | tonumber) > now + 3600' /var/lib/mesh/expiry.json")
     server.require("systemctl stop mesh")
     try:
         host.require(f"{BROKEN_AGENT} && docker restart shop-web-1")
