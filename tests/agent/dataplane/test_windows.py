@@ -106,7 +106,7 @@ async def test_a_large_body_takes_a_few_round_trips(autojump_clock, world_of, nu
 async def test_a_reader_that_slows_down_behind_a_grown_window_is_not_idle(autojump_clock, world_of, nursery, direction):
     world = await distant_world(world_of, nursery, idle_timeout_s=10.0)
     reader = await begin_transfer(world, nursery, direction, 1024 * MIB)
-    await read(reader, 4 * MIB)
+    await read(reader, 16 * MIB)  # enough to grow the window, whatever the kernel buffers
     await trio.sleep(1)
     assert world.reactor.budget.buffered_bytes > 10 * MIB
     await read(reader, 8 * MIB, pause_s=0.1)
