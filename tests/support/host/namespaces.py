@@ -5,8 +5,11 @@ import itertools
 import os
 import socket
 import subprocess
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+from trio._core import _thread_cache
 
 from tests.support.host.needs import needs
 
@@ -37,9 +40,15 @@ class Host:
         """Sockets and processes that this thread makes belong to this host."""
         with open("/proc/thread-self/ns/net") as home, open(f"/run/netns/{self.namespace}") as here:
             assert _LIBC.setns(here.fileno(), _CLONE_NEWNET) == 0
+            # A thread stays in the namespace where it started. Trio reuses threads, and starts processes from them.
+            shared, is_main = _thread_cache.THREAD_CACHE, threading.current_thread() is threading.main_thread()
+            if is_main:
+                _thread_cache.THREAD_CACHE = _thread_cache.ThreadCache()
             try:
                 yield
             finally:
+                if is_main:
+                    _thread_cache.THREAD_CACHE = shared
                 assert _LIBC.setns(home.fileno(), _CLONE_NEWNET) == 0
 
     def connect(self, address: str, port: int, *, user_id: int = 0) -> socket.socket:
