@@ -114,9 +114,19 @@ class Authority:
 class WorkerProcess:
     """`python -m agent.dataplane.worker` and our control connection to it."""
 
-    def __init__(self, directory, *, exit_with_agent=False, affinity=None, descriptors=None, checkout=None, python=()):
-        """`checkout`: other sources than these. `python`: the command of another interpreter."""
-        self.path = Path(directory) / "worker.sock"
+    def __init__(
+        self,
+        directory,
+        *,
+        name="worker",
+        exit_with_agent=False,
+        affinity=None,
+        descriptors=None,
+        checkout=None,
+        python=(),
+    ):
+        """`name`: of the control socket. `checkout`: other sources than these. `python`: another interpreter."""
+        self.path = Path(directory) / f"{name}.sock"
         command = [*(python or [sys.executable]), "-m", "agent.dataplane.worker", "--control", str(self.path)]
         self._grants = None if checkout else Grants(self.path, None)
         if self._grants:

@@ -120,11 +120,10 @@ async def test_a_worker_that_does_not_reply_is_killed_before_configure_returns(h
 
 async def test_a_worker_of_0_8_gets_no_new_message_and_keeps_its_drain_time(host, lists):
     (folder := host.folder / "workers").mkdir(mode=0o700)
-    old = WorkerProcess(folder, checkout=await trio.to_thread.run_sync(checkout, RELEASE_0_8))
+    old = WorkerProcess(folder, name="1", checkout=await trio.to_thread.run_sync(checkout, RELEASE_0_8))
     host.pids.add(old.pid)
     old.configure(host.config)
     old.disconnect()
-    old.path.rename(folder / "1.sock")
     stream = await trio.open_tcp_stream(host.address, OUTBOUND)
     assert await echoes(stream)
     host.config = denying(host.config)

@@ -130,11 +130,10 @@ async def test_the_end_of_a_retention_reaches_a_worker_whose_control_connection_
 
 async def test_a_draining_worker_of_0_8_is_listed_with_its_connections_and_its_time_left(host):
     (folder := host.folder / "workers").mkdir(mode=0o700)
-    old = WorkerProcess(folder, checkout=await trio.to_thread.run_sync(checkout, RELEASE_0_8))
+    old = WorkerProcess(folder, name="1", checkout=await trio.to_thread.run_sync(checkout, RELEASE_0_8))
     host.pids.add(old.pid)
     old.configure(host.config)
     old.disconnect()
-    old.path.rename(folder / "1.sock")
     streams = [await trio.open_tcp_stream(host.address, OUTBOUND) for _ in range(2)]
     assert [await echoes(stream) for stream in streams] == [True, True]
     for drain_time_s in (600.0, 9000.0):  # the second agent finds the drain in progress
