@@ -20,11 +20,12 @@ from mesh.model.users import is_user_name
 from mesh.proxy.access_log.connection import LoggedConnection
 from mesh.proxy.access_log.values import response_code
 from mesh.proxy.collector import PATH_LENGTH_MAX, Resource
-from mesh.proxy.grpc_status import is_grpc, status_of_call
+from mesh.proxy.grpc_call import TIMEOUT
+from mesh.proxy.grpc_status import CANCELLED, is_grpc, status_of_call
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxy.stalls import ABANDON_S
-from mesh.proxy.success import failure_cause, is_error, request_outcome, status_class
+from mesh.proxy.success import failure_cause, is_error, request_outcome, status_class, status_of_grpc
 from mesh.proxy.trace_context import TraceContext
 from mesh.proxyconfig.listener import ListenerConfig, StatsConfig
 from mesh.traffic_metrics.instances import RETRIED, UNREACHABLE
@@ -64,9 +65,20 @@ def target_labels(config: StatsConfig, target: TargetConfig, *, is_application: 
     }
 
 
+def _unanswered_status(exchange: Exchange) -> int:
+    """Return the status that a request counts as if its caller has left before a response.
+
+    A caller that ends a gRPC stream which it has kept open without a deadline has not been waiting. That is a client
+    error, as it is after the response's headers.
+    """
+    request = exchange.request
+    is_open_stream = not exchange.request_ended and is_grpc(request) and request.header(TIMEOUT) is None
+    return status_of_grpc(CANCELLED) if is_open_stream else 0
+
+
 def _count(metrics: TargetMetrics, exchange: Exchange, latency_ms: float, bucket: int) -> None:
     """Count the outcome of a request to or from another cluster, or of one that its route has failed."""
-    kind = status_class(exchange.status)
+    kind = status_class(exchange.status or _unanswered_status(exchange))
     metrics.classes[kind] += 1
     metrics.latency.observe(latency_ms, bucket)
     if kind == 2 and (exchange.request.http2 or exchange.flags):
@@ -155,7 +167,8 @@ class ListenerStats:
         if routes is not None and exchange.endpoint_host:
             if called is None and kind != 2 and is_grpc(request):
                 called = b""
-            routes.count(request.method, request.path, exchange.status, called, exchange.flags, latency_ms, bucket)
+            status = exchange.status or _unanswered_status(exchange)
+            routes.count(request.method, request.path, status, called, exchange.flags, latency_ms, bucket)
 
     def _is_failed_by_route(self, exchange: Exchange) -> bool:
         """Return whether a request without an attempt got an injected fault, or its route's own 5xx response."""
@@ -168,7 +181,8 @@ class ListenerStats:
         ended_at = self._reactor.time()
         latency_ms = (ended_at - exchange.started_at) * 1000.0
         bucket = latency_bucket(latency_ms)
-        kind = status_class(exchange.status)
+        status = exchange.status or _unanswered_status(exchange)
+        kind = status_class(status)
         metrics = self.metrics
         metrics.classes[kind] += 1
         metrics.latency.observe(latency_ms, bucket)
@@ -205,7 +219,7 @@ class ListenerStats:
                         metrics.calls_refused += 1
                         endpoint.refused += 1
             else:
-                has_failed = is_error(request_outcome(exchange.status))
+                has_failed = is_error(request_outcome(status))
                 if kind == 4 and not has_failed:
                     endpoint.refused += 1
             if has_failed or has_stalled:

@@ -1,5 +1,8 @@
 """Requests that hang count as failed while they hang, and streams and long polls do not."""
 
+import socket
+import struct
+
 import pytest
 import trio
 
@@ -83,6 +86,31 @@ async def test_a_quiet_stream_or_a_long_poll_is_no_failure(autojump_clock, world
     await begin(world, path, response)
     await trio.sleep(200)
     assert counted(world) == (0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("headers", "body", "failed"),
+    [
+        pytest.param("content-type: application/grpc", "", 0, id="open-stream"),
+        pytest.param("content-type: application/grpc", "0\r\n\r\n", 1, id="finished-request"),
+        pytest.param("content-type: application/grpc\r\ngrpc-timeout: 60S", "", 1, id="deadline"),
+        pytest.param("content-type: text/plain", "", 1, id="upload"),
+    ],
+)
+async def test_a_caller_that_ends_its_open_grpc_stream_has_not_given_up(autojump_clock, world, headers, body, failed):
+    caller = await world.connect()
+    head = f"POST /a.B/C HTTP/1.1\r\nHost: api\r\ntransfer-encoding: chunked\r\n{headers}\r\n\r\n"
+    await caller.send_all(f"{head}1\r\nx\r\n{body}".encode())
+    app = await world.app()
+    await app.receive_some()
+    stop_monitors(world)
+    await trio.sleep(20)
+    caller.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    await caller.aclose()
+    await trio.sleep(1)
+    (row,) = world.tables.counted()
+    assert (row.counts.requests, row.counts.failed, row.counts.refused) == (1, failed, 1 - failed)
+    assert causes(world) == [{"cancelled": 1} if failed else {}]
 
 
 async def test_a_slow_response_that_makes_progress_is_no_failure(autojump_clock, world):
