@@ -37,7 +37,7 @@ def choose_source_ip(unit: str, definition: UnitDefinition, *, asks: bool) -> So
             click.confirm("Let its callers appear local?", abort=True, err=True)
     elif mode == "caller" and (is_loopback_only or not (any(accepting) or definition.is_port_registered)):
         _print(
-            f"While {unit} listens only on loopback, its callers appear as {UNIT_ADDRESS}. "
+            f"If {unit} listens only on loopback, its callers appear as {UNIT_ADDRESS}. "
             f"To let them appear as {LOOPBACK}, add -source-ip=local."
         )
     elif any(state.ip_address_deny for state in running):
