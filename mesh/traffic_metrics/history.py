@@ -50,10 +50,11 @@ class _History:
         rate = median_high([m.counts.requests / m.seconds for m in chosen if m is not minutes[0]] or [0.0])
         recent = tuple(_period(poll, edge) for poll in self._polls)
         gap = self._memory.gap(edge, self._polls[:_IDLE_POLLS])
+        calls = trends.calls_since_failure(recent)
+        trend = Trend(normal=normal, recent=(), normal_rate=rate, gap=gap, calls_since_failure=calls)
         if not normal.counts.is_empty and not any(trends.is_degraded(poll, normal) for poll in recent):
-            return Trend(normal=normal, recent=(), normal_rate=rate, gap=gap)
-        since_s = trends.onset(self._past(edge), normal)
-        return Trend(normal=normal, recent=recent, normal_rate=rate, since_s=since_s, gap=gap)
+            return trend
+        return replace(trend, recent=recent, since_s=trends.onset(self._past(edge), normal))
 
     def _past(self, edge: Edge) -> Iterator[tuple[float, Period]]:
         for reading in (*self._polls, *self._minutes):

@@ -103,6 +103,29 @@ def worst_instances(rows: Iterable[InstanceMetrics], *, is_slow: bool) -> list[I
     return [row for row in used if badness(row) >= limit]
 
 
+def with_confirmed_latencies(rows: tuple[InstanceMetrics, ...]) -> tuple[InstanceMetrics, ...]:
+    """Keep `latency_s` only where the calls of the same poll show the difference too.
+
+    It is a balancer's estimate, which is out of date for an endpoint that has had no call lately.
+    """
+    if not any(row.latency_s for row in rows):
+        return rows
+    means_ms = [row.total_ms / max(1, row.succeeded + row.failed) for row in rows]
+    fastest_ms: dict[str, float] = {}
+    for row, mean_ms in zip(rows, means_ms, strict=True):
+        if mean_ms:
+            fastest_ms[row.service] = min(mean_ms, fastest_ms.get(row.service, mean_ms))
+    return tuple(
+        without_latency(row) if 0 < mean_ms < WORSE * fastest_ms[row.service] else row  # older workers have no sum
+        for row, mean_ms in zip(rows, means_ms, strict=True)
+    )
+
+
+def without_latency(row: InstanceMetrics) -> InstanceMetrics:
+    """Return the row without its claim that the endpoint is slower than another."""
+    return msgspec.structs.replace(row, latency_s=0.0, fastest_s=0.0) if row.latency_s else row
+
+
 class InstanceSum:
     """The sum of rows, by endpoint."""
 

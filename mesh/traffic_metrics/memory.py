@@ -12,7 +12,7 @@ from mesh.names import fold
 from mesh.traffic_metrics.counts import NONE_STALLED, NOTHING, Counts, Stalled
 from mesh.traffic_metrics.egress import EgressRow
 from mesh.traffic_metrics.gaps import Flow, Gap, has_success
-from mesh.traffic_metrics.instances import InstanceMetrics, InstanceSum
+from mesh.traffic_metrics.instances import InstanceMetrics, InstanceSum, with_confirmed_latencies, without_latency
 from mesh.traffic_metrics.routes import RouteCounts, merge_routes
 
 MINUTES = 60
@@ -150,7 +150,8 @@ class Memory:
         self._last_at.update(dict.fromkeys(self.open, unix_s))
         if began_at is not None:
             packed = {service: _pack(rows) for service, rows in routes.items() if rows}
-            reading = Reading(began_at, now, edges, stalled=self.stalled, instances=instances.total(), routes=packed)
+            confirmed = with_confirmed_latencies(instances.total())
+            reading = Reading(began_at, now, edges, stalled=self.stalled, instances=confirmed, routes=packed)
             self._remember(reading, unix_s)
 
     def forget(self, workers: Iterable[int]) -> None:
@@ -180,9 +181,14 @@ class Memory:
     def instances(self, seconds: float, degraded: Iterable[str] = ()) -> tuple[InstanceMetrics, ...]:
         """Return the instances of the services that have problems, for the last `seconds` but at most a minute."""
         total = InstanceSum()
+        measured: set[tuple[str, str]] = set()  # only an endpoint's latest calls show whether it is slow
         for age, reading in enumerate(reversed(_latest(self._readings, seconds))):
-            rows = (replace(row, refused_polls=1 << age) if row.refused else row for row in reading.instances)
+            rows = (
+                without_latency(row) if (row.service, row.address) in measured else row for row in reading.instances
+            )
+            rows = (replace(row, refused_polls=1 << age) if row.refused else row for row in rows)
             total.add(replace(row, ejection="", ejected_s=0.0, unanswered_s=0.0) if age else row for row in rows)
+            measured.update((row.service, row.address) for row in reading.instances if row.succeeded)
         return total.of_troubled_services(degraded)
 
     @property

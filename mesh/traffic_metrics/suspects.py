@@ -5,6 +5,7 @@ uses totals, so it needs no traces, and holds for any number of calls per reques
 
 - A caller that lacks CPU or network makes its upstreams look slow. That time goes back to the caller.
 - A slow upstream explains its caller's timeouts, and perhaps a queue in its caller.
+- Streams that end together, as at their caller's restart, do not explain that caller's short calls.
 - More calls of a route that was always slow are no slowdown.
 - A suspect must stand out from the delay that unrelated services have at the same time.
 - TCP's silence and 4xx responses are often harmless, so they count only if a caller has degraded.
@@ -140,6 +141,13 @@ class _Service:
         return [edge for edge in cut if edge.edge.trend.gap.since_s >= onset_s - _COPES_S]
 
     @property
+    def ended_streams(self) -> list[Symptoms]:
+        """Its edges with a brief batch of long calls, for which none of its own callers can have waited."""
+        if not self.inbound or any(e.is_tcp or e.failed or trends.has_long_calls(e.counts) for e in self.inbound):
+            return []
+        return [e for e in self.outbound if not e.is_tcp and trends.has_long_calls(e.counts) and not e.lasts()]
+
+    @property
     def is_recovering(self) -> bool:
         """True if an upstream has just begun to work again. The minute's totals then understate that outage."""
         return any(edge.has_resumed for edge in self.outbound)
@@ -219,6 +227,9 @@ class _Graph:
             caller.outbound.append(edge)
             callee.inbound.append(edge)
         self._join(accounts)
+        for service in self._services.values():
+            for edge in service.ended_streams:
+                edge.ignore_long_calls()
         for edge in edges:
             if trends.has_long_calls(edge.normal.counts):  # streams hide a delay that is visible further down
                 below_ms = sum(call.extra_ms for call in self._services[edge.destination].outbound if call.is_slow)

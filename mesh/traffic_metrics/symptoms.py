@@ -84,6 +84,12 @@ class Symptoms:
         has_no_gap = all(map(any, pairwise(results[: LASTING_POLLS + 1])))
         return is_constant or (sum(results) >= LASTING_POLLS and has_no_gap)
 
+    def ignore_long_calls(self) -> None:
+        """Take the calls of over five seconds out of the extra time."""
+        now = Period(counts=trends.without_long_calls(self.counts))
+        self.extra_ms, self.is_slower = trends.extra_ms(now, self.normal), trends.is_slower(now, self.normal)
+        self.is_slow &= self.is_slower
+
     def _excess(self, count: int, usual: int) -> float:
         total = max(self.normal.counts.requests, usual)
         if count < CALLS_MIN or (usual and z_score(count, self.calls, usual, total) < Z_MIN):

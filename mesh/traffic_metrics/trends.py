@@ -6,7 +6,7 @@ the present one count, until they fill two thirds of the history. Agents compute
 
 import math
 from collections.abc import Iterable, Sequence
-from itertools import pairwise, zip_longest
+from itertools import pairwise, takewhile, zip_longest
 from typing import Any, Final
 
 import msgspec
@@ -22,6 +22,8 @@ FAILED_SHARE_MIN: Final = 0.01
 FAILURE_MS: Final = 5000.0  # the delay that weighs as much as one failure
 _WAIT_FACTOR: Final = 4.0  # for TCP, whose calls cannot be counted
 _WAIT_MS_PER_S_MIN: Final = 50.0
+_IDLE_S_MAX: Final = 1.5 * WINDOW_S  # within an incident, while callers back off
+_IDLE_CALLS_MAX: Final = 10  # that a pause may lack by chance
 _NORMAL_SPREAD: Final = 1.5
 _SHORT_BUCKETS: Final = BOUNDS_MS.index(5000.0) + 1
 _MIDDLES_MS: Final = tuple((low + high) / 2 for low, high in pairwise((0.0, *BOUNDS_MS, BOUNDS_MS[-1])))
@@ -42,6 +44,7 @@ class Trend(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The past of an edge. `since_s` is the Unix time at which it degraded, or 0.
 
     `recent` has the polls of the window, newest first. It is empty if all were normal, and None if they are unknown.
+    `calls_since_failure` is None while calls fail, or if it is unknown.
     """
 
     normal: Period = Period()
@@ -49,15 +52,21 @@ class Trend(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     since_s: float = 0.0
     normal_rate: float = 0.0  # in requests per second; 0 if it is unknown
     gap: Gap = Gap()
+    calls_since_failure: int | None = None
 
     def __add__(self, other: "Trend") -> "Trend":
         if self.recent is None or other.recent is None:
-            return replace(other if self.recent is None else self, gap=Gap())  # the older host may have calls
+            known = other if self.recent is None else self
+            return replace(known, gap=Gap(), calls_since_failure=None)  # the older host may have calls
         recent = tuple(a + b for a, b in zip_longest(self.recent, other.recent, fillvalue=Period(seconds=0.0)))
         since_s = min(self.since_s, other.since_s) or max(self.since_s, other.since_s)
         rate = self.normal_rate + other.normal_rate
         normal, gap = self.normal + other.normal, self.gap + other.gap
-        return Trend(normal=normal, recent=recent, since_s=since_s, normal_rate=rate, gap=gap)
+        own, others = self.calls_since_failure, other.calls_since_failure
+        calls = None if own is None or others is None else own + others
+        return Trend(
+            normal=normal, recent=recent, since_s=since_s, normal_rate=rate, gap=gap, calls_since_failure=calls
+        )
 
 
 def estimate_ms(latencies: Sequence[int]) -> float:
@@ -80,11 +89,16 @@ def has_long_calls(counts: Counts) -> bool:
     return any(counts.latencies[_SHORT_BUCKETS:])
 
 
+def without_long_calls(counts: Counts) -> Counts:
+    """Return the latencies of the calls that took at most five seconds."""
+    return Counts(latencies=counts.latencies[:_SHORT_BUCKETS])
+
+
 def comparable(now: Counts, normal: Counts) -> tuple[Counts, Counts]:
     """Return the latencies of both without long polls and streams, if such calls are normal."""
     if not has_long_calls(normal):
         return now, normal
-    return Counts(latencies=now.latencies[:_SHORT_BUCKETS]), Counts(latencies=normal.latencies[:_SHORT_BUCKETS])
+    return without_long_calls(now), without_long_calls(normal)
 
 
 def extra_ms(now: Period, normal: Period) -> float:
@@ -121,6 +135,14 @@ def is_degraded(now: Period, normal: Period) -> bool:
     return fails_more(now, normal) or is_slower(now, normal)
 
 
+def calls_since_failure(polls: Sequence[Period]) -> int | None:
+    """Return the calls after the last of `polls` with a failure, or None if that is the newest, which comes first."""
+    later = list(takewhile(lambda poll: not poll.counts.failed, polls))
+    if len(later) == len(polls):
+        return 0  # they may precede another host's failures
+    return sum(poll.counts.requests for poll in later) if later else None
+
+
 def normal_minutes(minutes: Sequence[Period]) -> Sequence[Period]:
     """Select the normal minutes. Errors are considered first, because failed calls can be very fast."""
     if not minutes:
@@ -147,16 +169,23 @@ def _pace_ms(period: Period) -> float:
 
 
 def onset(past: Iterable[tuple[float, Period]], normal: Period) -> float:
-    """Return the start of the latest degraded run of `past`, which has start times and is newest first, or else 0."""
-    since_s = healthy_s = harm_ms = degraded_s = 0.0
+    """Return the start of the latest degraded run of `past`, which has start times and is newest first, or else 0.
+
+    A long pause in a busy edge also ends the run, because other hosts may have made the calls in that time.
+    """
+    since_s = healthy_s = idle_s = harm_ms = degraded_s = 0.0
+    rate = normal.counts.requests / normal.seconds
     for began_s, period in past:
         if is_degraded(period, normal):
             own_ms = extra_ms(period, normal) + FAILURE_MS * period.counts.failed
             # A minute with half the harm of the later ones probably degraded in its middle.
             lasted_s = min(period.seconds, degraded_s * own_ms / harm_ms) if harm_ms else period.seconds
             since_s = min(since_s or math.inf, began_s + period.seconds - lasted_s)
-            healthy_s, harm_ms, degraded_s = 0.0, harm_ms + own_ms, degraded_s + lasted_s
-        elif not period.counts.is_empty and (healthy_s := healthy_s + period.seconds) > WINDOW_S / 4:
+            healthy_s, idle_s, harm_ms, degraded_s = 0.0, 0.0, harm_ms + own_ms, degraded_s + lasted_s
+        elif period.counts.is_empty:
+            if since_s and (idle_s := idle_s + period.seconds) > _IDLE_S_MAX and rate * idle_s > _IDLE_CALLS_MAX:
+                break
+        elif (healthy_s := healthy_s + period.seconds) > WINDOW_S / 4:
             break
     return since_s
 

@@ -44,7 +44,7 @@ def test_traffic_and_check_name_the_failing_and_the_slow_route(tmp_path, proxies
         names = [line.partition("  ")[0] for line in mesh.mesh("traffic", "api").partition("\n\n")[2].splitlines()]
         assert names[:3] == ["ROUTE", "GET /orders/*", "GET /report"]
         assert set(names[3:]) == {"GET /", "GET /cart", "(other)"}
-        assert "failing routes: GET /orders/* (20 of 20)" in mesh.mesh("check", status=1)
+        assert "failing routes: GET /orders/* (100 %)" in mesh.mesh("check", status=1)
         if not is_envoy:
             lines = mesh.agent.get("/v1/agent/metrics?format=prometheus").decode().splitlines()
             failures = [one for one in lines if one.startswith("mesh_route_failures_total")]

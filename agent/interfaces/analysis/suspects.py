@@ -213,6 +213,8 @@ def _failures(inbound: Sequence[EdgeMetrics]) -> str:
 
 
 def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
+    if suspect.kind == "down":
+        return ""  # the instances differ only in their last calls
     used = [row for row in instances if row.succeeded or row.failed]
     bad = worst_instances(used, is_slow=suspect.kind == "slow")
     if suspect.version:

@@ -53,6 +53,7 @@ class TrafficMetrics(msgspec.Struct, rename="pascal", frozen=True, kw_only=True)
     retries: int = 0
     retries_denied: int = 0
     limited: int = 0
+    calls_since_failure: int | None = None
 
     @property
     def is_idle(self) -> bool:

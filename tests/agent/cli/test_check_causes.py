@@ -191,6 +191,17 @@ def test_a_large_share_of_failed_calls_is_a_failure(row, successes):
     assert [one.level for one in diagnosed(row, outbound=[Call("outbound", 200)] * successes)] == ["failure"]
 
 
+@pytest.mark.parametrize(("others", "level"), [(0, "warning"), (None, "failure")])
+def test_a_recovered_service_does_not_fail_again_as_its_error_rate_falls(others, level):
+    rows = (
+        EdgeRow(source="web", destination="api", requests=346, failed=89, calls_since_failure=170),
+        EdgeRow(source="job", destination="api", requests=2, failed=2, calls_since_failure=others),
+    )
+    (found,) = diagnosed(*rows, outbound=[Call("outbound", 200)] * 10)
+    assert (found.level, "the latest 180 succeeded" in found.text) == (level, level == "warning")
+    assert [one.level for one in diagnosed(*rows, outbound=[Call("outbound", 500)])] == ["failure"]
+
+
 def test_calls_that_have_only_just_stalled_are_a_warning():
     row = EdgeRow(source="web", destination="api", requests=25, failed=5, stalled=5, stalled_s=6)
     assert [one.level for one in diagnosed(row)] == ["warning"]

@@ -74,6 +74,18 @@ async def test_a_crashed_database_explains_its_callers_although_its_edge_is_idle
     assert not any(finding.is_suspect for finding in rest)
 
 
+async def test_a_service_that_is_down_is_not_narrowed_to_the_instance_that_failed_last():
+    app = Application(1, size=3)
+    app.run(120)
+    culprit = app.services[1]
+    culprit.fault = lambda instance, _: (0.0, instance == 0)
+    app.run(10)
+    culprit.is_down = True
+    app.run(40)
+    (suspect,) = (await traffic_of(app)).suspects
+    assert (suspect.service, suspect.kind, suspect.where) == (culprit.name, "down", "")
+
+
 async def test_a_stopped_service_without_a_health_check_is_the_suspect_and_not_its_caller():
     app = shop()
     app.database.is_down, app.silent = True, (Silent("db", "n1", "127.0.0.1:5432"),)

@@ -227,6 +227,33 @@ def test_instances_are_reported_for_a_minute_if_their_service_has_a_problem():
     assert memory.instances(60.0) == ()
 
 
+def slow_after(*polls: tuple[float, float]) -> bool:
+    """Return whether `a` is slow after polls with the latencies of `a` and `b`. The balancer always says so."""
+    memory = Memory()
+    memory.take({}, 0.0, 60.0)
+    for number, (a_ms, b_ms) in enumerate(polls, 1):
+        a = instance("a", succeeded=1, total_ms=a_ms, latency_s=0.3, fastest_s=0.001)
+        b = InstanceMetrics(service="api", id="b", address="10.0.0.2:21000", succeeded=1, total_ms=b_ms)
+        rows = tuple(row for row in (a, b) if row.total_ms)
+        memory.take({1: Shown(1.0, (), instances=rows)}, 10.0 * number, 60.0 + 10 * number)
+    return any(row.latency_s for row in memory.instances(60.0))
+
+
+@pytest.mark.parametrize(
+    ("polls", "is_slow"),
+    [
+        pytest.param([(300, 1)], True, id="slower"),
+        pytest.param([(300, 1), (0, 1)], True, id="avoided-since"),
+        pytest.param([(300, 300)], False, id="equal"),
+        pytest.param([(300, 0)], False, id="peer-not-measured"),
+        pytest.param([(300, 1), (300, 300)], False, id="peer-slowed-down-too"),
+        pytest.param([(300, 1), (1, 1)], False, id="recovered"),
+    ],
+)
+def test_an_instance_is_slow_only_if_its_latest_calls_show_it(polls, is_slow):
+    assert slow_after(*polls) == is_slow
+
+
 def test_the_limit_on_instances_keeps_those_with_problems_and_the_nodes_that_saw_them():
     total, sick = MetricsSum(), instance("sick", failures={"reset": 3})
     total.add(TrafficMetrics(instances=tuple(instance(str(one), succeeded=1) for one in range(INSTANCES_MAX))), "n0")

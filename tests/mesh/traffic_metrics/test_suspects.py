@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from mesh.traffic_metrics.counts import Counts
 from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, TrafficMetrics, merge_reports
 from mesh.traffic_metrics.suspects import rank
-from mesh.traffic_metrics.trends import Period, Trend
-from tests.sim.incidents import FAULTS, Application, counts_of, disturb, histogram, inject
+from mesh.traffic_metrics.trends import Period, Trend, onset
+from tests.sim.incidents import FAULTS, Application, Service, counts_of, disturb, histogram, inject
 
 QUIET = ("load", "deployments", "noise", "polls", "streams")
 
@@ -61,6 +61,43 @@ def test_an_incident_keeps_its_onset_and_ends_with_its_fault():
         app.run(40)
         assert not app.ranking().suspects
         app.run(120)
+
+
+def test_the_calls_since_an_outage_are_known_while_the_window_has_its_failures():
+    app = Application(1, size=3)
+    app.run(120)
+
+    def since_failure():
+        (entry,) = (edge for edge in app.metrics().edges if edge.source == "gateway")
+        return entry.trend.calls_since_failure, entry.counts.requests - entry.counts.failed
+
+    app.services[0].fault = lambda *_: (0.0, True)
+    app.run(70)
+    assert since_failure()[0] is None
+    app.services[0].fault = None
+    app.run(40)
+    calls, succeeded = since_failure()
+    assert succeeded / 2 < calls <= succeeded
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_streams_that_end_at_a_restart_do_not_explain_a_slow_new_version(seed):
+    app = Application(seed, size=4)
+    culprit, collector = app.services[1], Service("collector", 0, 0.0)
+    for _ in range(4):
+        app.long_call(culprit, collector, 0.02)
+        app.long_call(culprit, collector, 301)
+    app.run(300)
+    culprit.fault = lambda *_: (0.3, False)
+    app.run(50)
+    assert [suspect.service for suspect in app.ranking().suspects] == [culprit.name]
+
+
+@pytest.mark.parametrize(("calls_per_minute", "idle_minutes", "began"), [(100, 2, 0), (100, 1, -2), (2, 2, -3)])
+def test_a_pause_in_busy_traffic_separates_two_incidents(calls_per_minute, idle_minutes, began):
+    failing = Period(counts=Counts(calls_per_minute, calls_per_minute))
+    past = [(1000 - 60 * age, minute) for age, minute in enumerate((failing, *[Period()] * idle_minutes, failing))]
+    assert onset(past, Period(counts=Counts(calls_per_minute))) == 1000 + 60 * began
 
 
 @pytest.mark.parametrize("idle_s", range(0, 60, 10))

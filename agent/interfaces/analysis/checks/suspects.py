@@ -61,7 +61,7 @@ def with_suspects(
         fix = f"check the load, the log and the latest changes of {name}; see its traffic: mesh traffic {name}"
         if suspect.kind == "down":
             fix = f"start {name}, and read its log for the reason why it stopped"
-        routes = find_routes(name)
+        routes = () if suspect.kind == "down" else find_routes(name)
         if 0 < len(slow := [route.name for route in routes if route.extra_ms]) < len(routes):
             text += f"; slow routes: {list_names(slow)}"
         finding = Finding.of(kinds.SUSPECT, text, fix, service_ref(name))

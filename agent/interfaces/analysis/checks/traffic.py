@@ -23,6 +23,7 @@ from agent.interfaces.analysis.traffic_metrics import (
     InstanceRow,
     RouteRow,
     Traffic,
+    format_share,
 )
 from mesh.errors import format_count
 from mesh.findings import kinds
@@ -200,10 +201,11 @@ def _check_failing(
         objects = _with_nodes(name, sick)
         tap: Sample = sample if number < SAMPLED_MAX else lambda _: ()
         calls = tap({"direction": "outbound", "target": name})
-        if level == "failure" and not hanging and _has_recovered(calls, failed / max(failed, total)):
+        succeeded = _latest_successes(calls, edges[key])
+        if not hanging and _has_recovered(succeeded, failed / max(failed, total)):
             fix = f"confirm that it has recovered: mesh traffic {name}"
             yield Finding.of(
-                kinds.CALLS_FAIL, _with(f"{text}, but the latest {len(calls)} succeeded", sick), fix, *objects
+                kinds.CALLS_FAIL, _with(f"{text}, but the latest {succeeded} succeeded", sick), fix, *objects
             )
             continue
         # Calls that reach no endpoint count for the local service, also if a failover was to take them.
@@ -249,9 +251,10 @@ def _check_failing(
 
 
 def _failing_routes(routes: Sequence[RouteRow]) -> str:
-    """Name the routes that fail, unless all do."""
-    failing = [f"{one.name} ({one.failed} of {one.requests})" for one in routes if one.failed_at_least >= WARNING_SHARE]
-    return f"; failing routes: {list_names(failing)}" if 0 < len(failing) < len(routes) else ""
+    """Name the routes that fail, unless all do. Their counts are from another moment than those of the service."""
+    failing = [one for one in routes if one.failed_at_least >= WARNING_SHARE]
+    names = [f"{one.name} ({format_share(one.failed, one.requests)})" for one in failing]
+    return f"; failing routes: {list_names(names)}" if 0 < len(names) < len(routes) else ""
 
 
 def _hanging(edges: Sequence[EdgeRow], count_min: int = 1) -> str:
@@ -262,9 +265,16 @@ def _hanging(edges: Sequence[EdgeRow], count_min: int = 1) -> str:
     return f"{format_count(count, 'call')} still hanging after up to {oldest}"
 
 
-def _has_recovered(calls: Sequence[Call], failed_share: float) -> bool:
-    is_enough = len(calls) >= RECOVERED_CALLS_MIN and (1 - failed_share) ** len(calls) <= RECOVERED_CHANCE_MAX
-    return is_enough and not any(one.has_failed for one in calls)
+def _latest_successes(calls: Sequence[Call], edges: Sequence[EdgeRow]) -> int:
+    """Return the number of calls since the last failure: the live `calls`, and those in the metrics before them."""
+    if any(call.has_failed for call in calls):
+        return 0
+    counted = [edge.calls_since_failure for edge in edges if edge.failed]
+    return len(calls) + (0 if None in counted else sum(filter(None, counted)))
+
+
+def _has_recovered(succeeded: int, failed_share: float) -> bool:
+    return succeeded >= RECOVERED_CALLS_MIN and (1 - failed_share) ** succeeded <= RECOVERED_CHANCE_MAX
 
 
 def _with(text: str, instances: Sequence[InstanceRow]) -> str:

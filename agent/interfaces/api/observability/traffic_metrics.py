@@ -100,6 +100,7 @@ class Golden(TypedDict):
     ]
     Stalled: NotRequired[Annotated[int, "The part of `Open` that hangs. Each counted as failed when it was found."]]
     StalledS: NotRequired[Annotated[int, "The age of the oldest of those, in seconds"]]
+    CallsSinceFailure: NotRequired[Annotated[int, "The calls since the last failure, if none has failed for 10 s"]]
     BytesSent: Annotated[int, "The bytes that callers sent over TCP connections"]
     BytesReceived: Annotated[int, "The bytes that callers received over TCP connections"]
     SentRate: Annotated[float, "`BytesSent` per second"]
@@ -517,4 +518,6 @@ def golden_metrics(edge: EdgeMetrics) -> Golden:
         row["MeanMs"] = round((counts.total_ms + estimate_ms(edge.stalled.ages)) / sum(counts.latencies), 2)
     if edge.stalled.ages:
         row["Stalled"], row["StalledS"] = sum(edge.stalled.ages), round(edge.stalled.oldest_s)
+    if counts.failed and edge.trend.calls_since_failure is not None:
+        row["CallsSinceFailure"] = edge.trend.calls_since_failure
     return row
