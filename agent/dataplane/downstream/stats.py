@@ -76,6 +76,16 @@ def _unanswered_status(exchange: Exchange) -> int:
     return status_of_grpc(CANCELLED) if is_open_stream else 0
 
 
+def _count_retried(metrics: TargetMetrics, exchange: Exchange) -> None:
+    """Count a failure for each attempt other than the one that has ended the request."""
+    last = exchange.hosts_tried.index(exchange.endpoint_host)  # with hedging it may be an early one
+    for host in (*exchange.hosts_tried[:last], *exchange.hosts_tried[last + 1 :]):
+        tried = metrics.endpoint(host)
+        tried.requests += 1
+        tried.errors += 1
+        tried.failed(RETRIED)
+
+
 def _count(metrics: TargetMetrics, exchange: Exchange, latency_ms: float, bucket: int) -> None:
     """Count the outcome of a request to or from another cluster, or of one that its route has failed."""
     kind = status_class(exchange.status or _unanswered_status(exchange))
@@ -228,12 +238,7 @@ class ListenerStats:
                 if not has_stalled and cause != UNREACHABLE:  # these have counted when they happened
                     endpoint.failed(cause)
             if exchange.attempts > 1:
-                last = exchange.hosts_tried.index(exchange.endpoint_host)  # with hedging it may be an early one
-                for host in (*exchange.hosts_tried[:last], *exchange.hosts_tried[last + 1 :]):
-                    tried = target_metrics.endpoint(host)
-                    tried.requests += 1
-                    tried.errors += 1
-                    tried.failed(RETRIED)
+                _count_retried(target_metrics, exchange)
         elif exchange.flags in ("UH", "UO", "OM") and isinstance(target, PooledTarget):
             target.metrics.unserved += 1
             if exchange.flags == "UO":
