@@ -1,4 +1,4 @@
-"""What a host logs when an intention outlives its `mesh.allow` label."""
+"""Log messages about an intention that remains after its `mesh.allow` label is removed."""
 
 import logging
 
