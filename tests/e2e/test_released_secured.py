@@ -26,6 +26,7 @@ ADDRESSES = {
     "fd6d0e17": "127.174.127.236",
     "cc2c5015": "127.15.117.149",
     "174bd849": "127.219.253.147",
+    "89038bac": "127.71.18.205",
 }
 LENIENT_RELEASE = "d954ec0b"  # it stored input that later releases reject
 only_lenient = pytest.mark.parametrize("release", [LENIENT_RELEASE], indirect=True)

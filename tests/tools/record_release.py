@@ -35,9 +35,9 @@ FORMAT_LEVELS = {
     "fd6d0e17": 116,
     "cc2c5015": 134,
     "174bd849": 137,
+    "89038bac": 137,
 }
 RELEASES = tuple(FORMAT_LEVELS)
-LAST_FROZEN = "17cc1e85"  # later releases promise only the Python names of docs/reference/library.md
 SECOND_KEY = "YW5vdGhlciBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyE="
 GOSSIP_KEY = "bWVzaCBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyEhISE="
 SERVER = ("-server", "-bootstrap-expect=1")
