@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint unit coverage format docs released chaos bench wheel packages image screenshots descriptors lock clean
+.PHONY: help demo test lint unit coverage format docs chaos bench wheel packages image screenshots descriptors lock clean
 
 help:  ## Show the targets
 	@awk -F':.*## ' '/^[a-z0-9-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -43,10 +43,6 @@ format:  ## Format the code
 docs:  ## Build the manual in .site (needs npm or micromamba)
 	@.ci/install docs
 	NO_MKDOCS_2_WARNING=1 PYTHONPATH=. $(BIN)/mkdocs build --strict $(ARGS)
-
-released:  ## Run each release's own tests of the library against the current sources
-	@.ci/install dev
-	TEST_SIZE=$${TEST_SIZE:-full} $(BIN)/python -m tests.tools.released_tests $(ARGS)
 
 chaos:  ## Run a secured cluster under traffic through 50 rounds of faults (needs root; ARGS=--help)
 	@.ci/install dev system gcc

@@ -1,6 +1,6 @@
 """The settings in a proxy's `Config`, each declared once.
 
-Reading, validation, the reference in the manual and the guard for older agents all derive from `ProxySettings`.
+Reading, validation and the reference in the manual all derive from `ProxySettings`.
 """
 
 import ipaddress
@@ -8,18 +8,6 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, Final, Generic, Literal, Self, TypeVar, get_args, overload
 
 import msgspec
-
-from mesh.agent_levels import (
-    LEVEL_0_1,
-    LEVEL_0_2,
-    LEVEL_0_3,
-    LEVEL_0_4,
-    LEVEL_0_5,
-    LEVEL_0_6,
-    LEVEL_0_7,
-    LEVEL_0_8,
-    LEVEL_0_9,
-)
 
 ValueT = TypeVar("ValueT")
 DefaultT = TypeVar("DefaultT")
@@ -184,30 +172,25 @@ class Setting(Generic[ValueT, DefaultT]):
         default: DefaultT,
         description: str,
         *,
-        since: int,
         restricts: bool,
         proxies: Proxies = "all",
         shown_default: str = "",
-        in_new_clusters: ValueT | None = None,
         if_invalid: ValueT | None = None,
         is_strict: bool = False,
         is_registration_only: bool = False,
     ) -> None:
         """Declare a setting.
 
-        `since` is the first agent level that reads it. It `restricts` access if a proxy that ignores it would admit
-        more. `shown_default` replaces `default` in the manual. A better default that could cut the traffic of existing
-        clusters goes in `in_new_clusters`. `if_invalid` replaces an invalid value where the default would not be safe.
+        It `restricts` access if a proxy without it would admit more. `shown_default` replaces `default` in the manual.
+        `if_invalid` replaces an invalid value where the default would not be safe.
         With `is_strict`, no registration has an invalid value, not even one in a file.
         """
         self.form = form
         self.default = default
         self.description = description
-        self.since = since
         self.restricts = restricts
         self.proxies = proxies
         self.shown_default = shown_default
-        self.in_new_clusters = in_new_clusters
         self.if_invalid = if_invalid
         self.is_strict = is_strict
         self.is_registration_only = is_registration_only
@@ -260,323 +243,323 @@ class ProxySettings:
     # fmt: off
     protocol = Setting(
         _TEXT, "", f"The application's [protocol](#protocol): {', '.join(f'`{one}`' for one in PROTOCOLS)}",
-        since=LEVEL_0_1, restricts=False, proxies="sidecars", shown_default="`tcp`", in_new_clusters="auto",
+        restricts=False, proxies="sidecars", shown_default="`auto`",
     )
     response_timeout_ms = Setting(
         number(), None, "The time until an upstream's response begins, or 0 for no limit. A route's or a resolver's "
         "timeout replaces it. gRPC calls and external hosts are exempt.",
-        since=LEVEL_0_5, restricts=False, shown_default="[by protocol](#defaults)",
+        restricts=False, shown_default="[by protocol](#defaults)",
     )
     avoid_unhealthy_instances = Setting(
-        _FLAG, False, "Calls [avoid instances](../how-to/load-balancing.md#default-ejection) that fail, hang or are "
-        "slow", since=LEVEL_0_5, restricts=False, in_new_clusters=True,
+        _FLAG, True, "Calls [avoid instances](../how-to/load-balancing.md#default-ejection) that fail, hang or are "
+        "slow", restricts=False,
     )
     throttle_retries = Setting(
-        _FLAG, False, "Retries [stop while they do not help](../how-to/overload.md#retry-budgets)",
-        since=LEVEL_0_8, restricts=False, in_new_clusters=True,
+        _FLAG, True, "Retries [stop while they do not help](../how-to/overload.md#retry-budgets)",
+        restricts=False,
     )
     local_connect_timeout_ms = Setting(
         _COUNT, 5000, "The timeout for connecting to the application",
-        since=LEVEL_0_1, restricts=False, proxies="sidecars",
+        restricts=False, proxies="sidecars",
         shown_default="5 s, or [longer](../how-to/retries-and-timeouts.md#busy-instances)",
     )
     local_request_timeout_ms = Setting(
         _COUNT, 0, "The timeout for the application's response",
-        since=LEVEL_0_1, restricts=False, proxies="sidecars", shown_default="none",
+        restricts=False, proxies="sidecars", shown_default="none",
     )
     local_idle_timeout_ms = Setting(
         number(), None, "The idle timeout of an inbound request, or 0 for none",
-        since=LEVEL_0_3, restricts=False, proxies="sidecars", shown_default="[by protocol](#defaults)",
+        restricts=False, proxies="sidecars", shown_default="[by protocol](#defaults)",
     )
     tcp_idle_timeout_ms = Setting(
         number(), None, "The idle timeout of a TCP connection, or 0 for none",
-        since=LEVEL_0_3, restricts=False, shown_default="[by protocol](#defaults)",
+        restricts=False, shown_default="[by protocol](#defaults)",
     )
     tcp_max_connection_duration_ms = Setting(
         number(), 0, "The age at which a TCP connection is reset",
-        since=LEVEL_0_3, restricts=False, shown_default="none",
+        restricts=False, shown_default="none",
     )
     tcp_keepalive_time_ms = Setting(
         _KEEPALIVE_MS, 0, "The silence before the first "
         "[keepalive probe](../how-to/retries-and-timeouts.md#dead-peers-and-keepalive), in whole seconds",
-        since=LEVEL_0_3, restricts=False, shown_default="5 s",
+        restricts=False, shown_default="5 s",
     )
     tcp_keepalive_interval_ms = Setting(
         _KEEPALIVE_MS, 0, "The time between probes, in whole seconds",
-        since=LEVEL_0_3, restricts=False, shown_default="1 s; 75 s if the time is set",
+        restricts=False, shown_default="1 s; 75 s if the time is set",
     )
     tcp_keepalive_probes = Setting(
         number(KEEPALIVE_PROBES_MAX), 0, "The failed probes after which a connection is closed",
-        since=LEVEL_0_3, restricts=False, shown_default="7; 9 if the time is set",
+        restricts=False, shown_default="7; 9 if the time is set",
     )
     max_inbound_connections = Setting(
         _COUNT, None, "Concurrent connections to a sidecar, or to one port of a gateway",
-        since=LEVEL_0_1, restricts=True, shown_default="[by protocol](#defaults)",
+        restricts=True, shown_default="[by protocol](#defaults)",
     )
     max_inbound_requests = Setting(
         _WHOLE, 0, "[Concurrent requests](../how-to/overload.md) to each port of an instance, or 0 for no limit",
-        since=LEVEL_0_8, restricts=True, proxies="sidecars", shown_default="none",
+        restricts=True, proxies="sidecars", shown_default="none",
     )
     max_request_headers_kb = Setting(
         _HEAD_KIB, 60, "The size of a request's headers in KiB, on new connections. Set it on both sidecars. With a "
         "declared protocol, the request line stays limited to 60 KiB.",
-        since=LEVEL_0_2, restricts=True, shown_default="60; 128 under `auto`",
+        restricts=True, shown_default="60; 128 under `auto`",
     )
     max_response_headers_kb = Setting(
-        _HEAD_KIB, 60, "The same for a response", since=LEVEL_0_3, restricts=False,
+        _HEAD_KIB, 60, "The same for a response", restricts=False,
         shown_default="60; 128 under `auto`",
     )
     bind_address = Setting(
         _TEXT, "", "The IP address for inbound connections",
-        since=LEVEL_0_1, restricts=True, shown_default="as registered",
+        restricts=True, shown_default="as registered",
     )
     bind_port = Setting(
         _COUNT, 0, "The port for connections from sidecars",
-        since=LEVEL_0_1, restricts=False, shown_default="as registered",
+        restricts=False, shown_default="as registered",
     )
     inbound_redirect_port = Setting(
         _checked("a port number", lambda given: _is_number(given, 2, 65535), int), 0,
         "A port to which a firewall redirects inbound connections. Each goes to the sidecar for its original port.",
-        since=LEVEL_0_3, restricts=False, proxies="sidecars", shown_default="none", is_strict=True,
+        restricts=False, proxies="sidecars", shown_default="none", is_strict=True,
     )
     preserve_source_ip = Setting(
         _checked("true or false", lambda given: isinstance(given, bool), bool), False,
         "The application [sees the caller's IP](../how-to/transparent-proxy.md#preserve-the-callers-source-ip)",
-        since=LEVEL_0_4, restricts=False, proxies="sidecars", is_strict=True,
+        restricts=False, proxies="sidecars", is_strict=True,
     )
     preload_services = Setting(
         number(SERVICES_MAX), 20,
         "A transparent sidecar with more services [loads each on use](redirection.md#loading-services-on-first-use)",
-        since=LEVEL_0_3, restricts=False, proxies="sidecars",
+        restricts=False, proxies="sidecars",
         shown_default=f"`20`, or `{WORKLOAD_PRELOAD_SERVICES}` for containers and units",
     )
     forward_client_cert = Setting[ForwardClientCert, ForwardClientCert](
         _choice(get_args(ForwardClientCert)), "sanitize_set", "The handling of `x-forwarded-client-cert`",
-        since=LEVEL_0_1, restricts=False, proxies="sidecars", if_invalid="sanitize",
+        restricts=False, proxies="sidecars", if_invalid="sanitize",
     )
     forward_client_cert_fields = Setting[tuple[ClientCertField, ...], tuple[ClientCertField, ...]](
         _converted(f"a list of {', '.join(get_args(ClientCertField))}", tuple[ClientCertField, ...]), ("uri",),
         "The fields of that header besides `By` and `Hash`",
-        since=LEVEL_0_1, restricts=False, proxies="sidecars",
+        restricts=False, proxies="sidecars",
     )
     in_process_calls = Setting(
         _FLAG, True, "Calls to and from sidecars of the same host "
         "[stay in the worker](connection-reuse.md#calls-within-a-host)",
-        since=LEVEL_0_6, restricts=False, proxies="sidecars",
+        restricts=False, proxies="sidecars",
     )
     route_labels = Setting(
         _FLAG, False, "Prometheus gets [series for each learned route](metrics.md#learned-routes)",
-        since=LEVEL_0_6, restricts=False, proxies="sidecars",
+        restricts=False, proxies="sidecars",
     )
     generate_trace_ids = Setting(
         _FLAG, None, "Every request [gets a trace header](../how-to/logs-and-traces.md#trace-ids-in-access-logs)",
-        since=LEVEL_0_8, restricts=False, shown_default="`false`",
+        restricts=False, shown_default="`false`",
     )
     otel_conventions = Setting(
-        _FLAG, False, "Spans have [standard attributes](../how-to/logs-and-traces.md#span-names-and-attributes)",
-        since=LEVEL_0_8, restricts=False, in_new_clusters=True,
+        _FLAG, True, "Spans have [standard attributes](../how-to/logs-and-traces.md#span-names-and-attributes)",
+        restricts=False,
     )
     indirect_ports = Setting(
         _list("a list of port numbers", _PORT), (),
         "Ports exempt from `DialedDirectly`, because another service at the address has them",
-        since=LEVEL_0_3, restricts=False, proxies="sidecars", is_strict=True,
+        restricts=False, proxies="sidecars", is_strict=True,
     )
     workload_ports = Setting(  # `mesh.model.workload_ports` parses it
         _OBJECT, None, "The ports that a pod serves "
         "[at its own address](../kubernetes/services.md#calls-to-a-pods-address), as the controller sets them",
-        since=LEVEL_0_4, restricts=False, proxies="sidecars", is_registration_only=True,
+        restricts=False, proxies="sidecars", is_registration_only=True,
     )
     network_namespace = Setting(
         _TEXT, "", "The sidecar's [network namespace](../kubernetes/node-mode.md#network-namespaces)",
-        since=LEVEL_0_3, restricts=False, proxies="sidecars", shown_default="the agent's", is_strict=True,
+        restricts=False, proxies="sidecars", shown_default="the agent's", is_strict=True,
         is_registration_only=True,
     )
     host_workload = Setting(
         _FLAG, False, "Set by the agent for a [container](../how-to/compose.md) or unit",
-        since=LEVEL_0_5, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     hide_from_discovery = Setting(
         _FLAG, False, "Traefik, Fabio and Prometheus [do not select the sidecar](../how-to/catalog-readers.md)",
-        since=LEVEL_0_9, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     container_interfaces = Setting(
         _INTERFACES, (), "Set by the agent: a Compose container's addresses",
-        since=LEVEL_0_6, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     source_interfaces = Setting(
         _INTERFACES, (), "Set by the agent: another container's addresses",
-        since=LEVEL_0_7, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     admit_neighbours = Setting(
         _FLAG, False, "Set by the agent: containers in those networks may call it",
-        since=LEVEL_0_6, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     lacks_packet_rewriting = Setting(
         _FLAG, False, "Set by the agent: a container's rules cannot preserve source IPs",
-        since=LEVEL_0_7, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     container_ipv6 = Setting(
         _FLAG, False, "Set by the agent: a container has IPv6",
-        since=LEVEL_0_6, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     container_dns = Setting(
         _list("a list of strings", _checked("a string", _is_text, str)), (),
         "Set by the agent: a container's DNS settings and `extra_hosts`",
-        since=LEVEL_0_7, restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     egress_hosts = Setting(
         _list("a list of hosts", _checked("a string", _is_text, str)), (), "Set by the agent: the label `mesh.egress`",
-        since=LEVEL_0_6, restricts=True, proxies="sidecars", is_strict=True, is_registration_only=True,
+        restricts=True, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
     workload_egress = Setting(
-        _FLAG, False, "Egress rules [apply to containers and units](../how-to/external-services.md)",
-        since=LEVEL_0_6, restricts=True, proxies="sidecars", in_new_clusters=True,
+        _FLAG, True, "Egress rules [apply to containers and units](../how-to/external-services.md)",
+        restricts=True, proxies="sidecars",
     )
     workload_external_routes = Setting(
-        _FLAG, False, "Routes and policies for [external hosts](../how-to/external-services.md) apply to containers "
-        "and units", since=LEVEL_0_8, restricts=False, proxies="sidecars", in_new_clusters=True,
+        _FLAG, True, "Routes and policies for [external hosts](../how-to/external-services.md) apply to containers "
+        "and units", restricts=False, proxies="sidecars",
     )
     call_unhealthy_containers = Setting(
-        _FLAG, False, "A container whose `HEALTHCHECK` fails gets calls while no other instance is healthy",
-        since=LEVEL_0_7, restricts=False, proxies="sidecars", in_new_clusters=True,
+        _FLAG, True, "A container whose `HEALTHCHECK` fails gets calls while no other instance is healthy",
+        restricts=False, proxies="sidecars",
     )
     keep_container_maintenance = Setting(
-        _FLAG, False, "A container stays in maintenance mode when it is restarted or replaced under the same name",
-        since=LEVEL_0_8, restricts=False, proxies="sidecars", in_new_clusters=True,
+        _FLAG, True, "A container stays in maintenance mode when it is restarted or replaced under the same name",
+        restricts=False, proxies="sidecars",
     )
     capture_open_ports = Setting(
-        _FLAG, False, "Calls to the [discovered address](../how-to/self-registration.md) of a unit with `-open-port` "
-        "go through the mesh", since=LEVEL_0_8, restricts=False, proxies="sidecars", in_new_clusters=True,
+        _FLAG, True, "Calls to the [discovered address](../how-to/self-registration.md) of a unit with `-open-port` "
+        "go through the mesh", restricts=False, proxies="sidecars",
     )
     detect_undeclared_ports = Setting(
-        _FLAG, False, "Calls to a Compose neighbour's [undeclared ports](../how-to/compose.md#undeclared-ports) get "
-        "protocol detection and routes", since=LEVEL_0_9, restricts=False, proxies="sidecars", in_new_clusters=True,
+        _FLAG, True, "Calls to a Compose neighbour's [undeclared ports](../how-to/compose.md#undeclared-ports) get "
+        "protocol detection and routes", restricts=False, proxies="sidecars",
     )
     move_dialed_calls = Setting(
-        _FLAG, False, "A service's own retries and ejection [move calls](../how-to/retry-dialed-calls.md) that were "
-        "sent to one instance's address", since=LEVEL_0_9, restricts=False, proxies="sidecars", in_new_clusters=True,
+        _FLAG, True, "A service's own retries and ejection [move calls](../how-to/retry-dialed-calls.md) that were "
+        "sent to one instance's address", restricts=False, proxies="sidecars",
     )
     http_check_failures = Setting(
-        _COUNT, 1, "The consecutive failures that make a check critical, when `mesh service add -check` writes it",
-        since=LEVEL_0_9, restricts=False, proxies="sidecars", in_new_clusters=3,
+        _COUNT, 3, "The consecutive failures that make a check critical, when `mesh service add -check` writes it",
+        restricts=False, proxies="sidecars",
     )
     hold_requests_ms = Setting(
         _HOLD_MS, 30000, "How long requests [wait for a restarting](../how-to/zero-downtime-deployments.md) container "
-        "or unit, or 0 for no wait", since=LEVEL_0_7, restricts=False, proxies="sidecars",
+        "or unit, or 0 for no wait", restricts=False, proxies="sidecars",
     )
     hold_connections_ms = Setting(
-        _HOLD_MS, 10000, "The same for TCP connections", since=LEVEL_0_7, restricts=False, proxies="sidecars",
+        _HOLD_MS, 10000, "The same for TCP connections", restricts=False, proxies="sidecars",
     )
     owner = Setting(  # any other value is a label; see `mesh.model.owners`
         _checked("a string", lambda _: True, str), "", "`worker`, or `external` for [Envoy](../how-to/envoy.md)",
-        since=LEVEL_0_3, restricts=False, shown_default="`worker`; `external` for Nomad", is_registration_only=True,
+        restricts=False, shown_default="`worker`; `external` for Nomad", is_registration_only=True,
     )
 
     managed_gateway = Setting(
         _FLAG, True, "The agent runs the gateway. With `false`, another program does.",
-        since=LEVEL_0_3, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     port_map = Setting[dict[int, int], Mapping[int, int]](
         _PORT_MAP, {}, "The ports to bind. Redirects still use the listener's.",
-        since=LEVEL_0_3, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     port_aliases = Setting[dict[int, int], Mapping[int, int]](
         msgspec.structs.replace(_PORT_MAP, expected='a map from ports to ports, such as {"8080": 80}'), {},
         "Listeners and policies for the first port apply to the second.",
-        since=LEVEL_0_8, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     envoy_gateway_bind_addresses = Setting[Mapping[str, object], Mapping[str, object]](
         _OBJECT, {}, "More addresses to listen on, as in Consul",
-        since=LEVEL_0_3, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     envoy_gateway_bind_tagged_addresses = Setting(
         _FLAG, False, "A mesh or terminating gateway also listens on its tagged addresses",
-        since=LEVEL_0_3, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     envoy_gateway_no_default_bind = Setting(
         _FLAG, False, "The gateway listens only on those addresses",
-        since=LEVEL_0_3, restricts=True, proxies="gateways",
+        restricts=True, proxies="gateways",
     )
     connect_timeout_ms = Setting(
         _COUNT, 0, "The timeout for connecting to a backend",
-        since=LEVEL_0_3, restricts=False, proxies="gateways", shown_default="5000",
+        restricts=False, proxies="gateways", shown_default="5000",
     )
     trusted_proxies = Setting(
         _NETWORKS, (), "The load balancers whose `X-Forwarded-*` and PROXY protocol headers are trusted",
-        since=LEVEL_0_3, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     proxy_protocol = Setting(
         _FLAG, False, "The trusted proxies must send the [PROXY protocol](#proxy-protocol)",
-        since=LEVEL_0_3, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     gateway_topology = Setting[GatewayTopology, None](
         _converted('an object such as {"trusted_hops": 1, "proxy_protocol": true}', GatewayTopology), None,
         "Replaces [Istio's `gatewayTopology`](#istios-gateway-topology) for one instance",
-        since=LEVEL_0_9, restricts=True, proxies="gateways", is_strict=True, is_registration_only=True,
+        restricts=True, proxies="gateways", is_strict=True, is_registration_only=True,
     )
     accept_users = Setting(
         _FLAG, False, "A mesh gateway accepts [people and jobs](../how-to/laptops-and-ci.md)",
-        since=LEVEL_0_5, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     users_only = Setting(
         _FLAG, False, "A mesh gateway carries no calls between clusters, and needs the grant `/users`",
-        since=LEVEL_0_6, restricts=True, proxies="gateways",
+        restricts=True, proxies="gateways",
     )
     local_networks = Setting(
         _NETWORKS, (), "The clients that may reach other clusters through a mesh gateway",
-        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="the nodes and sidecars in the catalog",
+        restricts=True, proxies="gateways", shown_default="the nodes and sidecars in the catalog",
     )
     max_connections_per_client = Setting(
         number(), 1024, "Open connections of [one client](#connection-limits), or 0 for no limit",
-        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="[by capacity](#connection-limits)",
+        restricts=True, proxies="gateways", shown_default="[by capacity](#connection-limits)",
     )
     max_requests_per_second_per_client = Setting(
         number(), 0, "The request rate of one client",
-        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="none",
+        restricts=True, proxies="gateways", shown_default="none",
     )
     max_request_body_bytes = Setting(
         number(BODY_BYTES_MAX), 0, "The [largest request body](../how-to/ingress.md)",
-        since=LEVEL_0_4, restricts=True, proxies="gateways", shown_default="none",
+        restricts=True, proxies="gateways", shown_default="none",
     )
     # The defaults of the next three follow Envoy's advice for an edge proxy.
     headers_with_underscores = Setting[UnderscoreAction, UnderscoreAction](
         _choice(get_args(UnderscoreAction)), "reject", "The handling of request headers with `_` in their name",
-        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="[by API](#request-headers)",
+        restricts=True, proxies="gateways", shown_default="[by API](#request-headers)",
     )
     escaped_slashes = Setting[EscapedSlashes, EscapedSlashes](
         _choice(get_args(EscapedSlashes)), "redirect", "The handling of `%2F` and `%5C` in paths",
-        since=LEVEL_0_3, restricts=True, proxies="gateways", shown_default="[by API](#paths)",
+        restricts=True, proxies="gateways", shown_default="[by API](#paths)",
     )
     merge_slashes = Setting(
-        _FLAG, True, "Consecutive slashes in a path become one", since=LEVEL_0_3, restricts=True, proxies="gateways",
+        _FLAG, True, "Consecutive slashes in a path become one", restricts=True, proxies="gateways",
     )
     compression = Setting[tuple[Encoding, ...], tuple[Encoding, ...]](
         _list(f"a list of {', '.join(get_args(Encoding))}", _choice(get_args(Encoding))), (),
         "The encodings for responses, in order of preference",
-        since=LEVEL_0_4, restricts=False, proxies="gateways",
+        restricts=False, proxies="gateways",
     )
     hide_error_details = Setting(
-        _FLAG, False, "A gateway's errors show only their status",
-        since=LEVEL_0_4, restricts=False, proxies="gateways", in_new_clusters=True,
+        _FLAG, True, "A gateway's errors show only their status",
+        restricts=False, proxies="gateways",
     )
     error_page = Setting(
         _PAGE, None, "The HTML of error responses",
-        since=LEVEL_0_4, restricts=False, proxies="gateways", if_invalid="",
+        restricts=False, proxies="gateways", if_invalid="",
     )
     http2 = Setting(
-        _FLAG, True, "TLS listeners offer HTTP/2", since=LEVEL_0_4, restricts=False, proxies="gateways",
+        _FLAG, True, "TLS listeners offer HTTP/2", restricts=False, proxies="gateways",
     )
     ingress_nginx_defaults = Setting(
-        _FLAG, False, "Ingresses [buffer and retry requests](../how-to/migrate-from-ingress-nginx.md#forwarding)",
-        since=LEVEL_0_5, restricts=False, proxies="gateways", in_new_clusters=True,
+        _FLAG, True, "Ingresses [buffer and retry requests](../how-to/migrate-from-ingress-nginx.md#forwarding)",
+        restricts=False, proxies="gateways",
     )
     strict_paths = Setting(
-        _FLAG, False, "Access rules hold for [every reading](transparency.md#ambiguous-paths) of a path",
-        since=LEVEL_0_5, restricts=True, in_new_clusters=True,
+        _FLAG, True, "Access rules hold for [every reading](transparency.md#ambiguous-paths) of a path",
+        restricts=True,
     )
     scale_workers = Setting(
-        _FLAG, False, "A quiet host runs [one worker](../how-to/sizing.md#number-of-workers)",
-        since=LEVEL_0_6, restricts=False, in_new_clusters=True,
+        _FLAG, True, "A quiet host runs [one worker](../how-to/sizing.md#number-of-workers)",
+        restricts=False,
     )
     # fmt: on
 
@@ -585,10 +568,11 @@ SETTINGS: Final[Mapping[str, Setting[Any, Any]]] = {
     key: one for key, one in vars(ProxySettings).items() if isinstance(one, Setting)
 }
 
-# The `Config` of the entry cluster-defaults in a new cluster, and after `mesh defaults -update`.
-CURRENT_DEFAULTS: Final[Mapping[str, object]] = {
-    key: one.in_new_clusters for key, one in SETTINGS.items() if one.in_new_clusters is not None
-}
+# Keys for behaviour that every cluster has. They are valid only with the value `true`.
+ALWAYS_ON: Final = frozenset((
+    "capture_open_ports", "detect_undeclared_ports", "keep_container_maintenance", "otel_conventions", "scale_workers",
+    "strict_paths", "throttle_retries", "workload_egress", "workload_external_routes",
+))  # fmt: skip
 
 # The keys of an upstream's `Config`, with their descriptions. `mesh.effective.upstream` reads them as the fields of
 # `UpstreamConfig` in service-defaults.
@@ -607,8 +591,10 @@ UPSTREAM_SETTINGS: Final = {
 
 
 def keeps_default(key: str, value: object) -> bool:
-    """Return whether a value leaves the cluster's default for its key in effect, because it is empty or invalid."""
-    return value in (None, "") or (key in CURRENT_DEFAULTS and bool(SETTINGS[key].problem({key: value})))
+    """Return whether a value leaves the default for its key in effect, because it is empty or invalid."""
+    setting = SETTINGS.get(key)
+    is_ignored = setting and not setting.restricts and setting.if_invalid is None and setting.problem({key: value})
+    return value in (None, "") or bool(is_ignored)
 
 
 def over_defaults(defaults: Mapping[str, object], config: Mapping[str, object]) -> dict[str, object]:
@@ -621,3 +607,10 @@ def invalid_settings(config: Mapping[str, object]) -> Iterator[tuple[Setting[Any
     for setting in filter(None, map(SETTINGS.get, config)):
         if problem := setting.problem(config):
             yield setting, problem
+
+
+def switched_off(config: Mapping[str, object]) -> Iterator[tuple[str, str]]:
+    """Yield each key of `ALWAYS_ON` that has another value than true, with an error message."""
+    for key, value in config.items():
+        if key in ALWAYS_ON and value not in (True, "true", None, ""):
+            yield key, f"{key} cannot be turned off: remove the key"

@@ -23,7 +23,7 @@ os.environ["PATH"] = f"{TESTS.parent / '.tools/bin'}{os.pathsep}{os.environ['PAT
 from tests.support.crashes import plugin as crash_plugin  # noqa: E402
 from tests.support.host import expected_failures, resume_plugin, seed_plugin, size_plugin  # noqa: E402
 from tests.support.host.clocks import simulated_clock  # noqa: E402
-from tests.support.sidecars.cluster_defaults import older_cluster  # noqa: E402
+from tests.support.sidecars.cluster_defaults import opposite_setting  # noqa: E402
 
 # Collected tests are millions of long-lived objects, which the default threshold would have scanned again and again.
 gc.set_threshold(50_000)
@@ -86,18 +86,20 @@ def mock_clock():
     return simulated_clock(autojump=False)
 
 
-def _follow_older_cluster_marks(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Leave the defaults that the marks `older_cluster` name out of the shared fixtures."""
-    marks = list(request.node.iter_markers("older_cluster"))
-    assert all(mark.args and mark.kwargs.get("reason") for mark in marks), "older_cluster needs defaults and a reason"
-    with older_cluster(*(key for mark in marks for key in mark.args)):
+def _follow_opposite_setting_marks(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give the shared fixtures the settings that the marks `opposite_setting` name."""
+    marks = list(request.node.iter_markers("opposite_setting"))
+    assert all(mark.args and mark.kwargs.get("reason") for mark in marks), (
+        "opposite_setting needs defaults and a reason"
+    )
+    with opposite_setting(*(key for mark in marks for key in mark.args)):
         yield
 
 
 defaults_of_module = pytest.fixture(
-    _follow_older_cluster_marks, scope="module", autouse=True, name="defaults_of_module"
+    _follow_opposite_setting_marks, scope="module", autouse=True, name="defaults_of_module"
 )
-defaults_of_test = pytest.fixture(_follow_older_cluster_marks, autouse=True, name="defaults_of_test")
+defaults_of_test = pytest.fixture(_follow_opposite_setting_marks, autouse=True, name="defaults_of_test")
 
 
 @pytest.hookimpl(wrapper=True)

@@ -18,7 +18,7 @@ jobs:
     with:
       # With a machine for each job, there is time for whole suites instead of their smoke tests.
       jobs: >-
-        ["test", "slow", "e2e", "interop", "workloads-smoke", "released", "docs", "scripts",
+        ["test", "slow", "e2e", "interop", "workloads-smoke", "docs", "scripts",
          "browser", "gateways", "envoy", "datacenters", "migrate", "advice"]
 
   tree:

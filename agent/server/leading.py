@@ -14,9 +14,7 @@ from agent.server.leader.catalog import CatalogReconciler
 from agent.server.leader.duties import LeaderDuties
 from agent.server.leader.first_entries import (
     initial_entries,
-    keep_initial_defaults,
     write_first_entries,
-    write_initial_entries,
 )
 from agent.server.leader.intention_default import IntentionDefaultKeeper
 from agent.server.leader.session_keeper import SessionKeeper
@@ -61,7 +59,7 @@ def make_duties(
     """Create the tasks that `server` runs while it leads. By default, `members` are those that gossip."""
     store, raft, commit = server.store, server.raft, writes.commit
     entries, initial = configured_entries(config.bootstrap_entries), initial_entries(config)
-    duties = LeaderDuties(
+    return LeaderDuties(
         leadership=server.leadership,
         writes=writes,
         raft=raft,
@@ -92,7 +90,7 @@ def make_duties(
         virtual_network=config.virtual_network,
         autopilot=config.autopilot,
         write_entries=lambda: write_first_entries(entries, server.backend, commit, runtime, config.datacenter),
-        write_initial=lambda: write_initial_entries(initial, server.backend, commit, runtime, config.datacenter),
+        write_initial=lambda: write_first_entries(initial, server.backend, commit, runtime, config.datacenter),
         issuing=CertificateIssuing(store, server.watches, writes.apply_here, runtime.unix_time_s, config.acme),
         begin_agent_tls=begin_agent_tls,
         intention_default=IntentionDefaultKeeper(
@@ -104,5 +102,3 @@ def make_duties(
             peers=lambda: {*raft.status.voters, *raft.status.learners} - {server.node_id},
         ),
     )
-    duties.add(lambda: keep_initial_defaults(store, commit))
-    return duties

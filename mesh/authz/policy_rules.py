@@ -1,11 +1,10 @@
 """The rules of an AuthorizationPolicy, in the form that a sidecar receives."""
 
 from collections.abc import Iterator
-from typing import Annotated, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
-from mesh.agent_levels import STORED_AS_DENIAL
 from mesh.authz.principals import Principal, PrincipalList
 from mesh.model.intention import WILDCARD
 from mesh.model.permission import Permission, ValueList
@@ -99,7 +98,7 @@ class PolicyRules(msgspec.Struct, frozen=True):
     action: Literal["allow", "deny"]
     rules: tuple[PolicyRule, ...]
     dry_run: bool = False
-    provider: Annotated[str, STORED_AS_DENIAL] = ""
+    provider: str = ""
 
     @property
     def asks(self) -> str:

@@ -1,12 +1,11 @@
 """Conversion of a destination's intentions to the rules that its sidecar enforces."""
 
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
-from mesh.agent_levels import HARMLESS_0_6, HARMLESS_0_7
 from mesh.authz.policy_rules import PolicyRule, PolicyRules
 from mesh.errors import Refused
 from mesh.model.claims import claim_of, provider_of, required_claims
@@ -38,8 +37,8 @@ class SourceRule(msgspec.Struct, frozen=True):
     audit: bool = False
     precedence: int = 9
     policies: tuple[PolicyRules, ...] = ()
-    learns_until_s: Annotated[int, HARMLESS_0_6] = 0
-    is_local: Annotated[bool, HARMLESS_0_7] = False  # it skips other hosts; older workers treat it as they always have
+    learns_until_s: int = 0
+    is_local: bool = False  # it skips other hosts; older workers treat it as they always have
 
     @property
     def needs_http(self) -> bool:

@@ -24,7 +24,6 @@ from mesh.ca.parsing import converting_errors
 from mesh.ca.svid import load_certificate
 from mesh.errors import InvalidIdentity, Refused
 from mesh.model.agent_tls import AgentRole, AgentRoot, AgentTrust
-from mesh.model.tuples import unpacks_as
 from mesh.names import is_datacenter_name, is_node_name
 
 ROOT_NAME = "Mesh Agent CA"
@@ -37,7 +36,6 @@ _ADMISSION = re.compile(r"([0-9]{1,12})\.admitted\.invalid")
 _PEM, DER = serialization.Encoding.PEM, serialization.Encoding.DER
 
 
-@unpacks_as(5)
 class AgentIdentity(NamedTuple):
     """The role, node and datacenter of the agent that a certificate identifies, and the certificate's validity.
 

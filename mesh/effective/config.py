@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from mesh.effective.workload import MESH_ENTRY, WorkloadConfig, workload_config
 from mesh.errors import ConfigError
-from mesh.model.config_entry import CLUSTER_DEFAULTS
+from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS
 from mesh.resources.document import Document
 from mesh.resources.istio.service_entry import ExternalPort
 from mesh.resources.mesh_wide import WorkloadPolicies
 from mesh.resources.names import Namespaces
 from mesh.resources.translate import Translation
-from mesh.traffic.effective import PROXY_DEFAULTS, EntryKey, TrafficConfig, changed_keys
+from mesh.traffic.effective import EntryKey, TrafficConfig, changed_keys
 from mesh.traffic.entries.defaults import MeshEntry
 
 MESH_WIDE_KEYS = (CLUSTER_DEFAULTS, PROXY_DEFAULTS, MESH_ENTRY)  # the config entries that apply to every workload

@@ -13,14 +13,14 @@ from mesh.effective.workload import MESH_ENTRY
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz import CONSUL_EXTENSION
 from mesh.filters.login.istio import LOGIN_FIELDS
-from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.config_entry import PROXY_DEFAULTS, RESOURCE, ConfigEntry
 from mesh.names import fold
 from mesh.proxy_settings import SETTINGS
 from mesh.resources.document import MESH_CONFIG, Document, document_of
 from mesh.resources.istio.caller_scope import caller_of
 from mesh.resources.istio.topology import topology_of
 from mesh.resources.names import ROOT_NAMESPACE
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries
+from mesh.traffic.effective import Entries
 from mesh.traffic.entries.defaults import MeshEntry, ProxyDefaults
 from mesh.traffic.fields import Table
 

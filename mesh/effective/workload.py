@@ -20,7 +20,7 @@ from mesh.authz import SourceRule
 from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.filters.ext_authz.consul import extensions_of, with_extensions
 from mesh.jwt.rules import Provider
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import PROXY_DEFAULTS, ConfigEntry
 from mesh.names import fold
 from mesh.proxy.collector import Collector
 from mesh.proxy.metric_overrides import MetricOverride
@@ -33,7 +33,7 @@ from mesh.resources.istio.sidecar import EgressScope, in_namespace, includes_ext
 from mesh.resources.mesh_wide import MtlsMode, Workload, WorkloadPolicies
 from mesh.resources.names import DEFAULT_NAMESPACE, matches_any_name, selects
 from mesh.resources.token_providers import Authentication
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, EntryKey
+from mesh.traffic.effective import Entries, EntryKey
 from mesh.traffic.entries.defaults import MeshEntry, ProxyDefaults, ServiceDefaults
 from mesh.traffic.sources import Sourced, entry_source
 

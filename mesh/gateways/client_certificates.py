@@ -17,14 +17,12 @@ from mesh.ca.key_pairs import certificates_pem, next_updates_s, revocation_lists
 from mesh.ca.parsing import any_serial_number, converting_errors
 from mesh.ca.svid import load_certificate
 from mesh.errors import ConfigError, InvalidIdentity
-from mesh.model.tuples import unpacks_as
 from mesh.traffic.credentials import Credential
 from mesh.traffic.edge import TlsOptions
 
 Serial = tuple[x509.Name, int]  # the issuer and the serial number, which identify a certificate
 
 
-@unpacks_as(5)
 class ClientChain(NamedTuple):
     """A verified chain. `hashes` and `serials` start with the leaf's, and `names` are the leaf's alternative names."""
 

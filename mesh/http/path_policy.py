@@ -1,17 +1,13 @@
 """The settings for normalising request paths that applications interpret in different ways, such as `//` or `%2F`."""
 
-from typing import Annotated, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_4, FailsClosed
 from mesh.proxy_settings import EscapedSlashes as EscapedSlashes
 
 # A `..` segment with an escaped slash on either side.
 HIDDEN_DOTS: Final = r"%(?:2F|5C)\.\.(?:$|[/;]|%2F|%5C)|/\.\.%(?:2F|5C)"
-
-
-_REDIRECTED: Final = FailsClosed(since=LEVEL_0_4, how="gateways redirect escaped slashes while it is a member")
 
 
 class PathPolicy(msgspec.Struct, frozen=True):
@@ -33,4 +29,4 @@ class PathPolicy(msgspec.Struct, frozen=True):
     merge_slashes: bool = False
     escaped_slashes: EscapedSlashes = "keep"
     backslashes: Literal["slash", "reject"] = "slash"
-    rejects_hidden_dots: Annotated[bool, _REDIRECTED] = False
+    rejects_hidden_dots: bool = False

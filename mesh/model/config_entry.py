@@ -11,7 +11,8 @@ SERVICE_INTENTIONS = "service-intentions"
 RESOURCE = "resource"  # an Istio or Gateway API resource (see mesh.resources); written only by EntriesApply
 # The proxy settings that a cluster started with, or has adopted since. Those of proxy-defaults take precedence.
 CLUSTER_DEFAULTS = ("cluster-defaults", "global")
-GENERAL_KINDS = (CLUSTER_DEFAULTS[0], "proxy-defaults")  # the kinds with settings for all proxies, the weaker first
+PROXY_DEFAULTS = ("proxy-defaults", "global")
+GENERAL_KINDS = (CLUSTER_DEFAULTS[0], PROXY_DEFAULTS[0])  # the kinds with settings for all proxies, the weaker first
 
 
 class ConfigEntry(msgspec.Struct, frozen=True, dict=True):

@@ -160,10 +160,16 @@ ADDITIONS: Final[tuple[str, ...]] = (
     "LabelCallersSet.sites",
     "LabelCallersSet.withdrawn",  # with it, a withdrawal outlasts a restore, and the host that had the label
     "automatic intentions yield",  # to the primary's restrictions; a secondary's labels have their own
+    "one set of defaults",  # with it, a restore migrates the backup's rows
 )
 
 LEVEL: Final = len(ADDITIONS)
 """The format level of this version."""
+
+
+def level_named(addition: str) -> int:
+    """Return the format level that begins with the format change named `addition`."""
+    return ADDITIONS.index(addition) + 1
 
 
 def knows(level: int, addition: str) -> bool:

@@ -4,6 +4,7 @@ An owner, such as a Kubernetes cluster, keeps its entries equal to its own recor
 An owner can permit single intentions beside its own (see `mesh.model.shared_intentions`).
 """
 
+import hashlib
 from typing import Final
 
 from mesh.errors import Refused
@@ -15,11 +16,19 @@ CREATED_KEY: Final = "mesh-created"
 SHARED_KEY: Final = "mesh-shared"  # on an owner's service-intentions entry that permits single intentions
 DIRECT_PREFIX: Final = "mesh-direct/"  # before each source with a direct intention, when an owner's entry is read
 INITIAL_KEY: Final = "mesh-initial"  # on an entry that a new cluster wrote itself; an owner may replace it
+MIGRATED_KEY: Final = "mesh-migrated"  # on the entry to which an upgrade has written the protocol `tcp`
 
 
 def owner_of(entry: ConfigEntry) -> str:
     """Return an entry's owner, or "" if it was written directly."""
     return entry.meta.get(OWNER_KEY, "")
+
+
+def unedited_mark(entry: ConfigEntry) -> dict[str, str]:
+    """Return the metadata with which an entry counts as unedited after a write, or nothing if it was edited."""
+    digest = hashlib.sha256(repr(entry.body).encode()).hexdigest()[:16]
+    is_unedited = entry.create_index == entry.modify_index or entry.meta.get(INITIAL_KEY) == digest
+    return {INITIAL_KEY: digest} if is_unedited else {}
 
 
 def require_owner(writer: str, stored: ConfigEntry | None, written: ConfigEntry | None = None) -> None:

@@ -1,10 +1,9 @@
 """The two ends of an OTLP export: a collector of the mesh-wide settings, and the proxy that sends to it."""
 
-from typing import Annotated, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
-from mesh.agent_levels import HARMLESS_0_8
 from mesh.model.kubernetes_services import instance_version
 from mesh.names import bracketed
 
@@ -21,17 +20,17 @@ Resource = tuple[tuple[str, str], ...]  # the attributes that identify the sende
 class Collector(msgspec.Struct, frozen=True, kw_only=True):
     """A provider of traces or access logs. `host` is a service, an external host or an IP address."""
 
-    name: Annotated[str, HARMLESS_0_8]
-    signal: Annotated[Literal["traces", "logs"], HARMLESS_0_8]
-    host: Annotated[str, HARMLESS_0_8]
-    port: Annotated[int, HARMLESS_0_8]
-    namespace: Annotated[str, HARMLESS_0_8] = ""  # of the external host's ServiceEntry
-    path: Annotated[str, HARMLESS_0_8] = ""  # of OTLP over HTTP; empty for gRPC
-    headers: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_8] = ()
-    timeout_s: Annotated[float, HARMLESS_0_8] = TIMEOUT_S
-    path_length_max: Annotated[int, HARMLESS_0_8] = PATH_LENGTH_MAX
-    log_name: Annotated[str, HARMLESS_0_8] = ""
-    log_labels: Annotated[str, HARMLESS_0_8] = ""  # the attributes of a log record, as a JSON access log format
+    name: str
+    signal: Literal["traces", "logs"]
+    host: str
+    port: int
+    namespace: str = ""  # of the external host's ServiceEntry
+    path: str = ""  # of OTLP over HTTP; empty for gRPC
+    headers: tuple[tuple[str, str], ...] = ()
+    timeout_s: float = TIMEOUT_S
+    path_length_max: int = PATH_LENGTH_MAX
+    log_name: str = ""
+    log_labels: str = ""  # the attributes of a log record, as a JSON access log format
 
     @property
     def target(self) -> str:

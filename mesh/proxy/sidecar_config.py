@@ -8,26 +8,12 @@ data plane needs, so another data plane could be driven by it too. Times are flo
 from collections.abc import Iterable
 from functools import cached_property
 from itertools import zip_longest
-from typing import Annotated, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
-from mesh.agent_levels import (
-    HARMLESS_0_4,
-    HARMLESS_0_5,
-    HARMLESS_0_6,
-    HARMLESS_0_7,
-    HARMLESS_0_8,
-    HARMLESS_0_9,
-    LEVEL_0_4,
-    LEVEL_0_6,
-    LEVEL_0_8,
-    STORED_AS_DENIAL,
-    FailsClosed,
-    Restricts,
-)
 from mesh.authz.rules import SourceRule as SourceRule
-from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
+from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.filters.login import LoginProvider
 from mesh.http.path import PathPolicy
 from mesh.http.receiver import HEAD_BYTES_MAX
@@ -43,7 +29,6 @@ from mesh.proxy.collector import Collector, Resource, proxy_resource
 from mesh.proxy.istio_metrics import Reporter
 from mesh.proxy.metric_overrides import MetricOverride
 from mesh.proxy.trace_context import TraceForm
-from mesh.proxy_settings import ProxySettings
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.edge import EdgePolicy, TlsOptions
 from mesh.traffic.policy import (
@@ -76,23 +61,6 @@ PEER_GROUP: Final = "peers/"  # begins the address of a listener of `mesh.proxyc
 EXPOSED_ENDPOINT = "local"  # the ID of the application in the target of an exposed path or check
 
 
-_AS_TCP = FailsClosed(since=LEVEL_0_4, how="it relays TCP, and denies the calls that need HTTP conditions")
-_ALLOWED_ADDRESSES = Restricts(since=LEVEL_0_4, inputs=("terminating-gateway:Services.AllowedAddresses",))
-_REVOCATION = Restricts(since=LEVEL_0_6, inputs=())  # never rejected; `mesh service revoke` names the older agents
-_HEAD_LIMIT = Restricts(since=LEVEL_0_4, inputs=("service-defaults:MaxRequestHeadersKB",), is_older=True)
-_REQUEST_LIMIT = Restricts(since=LEVEL_0_8, inputs=("resource:spec.inboundConnectionPool.http.http2MaxRequests",))
-_MESH_MTLS = Restricts(since=LEVEL_0_8, inputs=("resource:spec.meshMTLS.minProtocolVersion=TLSV1_3",), is_older=True)
-_EXTENSIONS = Restricts(  # a CUSTOM policy is stored as a denial
-    since=LEVEL_0_4,
-    inputs=tuple(f"{kind}-defaults:EnvoyExtensions.Name={CONSUL_EXTENSION}" for kind in ("proxy", "service")),
-)
-
-
-def _tls_limits(direction: str) -> Restricts:
-    limits = "TLSMinVersion=TLSv1_3", "CipherSuites"
-    return Restricts(since=LEVEL_0_4, inputs=tuple(f"mesh:TLS.{direction}.{one}" for one in limits))
-
-
 class EndpointConfig(msgspec.Struct, frozen=True):
     """One address of a target. `id` (node/service ID) is unique within the target and stable across updates.
 
@@ -113,15 +81,15 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     spiffe_id: str = ""  # if set, the only one of the target's expected IDs that this endpoint may have
     imported: str = ""  # the label of its service, such as `api@dc2`, if that is in another cluster
     # The addresses that a host name must not resolve to; "" stands for this host.
-    denied: Annotated[tuple[str, ...], _ALLOWED_ADDRESSES] = ()
-    doubtful: Annotated[bool, HARMLESS_0_6] = False  # not healthy, but next in the order of `mesh.proxy.failover`
-    is_on_host: Annotated[bool, HARMLESS_0_7] = False  # workers dial it on loopback; see `mesh.proxyconfig.own_host`
-    is_stopping: Annotated[bool, HARMLESS_0_7] = False  # or restarting, so its sidecar may hold calls
-    handshake: Annotated[str, HARMLESS_0_8] = ""  # or `delayed` or `refused` meanwhile; read by the agent
-    tags: Annotated[tuple[str, ...], HARMLESS_0_8] = ()  # only those that name its workload or version
-    envoy_rules: Annotated[str, HARMLESS_0_8] = ""  # see `mesh.model.owners.ENVOY_RULES_KEY`
-    denies_caller: Annotated[bool, HARMLESS_0_8] = False  # known only of an Envoy
-    rendered_rank: Annotated[Rank, HARMLESS_0_9] = "healthy"
+    denied: tuple[str, ...] = ()
+    doubtful: bool = False  # not healthy, but next in the order of `mesh.proxy.failover`
+    is_on_host: bool = False  # workers dial it on loopback; see `mesh.proxyconfig.own_host`
+    is_stopping: bool = False  # or restarting, so its sidecar may hold calls
+    handshake: str = ""  # or `delayed` or `refused` meanwhile; read by the agent
+    tags: tuple[str, ...] = ()  # only those that name its workload or version
+    envoy_rules: str = ""  # see `mesh.model.owners.ENVOY_RULES_KEY`
+    denies_caller: bool = False  # known only of an Envoy
+    rendered_rank: Rank = "healthy"
 
     @property
     def rank(self) -> Rank:
@@ -182,7 +150,7 @@ class DynamicHosts(msgspec.Struct, frozen=True):
     owns_addresses: bool = False
     excluded: tuple[str, ...] = ()
     denied: tuple[str, ...] = ()
-    dns: Annotated[tuple[str, ...], ProxySettings.container_dns] = ()  # replaces the host's; see `mesh.dns.stub`
+    dns: tuple[str, ...] = ()  # replaces the host's; see `mesh.dns.stub`
 
     @property
     def needs_name(self) -> bool:
@@ -193,9 +161,9 @@ class DynamicHosts(msgspec.Struct, frozen=True):
 class Movable(msgspec.Struct, frozen=True, kw_only=True):
     """The peers of a dialed instance, and the rules that its service's own policy has besides those of the routes."""
 
-    group: Annotated[str, ProxySettings.move_dialed_calls]  # the address of the listener whose target has them
-    ejects: Annotated[bool, ProxySettings.move_dialed_calls]
-    retries: Annotated[bool, ProxySettings.move_dialed_calls]
+    group: str  # the address of the listener whose target has them
+    ejects: bool
+    retries: bool
 
 
 class TargetConfig(msgspec.Struct, frozen=True):
@@ -240,25 +208,25 @@ class TargetConfig(msgspec.Struct, frozen=True):
     local_only: bool = False  # see `SniRouting`
     imported: str = ""  # the label of its own service, if that is in another cluster
     # Announce HTTP in the handshake, for sidecars that detect protocols or deny a gateway.
-    detects: Annotated[bool, HARMLESS_0_4] = False
-    preserves_source_ip: Annotated[bool, HARMLESS_0_4] = False  # as in `InboundListener`
+    detects: bool = False
+    preserves_source_ip: bool = False  # as in `InboundListener`
     # Requests and TCP connections have only an idle timeout that is configured.
-    no_idle_timeout: Annotated[bool, HARMLESS_0_5] = False
+    no_idle_timeout: bool = False
     # A gateway's backend with sidecars and the protocol `auto`; see `HttpConfig`.
-    verbatim: Annotated[bool, HARMLESS_0_5] = False
+    verbatim: bool = False
     # The caller's settings declare HTTP, but the service's sidecars relay TCP.
-    is_relayed: Annotated[bool, HARMLESS_0_5] = False
-    avoids_unhealthy: Annotated[bool, HARMLESS_0_5] = False  # `mesh.proxy.ejection` lists the default rules
-    has_mesh_timeout: Annotated[bool, HARMLESS_0_5] = False  # the request timeout is `response_timeout_ms`
-    has_own_balancer: Annotated[bool, HARMLESS_0_5] = False  # those rules must not adapt `load_balancing`
+    is_relayed: bool = False
+    avoids_unhealthy: bool = False  # `mesh.proxy.ejection` lists the default rules
+    has_mesh_timeout: bool = False  # the request timeout is `response_timeout_ms`
+    has_own_balancer: bool = False  # those rules must not adapt `load_balancing`
     # TCP connections begin with a PROXY protocol line.
-    sends_proxy_header: Annotated[bool, HARMLESS_0_6] = False
-    neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()  # as in `InboundListener`
+    sends_proxy_header: bool = False
+    neighbour_sources: tuple[tuple[str, str], ...] = ()  # as in `InboundListener`
     # Nobody has set `connect_timeout_s`, so a call that cannot move waits for up to BUSY_WAIT_S.
-    waits_if_busy: Annotated[bool, HARMLESS_0_7] = False
-    throttles_retries: Annotated[bool, ProxySettings.throttle_retries] = False  # nobody has set a retry budget
-    inbound_requests_max: Annotated[int, _REQUEST_LIMIT] = 0  # the `requests_max` of an application's listener
-    movable: Annotated[Movable | None, ProxySettings.move_dialed_calls] = None  # its only endpoint was dialed
+    waits_if_busy: bool = False
+    throttles_retries: bool = False  # nobody has set a retry budget
+    inbound_requests_max: int = 0  # the `requests_max` of an application's listener
+    movable: Movable | None = None  # its only endpoint was dialed
 
 
 def is_exposed(target: TargetConfig) -> bool:
@@ -302,18 +270,18 @@ class InboundListener(msgspec.Struct, frozen=True):
     is_default_port: bool = True
     other_ports: tuple["InboundListener", ...] = ()  # served on this listener's socket, to callers that name them
     # Serve each connection as HTTP or TCP; `protocol` is for data planes that cannot.
-    detects: Annotated[bool, _AS_TCP] = False
+    detects: bool = False
     # Only callers that name the port reach it, so workers set it up at its first connection.
-    on_demand: Annotated[bool, HARMLESS_0_4] = False
+    on_demand: bool = False
     # Of the listener for any port; see `mesh.proxy.any_port`.
-    except_ports: Annotated[tuple[int, ...], HARMLESS_0_4] = ()
+    except_ports: tuple[int, ...] = ()
     # The application sees the caller's address; see `mesh.source_ip`.
-    preserves_source_ip: Annotated[bool, HARMLESS_0_4] = False
-    user_logins: Annotated[tuple[UserLogin, ...], HARMLESS_0_5] = ()  # those whose certificates it accepts
+    preserves_source_ip: bool = False
+    user_logins: tuple[UserLogin, ...] = ()  # those whose certificates it accepts
     # The addresses at which the application sees callers, each with its service; see `mesh.proxy.neighbour_sources`.
-    neighbour_sources: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()
-    waits_if_busy: Annotated[bool, HARMLESS_0_7] = False  # as in `TargetConfig`
-    requests_max: Annotated[int, _REQUEST_LIMIT] = 0  # unless 0; see `mesh.proxy.request_limit`
+    neighbour_sources: tuple[tuple[str, str], ...] = ()
+    waits_if_busy: bool = False  # as in `TargetConfig`
+    requests_max: int = 0  # unless 0; see `mesh.proxy.request_limit`
 
     @property
     def ports(self) -> tuple["InboundListener", ...]:
@@ -350,7 +318,7 @@ class ExternalMatch(msgspec.Struct, frozen=True):
     intentions: tuple[SourceRule, ...] = ()
     default_allow: bool = True
     reserves_port: bool = False  # its connections must be encrypted, and only DNS results identify them
-    shares_port: Annotated[bool, HARMLESS_0_8] = False  # a connection that does not match it is never closed
+    shares_port: bool = False  # a connection that does not match it is never closed
 
     @property
     def is_encrypted_wildcard(self) -> bool:
@@ -394,18 +362,18 @@ class OutboundListener(msgspec.Struct, frozen=True):
     tcp_routes: tuple[TcpRule, ...] = ()  # like `routes`, for the protocol tcp
     external: ExternalMatch | None = None
     out_of_scope: tuple[str, ...] = ()
-    claimed: Annotated[tuple[str, ...], HARMLESS_0_4] = ()
-    detects: Annotated[bool, HARMLESS_0_4] = False  # as in `InboundListener`
-    except_ports: Annotated[tuple[int, ...], HARMLESS_0_4] = ()  # likewise
-    virtual_network: Annotated[str, HARMLESS_0_6] = VIRTUAL_NETWORK  # a transparent listener relays nothing to it
-    denied_services: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_6] = ()  # by address there, only for reports
-    is_discovered: Annotated[bool, HARMLESS_0_8] = False  # see `mesh.model.discovered`
+    claimed: tuple[str, ...] = ()
+    detects: bool = False  # as in `InboundListener`
+    except_ports: tuple[int, ...] = ()  # likewise
+    virtual_network: str = VIRTUAL_NETWORK  # a transparent listener relays nothing to it
+    denied_services: tuple[tuple[str, str], ...] = ()  # by address there, only for reports
+    is_discovered: bool = False  # see `mesh.model.discovered`
     # The discovered addresses of the services that intentions deny. Their ports are closed, or open to every caller.
-    denied_instances: Annotated[tuple[tuple[tuple[str, int], str], ...], HARMLESS_0_8] = ()
+    denied_instances: tuple[tuple[tuple[str, int], str], ...] = ()
     # The ID of the endpoint whose own address this is; see `mesh.proxy.freeze_watch`.
-    dialed_instance: Annotated[str, HARMLESS_0_9] = ""
+    dialed_instance: str = ""
     # Only the dialed instance, for scrapes and health checks, if routes lead past it; see `mesh.proxy.dialed_calls`.
-    probe_target: Annotated[TargetConfig | None, ProxySettings.move_dialed_calls] = None
+    probe_target: TargetConfig | None = None
 
 
 def is_peer_group(bind_address: str) -> bool:
@@ -430,8 +398,8 @@ class TerminatedTls(msgspec.Struct, frozen=True):
     certificates: tuple[Credential, ...]
     client_cas: tuple[Credential, ...] = ()
     options: TlsOptions = TlsOptions()
-    http2: Annotated[bool, HARMLESS_0_4] = True  # an HTTP chain offers it in the handshake
-    named: Annotated[tuple[NamedCertificate, ...], HARMLESS_0_5] = ()
+    http2: bool = True  # an HTTP chain offers it in the handshake
+    named: tuple[NamedCertificate, ...] = ()
 
     @property
     def all_certificates(self) -> list[Credential]:
@@ -498,7 +466,7 @@ class GatewayListener(msgspec.Struct, frozen=True):
     edge: EdgePolicy = EdgePolicy()
     path_policy: PathPolicy = PathPolicy()
     connections_max: int = 10_000  # Envoy's recommendation for an edge proxy
-    has_default_paths: Annotated[bool, HARMLESS_0_5] = False  # nobody has configured `path_policy`
+    has_default_paths: bool = False  # nobody has configured `path_policy`
 
 
 class AccessLogConfig(msgspec.Struct, frozen=True):
@@ -511,7 +479,7 @@ class AccessLogConfig(msgspec.Struct, frozen=True):
     path: str = ""
     text_format: str = ""
     json_format: str = ""
-    collector: Annotated[Collector | None, HARMLESS_0_8] = None  # for `otlp`, unless the environment names one
+    collector: Collector | None = None  # for `otlp`, unless the environment names one
 
 
 class ListenerKey(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
@@ -549,11 +517,11 @@ class TrustBundle(msgspec.Struct, frozen=True):
 class HoldConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The limits for holding calls during one restart, which `began_at` identifies. See `mesh.proxy.hold_queue`."""
 
-    began_at: Annotated[float, HARMLESS_0_7]
-    requests_s: Annotated[float, ProxySettings.hold_requests_ms]
-    connections_s: Annotated[float, ProxySettings.hold_connections_ms]
-    exempt_callers: Annotated[tuple[str, ...], HARMLESS_0_7] = ()  # services whose own restart may wait for their calls
-    one_way_ports: Annotated[tuple[int, ...], HARMLESS_0_8] = ()  # see `mesh.proxy.hold_report`
+    began_at: float
+    requests_s: float
+    connections_s: float
+    exempt_callers: tuple[str, ...] = ()  # services whose own restart may wait for their calls
+    one_way_ports: tuple[int, ...] = ()  # see `mesh.proxy.hold_report`
 
 
 class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
@@ -575,7 +543,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     logged_sides: tuple[LoggedSide, ...] = ("inbound", "outbound")
     logged_statuses: tuple[int, ...] | None = None  # statuses to log, with 0 for TCP or no response; None logs all
     trace_sampling: float | None = None  # overrides the worker's; if negative, no spans and traces pass unchanged
-    head_bytes_max: Annotated[int, _HEAD_LIMIT] = HEAD_BYTES_MAX  # of a request's headers; applies to new connections
+    head_bytes_max: int = HEAD_BYTES_MAX  # of a request's headers; applies to new connections
     response_head_bytes_max: int = HEAD_BYTES_MAX  # of a response's headers, and of its trailers; on new connections
     # Keepalive, and the idle timeout and maximum duration of TCP relays, unless a target's policy sets them.
     connection_defaults: PoolPolicy = PoolPolicy()
@@ -586,44 +554,44 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     inbound_redirect_port: int = 0  # receives redirected connections for all sidecars on the address of `inbound`
     remote_bundles: tuple[TrustBundle, ...] = ()
     # The versions and cipher suites of mTLS from other proxies.
-    incoming_tls: Annotated[TlsOptions, _tls_limits("Incoming"), _MESH_MTLS] = TlsOptions()
-    outgoing_tls: Annotated[TlsOptions, _tls_limits("Outgoing")] = TlsOptions()  # and to them
-    ext_authz: Annotated[tuple[ExtAuthzProvider, ...], _EXTENSIONS] = ()  # the providers that its policies name
-    filter_targets: Annotated[tuple[TargetConfig, ...], HARMLESS_0_4] = ()  # the services that its HTTP filters call
-    metric_overrides: Annotated[tuple[MetricOverride, ...], HARMLESS_0_4] = ()
+    incoming_tls: TlsOptions = TlsOptions()
+    outgoing_tls: TlsOptions = TlsOptions()  # and to them
+    ext_authz: tuple[ExtAuthzProvider, ...] = ()  # the providers that its policies name
+    filter_targets: tuple[TargetConfig, ...] = ()  # the services that its HTTP filters call
+    metric_overrides: tuple[MetricOverride, ...] = ()
     # The providers that a gateway's policies and routes name.
-    logins: Annotated[tuple[LoginProvider, ...], STORED_AS_DENIAL] = ()
+    logins: tuple[LoginProvider, ...] = ()
     # Of those, and of its rules.
-    login_secrets: Annotated[tuple[tuple[CredentialRef, Credential], ...], HARMLESS_0_4] = ()
-    span_tags: Annotated[tuple[tuple[str, str], ...], HARMLESS_0_4] = ()  # attributes of every span
+    login_secrets: tuple[tuple[CredentialRef, Credential], ...] = ()
+    span_tags: tuple[tuple[str, str], ...] = ()  # attributes of every span
     # The limits of headers under the protocol `auto`, whose defaults are higher. 0: as for other protocols.
-    verbatim_head_bytes_max: Annotated[int, HARMLESS_0_5] = 0
-    verbatim_response_head_bytes_max: Annotated[int, HARMLESS_0_5] = 0
+    verbatim_head_bytes_max: int = 0
+    verbatim_response_head_bytes_max: int = 0
     # No sidecar that it calls is of 0.4; see `mesh.proxy.unusual_requests`.
-    peers_are_verbatim: Annotated[bool, HARMLESS_0_5] = False
-    strict_paths: Annotated[bool, ProxySettings.strict_paths] = False
+    peers_are_verbatim: bool = False
+    strict_paths: bool = False
     # Its inbound listener and its mTLS connections are not in `network_namespace`, which other hosts cannot reach.
-    mtls_on_host: Annotated[bool, ProxySettings.host_workload] = False
-    workload_slot: Annotated[int, HARMLESS_0_5] = 0  # a number that a later container or unit gets again
-    route_labels: Annotated[bool, ProxySettings.route_labels] = False
-    revoked: Annotated[tuple[Revocation, ...], _REVOCATION] = ()  # see `mesh.ca.holders`
-    is_revoked: Annotated[bool, _REVOCATION] = False  # its own certificate is, so it has no listeners
-    egress_mode: Annotated[EgressMode, ProxySettings.workload_egress] = "direct"  # of a container or unit
-    egress_ports: Annotated[tuple[int, ...], HARMLESS_0_6] = ()  # the only ones that are redirected; empty for all
-    listed_hosts: Annotated[tuple[tuple[str, int], ...], HARMLESS_0_6] = ()  # of ServiceEntries, while only observing
-    in_process_calls: Annotated[bool, ProxySettings.in_process_calls] = True
-    scale_workers: Annotated[bool, ProxySettings.scale_workers] = False  # read by the agent
+    mtls_on_host: bool = False
+    workload_slot: int = 0  # a number that a later container or unit gets again
+    route_labels: bool = False
+    revoked: tuple[Revocation, ...] = ()  # see `mesh.ca.holders`
+    is_revoked: bool = False  # its own certificate is, so it has no listeners
+    egress_mode: EgressMode = "direct"  # of a container or unit
+    egress_ports: tuple[int, ...] = ()  # the only ones that are redirected; empty for all
+    listed_hosts: tuple[tuple[str, int], ...] = ()  # of ServiceEntries, while only observing
+    in_process_calls: bool = True
+    scale_workers: bool = False  # read by the agent
     # The source of callers that dial it as `is_on_host`.
-    host_address: Annotated[str, HARMLESS_0_7] = msgspec.field(default="", name="host")
-    hold: Annotated[HoldConfig | None, HARMLESS_0_7] = None  # while its container or unit restarts
-    log_outputs: Annotated[tuple[LogOutput, ...], HARMLESS_0_8] = ()  # they replace `access_log` in their directions
-    istio_metrics: Annotated[Reporter | None, HARMLESS_0_8] = None
-    exports: Annotated[tuple[tuple[Collector, TargetConfig], ...], HARMLESS_0_8] = ()  # at most one of them for traces
-    generates_trace_ids: Annotated[bool | None, ProxySettings.generate_trace_ids] = None
-    otel_conventions: Annotated[bool, ProxySettings.otel_conventions] = False
-    routed_ports: Annotated[RoutedPorts, HARMLESS_0_8] = UNROUTED  # of a container or unit; read by the agent
-    otlp_name: Annotated[str, HARMLESS_0_8] = ""  # replaces `service` in spans and logs
-    former_captured: Annotated[tuple[tuple[str, int, float], ...], HARMLESS_0_9] = ()  # see `with_former_captured`
+    host_address: str = msgspec.field(default="", name="host")
+    hold: HoldConfig | None = None  # while its container or unit restarts
+    log_outputs: tuple[LogOutput, ...] = ()  # they replace `access_log` in their directions
+    istio_metrics: Reporter | None = None
+    exports: tuple[tuple[Collector, TargetConfig], ...] = ()  # at most one of them for traces
+    generates_trace_ids: bool | None = None
+    otel_conventions: bool = False
+    routed_ports: RoutedPorts = UNROUTED  # of a container or unit; read by the agent
+    otlp_name: str = ""  # replaces `service` in spans and logs
+    former_captured: tuple[tuple[str, int, float], ...] = ()  # see `with_former_captured`
 
     @property
     def access_logs(self) -> tuple[AccessLogConfig, ...]:

@@ -32,7 +32,6 @@ from mesh.model.claims import provider_of
 from mesh.model.intention import Intention
 from mesh.model.permission import PATH
 from mesh.model.remotes import RemoteCluster
-from mesh.model.tuples import unpacks_as
 from mesh.proxy.sidecar_config import (
     NO_LIMIT,
     FilterChain,
@@ -103,7 +102,6 @@ class GatewayInputs:
     has_older_agents: bool = False  # a backend's sidecar may be of a release that does not check the unescaped path
 
 
-@unpacks_as(6)
 class GatewayNeeds(NamedTuple):
     """The targets of a gateway's routes by name, the certificates that it presents, and the CAs of its clients.
 
@@ -120,7 +118,6 @@ class GatewayNeeds(NamedTuple):
     logins: UsedLogins = UsedLogins()
 
 
-@unpacks_as(5)
 class RenderedGateway(NamedTuple):
     """A gateway's configuration. `problems` concern a listener, and `warnings` the rest.
 

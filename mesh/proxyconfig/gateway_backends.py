@@ -17,7 +17,6 @@ from mesh.model.catalog import Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import split_label
 from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace
-from mesh.model.tuples import unpacks_as
 from mesh.names import fold
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.off_mesh import for_caller, originates, other_spellings, registered_services
@@ -36,7 +35,6 @@ from mesh.traffic.tcp_route import TcpRule
 InstancesOf = Callable[[str], tuple[ServiceHealth, ...]]
 
 
-@unpacks_as(2)
 class Backend(NamedTuple):
     """A route's target at a port of its service, or at the default port if it has neither a number nor a name."""
 
@@ -144,7 +142,6 @@ class Resolved(NamedTuple):
     spellings: tuple[str, ...] = ()
 
 
-@unpacks_as(3)
 class TargetOptions(NamedTuple):
     """A listener's settings for one backend. `policy` overrides the backend's own."""
 

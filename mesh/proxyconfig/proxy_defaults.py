@@ -5,10 +5,11 @@ from typing import get_args
 from msgspec.structs import replace
 
 from mesh.model.catalog import Expose, ExposedPath, Proxy, ProxyMode, TransparentProxy
+from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.model.owners import is_registration_only
 from mesh.names import fold
 from mesh.proxy_settings import SETTINGS, ProxySettings, keeps_default
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, TrafficConfig, general_settings, traffic_config
+from mesh.traffic.effective import Entries, TrafficConfig, general_settings, traffic_config
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 
 

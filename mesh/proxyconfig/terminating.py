@@ -23,7 +23,6 @@ from mesh.model.intention import WILDCARD
 from mesh.model.linked_services import destination_of, linked_services
 from mesh.model.remotes import InstanceKey
 from mesh.model.summary import ServiceSummary
-from mesh.model.tuples import unpacks_as
 from mesh.names import fold, service_spiffe_id
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.server_names import is_server_name
@@ -57,7 +56,6 @@ _POOL = PoolPolicy(keepalive_s=60.0)  # keeps firewall and NAT entries open
 _ROUND_ROBIN = LoadBalancing("round_robin", panic_threshold=0.0)
 
 
-@unpacks_as(5)
 class Link(NamedTuple):
     """A linked service, with the settings for connections to it. Without `ca`, they are in plaintext."""
 

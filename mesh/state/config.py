@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from mesh.errors import Refused
-from mesh.model.config_entry import CLUSTER_DEFAULTS, RESOURCE, ConfigEntry
+from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.equality import strictly_equal
 from mesh.model.private_keys import HIDDEN_KEY, private_key_of, with_private_key, without_private_key
 from mesh.model.scopes import scopes_of
 from mesh.names import fold
-from mesh.proxy_settings import over_defaults
+from mesh.state.migrations.defaults import for_previous_agents
 from mesh.state.validation import PROXY_KINDS, require_config_entry, require_resource
 from mesh.state.watch import WatchKey, config_key, config_kind_key, config_scope_key
 
@@ -19,7 +19,6 @@ EntryKey = tuple[str, str]  # kind, case-folded name
 
 # The kinds that route calls to a service, even one without instances.
 ROUTING_KINDS = ("service-resolver", "service-router", "service-splitter", "service-traffic")
-_PROXY_DEFAULTS = ("proxy-defaults", "global")
 _LIST_EDITS_MAX = 16  # for more changes in one write, sorting a cached list again is cheaper than editing it
 
 
@@ -90,6 +89,12 @@ class ConfigTable:
         for row in rows:
             local = ConfigEntry(row.kind, row.name, row.body, row.meta, created[row.primary_create_index], index)
             self._replace(row.key, local, index, changed)
+
+    def rewrite(self, entry: ConfigEntry, index: int, changed: set[WatchKey]) -> None:
+        """Store a migrated entry without validating it. It keeps its private key."""
+        self._replace(
+            entry.key, replace(entry, create_index=entry.create_index or index, modify_index=index), index, changed
+        )
 
     def _replace(self, key: EntryKey, row: ConfigEntry, index: int, changed: set[WatchKey]) -> None:
         old, self.rows[key] = self.rows.get(key), row
@@ -195,8 +200,7 @@ class ConfigTable:
         found = self._scope_lists.get(scope, ())
         if not found and scope in self._scopes:  # empty scopes are not cached, because a caller can name any
             rows = {key: self.rows[key] for key in self._scopes[scope]}
-            if CLUSTER_DEFAULTS in rows:
-                rows[_PROXY_DEFAULTS] = _with_defaults(rows.get(_PROXY_DEFAULTS), rows[CLUSTER_DEFAULTS])
+            for_previous_agents(rows)
             found = self._scope_lists[scope] = tuple(rows[key] for key in sorted(rows))
         return found
 
@@ -243,14 +247,6 @@ class ConfigTable:
         end = start + (start < len(found) and _folded_name(found[start]) == name)
         row = self.rows.get(key)
         self._lists[kind] = (*found[:start], *(() if row is None else (row,)), *found[end:])
-
-
-def _with_defaults(entry: ConfigEntry | None, defaults: ConfigEntry) -> ConfigEntry:
-    """Return proxy-defaults as proxies get it: with the cluster's defaults, which agents before 0.5.0 do not read."""
-    entry = entry or ConfigEntry(*_PROXY_DEFAULTS, create_index=defaults.create_index)
-    configs = (x if isinstance(x := one.body.get("Config"), dict) else {} for one in (defaults, entry))
-    body = {**entry.body, "Config": over_defaults(*configs)}
-    return replace(entry, body=body, modify_index=max(entry.modify_index, defaults.modify_index))
 
 
 def _folded_name(entry: ConfigEntry) -> str:

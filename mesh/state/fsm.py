@@ -22,6 +22,7 @@ from mesh.state.agent_nodes import keep_agent_nodes
 from mesh.state.audit import Audit
 from mesh.state.bulk import BULK_COMMANDS, BulkApply, Install
 from mesh.state.kept_credentials import keep_credentials
+from mesh.state.migrations import migrate
 from mesh.state.returning_access import limited, returning_access
 from mesh.state.store import Store
 from mesh.state.watch import AUDIT, EVERYTHING, WatchKey
@@ -141,7 +142,7 @@ class Fsm:
             store = snapshot.restore_store(chunks, written_at=index)
             if store.formats > self.store.formats:
                 raise Refused(_TOO_NEW.format(theirs=store.formats, ours=self.store.formats))
-            store.formats = self.store.formats  # keep the cluster's current format level
+            saved_at, store.formats = store.formats, self.store.formats
             store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
             store.agent_keys = self.store.agent_keys
             store.keep_replicas(self.store.replicas, index)
@@ -154,6 +155,8 @@ class Fsm:
                 store.acl.keep_copies(self.store.acl, index)
                 if store.cluster_id == self.store.cluster_id:
                     store.remotes.keep_removals(self.store.remotes, index)
+            if knows(store.formats, "one set of defaults"):
+                migrate(store, saved_at, store.formats, index, set())
             keeps_withdrawals = knows(store.formats, "RestoreEnd.with_report")
             withheld = keep_withdrawals(store, self.store, index) if keeps_withdrawals else ()
             store.acl = self.store.acl.after_restore(store.acl)

@@ -1,13 +1,12 @@
 """How a secondary datacenter differs from the primary: its overrides, the restrictions that they hide, and previews."""
 
-import hashlib
 from collections.abc import Iterator, Mapping
 from typing import Final, TypeVar
 
 from mesh.model.config_entry import CLUSTER_DEFAULTS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.equality import strictly_equal
 from mesh.model.intention import WILDCARD, Intention, is_audit, wildcard_for
-from mesh.model.ownership import CREATED_KEY, INITIAL_KEY, OWNER_KEY, SHARED_KEY
+from mesh.model.ownership import CREATED_KEY, INITIAL_KEY, OWNER_KEY, SHARED_KEY, unedited_mark
 from mesh.model.replication import HiddenRestriction, Override, PlannedChange, is_replicable
 from mesh.names import fold
 from mesh.state.config import EntryKey
@@ -193,13 +192,6 @@ def initial_defaults(store: Store) -> tuple[EntryKey, ...]:
     own = (store.config.rows[theirs.key] for theirs in store.replicas.overridden(store.config))
     initial = (one for one in own if INITIAL_KEY in one.meta or one.key == CLUSTER_DEFAULTS)
     return tuple(one.key for one in initial if unedited_mark(one) and OWNER_KEY not in one.meta)
-
-
-def unedited_mark(entry: ConfigEntry) -> dict[str, str]:
-    """Return the metadata with which an entry counts as unedited after a write, or nothing if it was edited."""
-    digest = hashlib.sha256(repr(entry.body).encode()).hexdigest()[:16]
-    is_unedited = entry.create_index == entry.modify_index or entry.meta.get(INITIAL_KEY) == digest
-    return {INITIAL_KEY: digest} if is_unedited else {}
 
 
 def local_entries(store: Store) -> list[EntryKey]:

@@ -54,7 +54,7 @@ from mesh.model.command import (
     VirtualIpsAssign,
     VirtualIpsBegin,
 )
-from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import remote_label, split_label
 from mesh.model.formats import LEVEL, knows, names_peers
 from mesh.model.intention import IntentionAction
@@ -72,6 +72,8 @@ from mesh.state.config import ROUTING_KINDS, ConfigTable, EntryKey
 from mesh.state.coordinates import CoordinateTable
 from mesh.state.intentions import IntentionTable
 from mesh.state.kv import KvTable
+from mesh.state.migrations import migrate
+from mesh.state.migrations.defaults import complete_defaults, migrate_defaults
 from mesh.state.pairs import PairTable
 from mesh.state.peerings import PeeringTable
 from mesh.state.prepared_queries import PreparedQueryTable
@@ -159,6 +161,8 @@ class Store:
             self.entry_changes.add(index, key)
         if is_local and self.replicas.state.is_enabled:
             self.replicas.merge(keys, self.config, self.intentions, index, changed, yields=self._yields)
+        if is_local and CLUSTER_DEFAULTS in keys and knows(self.formats, "one set of defaults"):
+            complete_defaults(self, index, changed)
 
     def _apply(self, index: int, command: Change, changed: set[WatchKey]) -> bool:
         match command:
@@ -201,7 +205,7 @@ class Store:
             case EntriesApply():
                 return self._apply_entries(command, index, changed)
             case ReplicationSet() | EntriesReplicate():
-                return self.replicas.apply(command, self.config, self.intentions, index, changed, yields=self._yields)
+                return self._replicate(command, index, changed)
             case IntentionUpsert():
                 self._upsert_intention(command, index, changed)
             case IntentionDelete():
@@ -288,6 +292,12 @@ class Store:
         elif not self.replicas.state.is_enabled and current.state.set_index:
             self.replicas.state = current.state
 
+    def _replicate(self, command: ReplicationSet | EntriesReplicate, index: int, changed: set[WatchKey]) -> bool:
+        ok = self.replicas.apply(command, self.config, self.intentions, index, changed, yields=self._yields)
+        if not self.replicas.state.is_enabled and knows(self.formats, "one set of defaults"):
+            migrate_defaults(self, index, changed)  # the former primary may not have migrated its entries
+        return ok
+
     def _begin_virtual_ips(self, command: VirtualIpsBegin, index: int, changed: set[WatchKey]) -> None:
         self.catalog.begin_virtual_ips(command.network, index, changed)
         for kind, name in sorted(self.config.rows):
@@ -305,11 +315,7 @@ class Store:
                 f"level {LEVEL}: run the newer version that wrote this server's data directory"
             )
         if level > self.formats:
-            if knows(level, "LabelCallersSet") and not knows(self.formats, "LabelCallersSet"):
-                self.intentions.attribute_to_folders(index, changed)
-            if knows(level, "automatic intentions yield") and not self._yields:
-                keys = self.replicas.rows.keys() - self.replicas.pending
-                self.replicas.merge(keys, self.config, self.intentions, index, changed, yields=True)
+            migrate(self, self.formats, level, index, changed)
             self.formats = level
             changed.add(FORMATS)
 

@@ -7,10 +7,10 @@ from mesh.model.command import AclDelete, AclSet
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.formats import knows
 from mesh.model.learning import KEY_PREFIX
+from mesh.model.ownership import unedited_mark
 from mesh.model.users import ADDED_MARK, INVITED, user_name
 from mesh.names import fold
 from mesh.state.kept_labels import keep_labels
-from mesh.state.overrides import unedited_mark
 from mesh.state.store import Store
 
 

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError
+from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.model.destinations import remote_label, split_label
 from mesh.model.ports import AUTO
 from mesh.model.prepared_query import ServiceQuery
@@ -16,15 +17,7 @@ from mesh.model.remotes import Origin
 from mesh.names import fold
 from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.consul import header_edits_of, retry_policy_of, route_match_of, timeouts_of
-from mesh.traffic.effective import (
-    PROXY_DEFAULTS,
-    Entries,
-    ServiceConfig,
-    TrafficConfig,
-    forward_all,
-    prepend_rules,
-    traffic_config,
-)
+from mesh.traffic.effective import Entries, ServiceConfig, TrafficConfig, forward_all, prepend_rules, traffic_config
 from mesh.traffic.entries.defaults import ProxyDefaults
 from mesh.traffic.entries.routing import Route, Split
 from mesh.traffic.external_hosts import display_name, is_external

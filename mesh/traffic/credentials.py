@@ -1,10 +1,8 @@
 """References to certificates that the mesh's CA did not issue, and the contents that they resolve to."""
 
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
-
-from mesh.agent_levels import HARMLESS_0_4
 
 CredentialKind = Literal["Secret", "ConfigMap", "inline-certificate", "file-system-certificate", "files", "mesh"]
 LoginPart = Literal["", "users", "client"]
@@ -41,7 +39,7 @@ class Credential(msgspec.Struct, frozen=True):
     ca_pem: str = ""
     crl_pem: str = ""
     problem: str = ""
-    login_data: Annotated[str, HARMLESS_0_4] = ""  # for a reference with a `part`; see `mesh.filters.login.secrets`
+    login_data: str = ""  # for a reference with a `part`; see `mesh.filters.login.secrets`
 
     def __repr__(self) -> str:
         """Omit the private key."""

@@ -1,11 +1,10 @@
 """The settings of a gateway for clients outside the mesh: trusted proxies, limits for each client, and TLS."""
 
 from collections.abc import Iterator
-from typing import Annotated, Final, Literal
+from typing import Literal
 
 import msgspec
 
-from mesh.agent_levels import HARMLESS_0_4, HARMLESS_0_5, LEVEL_0_9, ONLY_FOR_INGRESSES, Restricts
 from mesh.filters.body_limit import describe_body_limit
 from mesh.filters.compression import Encoding
 from mesh.filters.error_pages import ErrorPages
@@ -19,10 +18,6 @@ ClientAuth = Literal["none", "optional", "required"]
 TlsVersion = Literal["1.0", "1.1", "1.2", "1.3"]
 
 # Without it, a DENY with `remoteIpBlocks` would see only the load balancer.
-_TOPOLOGY: Final = Restricts(
-    since=LEVEL_0_9,
-    inputs=("resource:spec.defaultConfig.gatewayTopology", "resource:annotations.proxy.istio.io/config"),
-)
 
 
 class EdgePolicy(msgspec.Struct, frozen=True):
@@ -39,13 +34,13 @@ class EdgePolicy(msgspec.Struct, frozen=True):
     requests_per_client: RateLimit | None = None
     headers_with_underscores: UnderscoreAction = "reject"
     # Of the requests of rules without a limit of their own.
-    body_bytes_max: Annotated[int, ProxySettings.max_request_body_bytes] = 0
-    compression: Annotated[tuple[Encoding, ...], HARMLESS_0_4] = ()  # in the order of preference
-    error_pages: Annotated[ErrorPages | None, HARMLESS_0_4] = None  # None: errors show their cause
+    body_bytes_max: int = 0
+    compression: tuple[Encoding, ...] = ()  # in the order of preference
+    error_pages: ErrorPages | None = None  # None: errors show their cause
     # A client may also have up to a quarter of the worker's connections.
-    scales_client_limit: Annotated[bool, HARMLESS_0_5] = False
-    nginx_defaults: Annotated[bool, HARMLESS_0_5] = False  # see `mesh.filters.forwarding`
-    topology: Annotated[GatewayTopology, _TOPOLOGY] = NO_TOPOLOGY
+    scales_client_limit: bool = False
+    nginx_defaults: bool = False  # see `mesh.filters.forwarding`
+    topology: GatewayTopology = NO_TOPOLOGY
 
     @property
     def reads_forwarded_for(self) -> bool:
@@ -93,4 +88,4 @@ class TlsOptions(msgspec.Struct, frozen=True):
     client_names: tuple[str, ...] = ()
     client_hashes: tuple[str, ...] = ()
     # The CAs between a client's certificate and its root; 0: any number.
-    client_intermediates_max: Annotated[int, ONLY_FOR_INGRESSES] = 0
+    client_intermediates_max: int = 0

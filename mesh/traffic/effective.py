@@ -23,7 +23,7 @@ from typing import Self, TypeVar
 
 import msgspec
 
-from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, ConfigEntry
 from mesh.model.match import RouteMatch
 from mesh.model.ports import AUTO
 from mesh.model.workload_identity import DEFAULT_NAMESPACE
@@ -56,7 +56,6 @@ KeyT = TypeVar("KeyT")
 EntryKey = tuple[str, str]  # kind and case-folded name
 Entries = Mapping[EntryKey, ConfigEntry]
 
-PROXY_DEFAULTS: EntryKey = ("proxy-defaults", "global")
 ANY_NAMESPACE = ""  # the namespace of a caller that no resource singles out
 _HTTP_LIKE = ("http", "http2", "grpc")
 
@@ -157,13 +156,20 @@ def traffic_config(config: Entries | TrafficConfig) -> TrafficConfig:
 
 
 def general_settings(entries: Entries) -> dict[str, Sourced[object]]:
-    """Return the proxy settings of the whole mesh: those of proxy-defaults, and otherwise the cluster's defaults."""
+    """Return the proxy settings of the whole mesh: those of proxy-defaults, and otherwise those of cluster-defaults.
+
+    A mesh-wide `tcp` declares no service's protocol, so a port's name or a rule that needs HTTP overrides it. It is
+    left out here. Every cluster stores the built-in `auto`, so only the state of `PREVIOUS` has no protocol at all.
+    """
     found: dict[str, Sourced[object]] = {}
     for entry in filter(None, (entries.get(CLUSTER_DEFAULTS), entries.get(PROXY_DEFAULTS))):
         given = general_config(entry).items()
         found |= {
             key: Sourced(x, entry_source(entry)) for key, x in given if key not in found or not keeps_default(key, x)
         }
+    protocol = found.get(ProxySettings.protocol.key)
+    if protocol and str(protocol.value).lower() == "tcp":
+        del found[ProxySettings.protocol.key]
     return found
 
 

@@ -15,11 +15,11 @@ from functools import cached_property
 import msgspec
 
 from mesh.errors import ConfigError
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import PROXY_DEFAULTS, ConfigEntry
 from mesh.model.destinations import split_label
 from mesh.model.ports import AUTO
 from mesh.names import fold
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, ServiceConfig, TrafficConfig, may_carry_http, traffic_config
+from mesh.traffic.effective import Entries, ServiceConfig, TrafficConfig, may_carry_http, traffic_config
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 from mesh.traffic.entries.routing import (
     HeaderChanges,

@@ -12,21 +12,13 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError, concerning
-from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, PROXY_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.model.ports import AUTO
 from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.consul import CHAIN_KINDS
-from mesh.traffic.effective import (
-    PROXY_DEFAULTS,
-    Entries,
-    TrafficConfig,
-    changed_keys,
-    forward_all,
-    may_carry_http,
-    traffic_config,
-)
+from mesh.traffic.effective import Entries, TrafficConfig, changed_keys, forward_all, may_carry_http, traffic_config
 from mesh.traffic.entries.gateways import IngressEntry
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.entries.security import ExportedServices

@@ -13,7 +13,7 @@ from mesh.model.destinations import intention_name_problem
 from mesh.model.owners import is_registration_only
 from mesh.model.peering import EXPORTS_KIND
 from mesh.proxy_settings import PROTOCOLS as PROTOCOLS
-from mesh.proxy_settings import ProxySettings, invalid_settings
+from mesh.proxy_settings import ProxySettings, invalid_settings, switched_off
 from mesh.traffic.effective import general_config
 from mesh.traffic.entries.defaults import ClusterDefaults, MeshEntry, ProxyDefaults, ServiceDefaults, UpstreamSettings
 from mesh.traffic.entries.gateways import TerminatingEntry
@@ -111,6 +111,7 @@ def _config_problems(config: Mapping[str, object]) -> Iterator[str]:
     for setting, problem in invalid_settings(config):
         if setting.restricts:
             yield Located(f"Config.{problem}", f"Config[{setting.key}]")
+    yield from (Located(f"Config.{problem}", f"Config[{key}]") for key, problem in switched_off(config))
     for key, value in config.items():
         if is_registration_only(key, value):
             text = f"Config.{key} cannot be a default: set it in the registration of each sidecar"

@@ -3,12 +3,10 @@
 Defaults are Envoy's unless noted.
 """
 
-from itertools import product
-from typing import Annotated, Literal
+from typing import Literal
 
 import msgspec
 
-from mesh.agent_levels import HARMLESS_0_4, LEVEL_0_8, Restricts
 from mesh.filters.rate_limit import RateLimit as RateLimit
 from mesh.model.match import NamedMatch
 
@@ -19,15 +17,6 @@ RetryCondition = Literal[
 ]  # fmt: skip
 
 BalancerKind = Literal["round_robin", "random", "least_request", "peak_ewma", "ring_hash", "maglev"]
-
-_DISTRIBUTE = Restricts(  # it keeps calls out of the localities that it omits
-    since=LEVEL_0_8,
-    inputs=tuple(
-        f"resource:{owner}.trafficPolicy.{port}loadBalancer.localityLbSetting.distribute"
-        for owner, port in product(("spec", "spec.subsets", "full_spec"), ("", "portLevelSettings."))
-    ),
-    is_older=True,
-)
 
 
 class Timeouts(msgspec.Struct, frozen=True):
@@ -189,7 +178,7 @@ class LoadBalancing(msgspec.Struct, frozen=True):
     panic_threshold: float = 50.0
     overprovisioning: float = 1.4
     locality: Literal["ignore", "prefer", "weighted"] = "ignore"
-    locality_weights: Annotated[tuple[tuple[str, int], ...], _DISTRIBUTE] = ()
+    locality_weights: tuple[tuple[str, int], ...] = ()
     ewma_decay_s: float = 10.0
     ewma_initial_s: float = 0.03
 
@@ -207,7 +196,7 @@ class PoolPolicy(msgspec.Struct, frozen=True):
     http2_ping_interval_s: float = 0.0  # time without data before an HTTP/2 ping; no pings if both are 0
     http2_ping_timeout_s: float = 0.0  # time for the peer to respond to a ping
     # Each HTTP/1.1 request in flight has its own connection to the next sidecar.
-    no_multiplexing: Annotated[bool, HARMLESS_0_4] = False
+    no_multiplexing: bool = False
 
 
 class Limits(msgspec.Struct, frozen=True):

@@ -6,7 +6,7 @@ from typing import Final
 
 from mesh.model.catalog import Proxy
 from mesh.model.owners import OWNER
-from mesh.proxy_settings import SETTINGS, UPSTREAM_SETTINGS, invalid_settings
+from mesh.proxy_settings import ALWAYS_ON, SETTINGS, UPSTREAM_SETTINGS, invalid_settings
 from mesh.traffic.rule_checks import quoted
 
 _FOR_ENVOY: Final = ("envoy_", "balance_inbound_connections", "balance_outbound_connections")  # see `report_unapplied`
@@ -19,7 +19,9 @@ def ignored_proxy_keys(config: Mapping[str, object]) -> Iterator[str]:
 
     An invalid restriction is an error instead.
     """
-    yield from _unknown_keys((key for key in config if key not in SETTINGS), SETTINGS, "Config")
+    yield from _unknown_keys(
+        (key for key in config if key not in SETTINGS and key not in ALWAYS_ON), SETTINGS, "Config"
+    )
     for setting, problem in invalid_settings(config):
         if not setting.restricts:
             yield f"Config.{problem}, so its value has no effect"

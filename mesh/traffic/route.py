@@ -7,12 +7,11 @@ matches, the response is 404 with the flag NR. Header edits apply in this order:
 
 from collections.abc import Callable
 from functools import cached_property
-from typing import Annotated, TypeVar
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from mesh.agent_levels import HARMLESS_0_4, HARMLESS_0_5, LEVEL_0_4, ONLY_FOR_INGRESSES, STORED_AS_DENIAL, Restricts
 from mesh.filters.basic_auth import BasicAuth
 from mesh.filters.cors import Cors as Cors
 from mesh.filters.ext_authz import ExtAuthzProvider
@@ -28,10 +27,7 @@ from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
 
 WHOLE_PATH = "(?s).+"  # the pattern of a RegexRewrite that replaces the whole path
 
-_BODY_LIMIT = Restricts(since=LEVEL_0_4, inputs=("resource:annotations.mesh/max-request-body",))
-_CLIENT_LIMIT = Restricts(since=LEVEL_0_4, inputs=("resource:annotations.mesh/client-rate-limit",))
 # A rewrite can confine clients to a part of the backend's paths.
-_REWRITE = Restricts(since=LEVEL_0_4, inputs=("resource:annotations.mesh/rewrite-path",), is_older=True)
 
 
 class RegexRewrite(msgspec.Struct, frozen=True):
@@ -58,8 +54,8 @@ class WeightedTarget(msgspec.Struct, frozen=True):
     request_headers: HeaderEdits = HeaderEdits()
     response_headers: HeaderEdits = HeaderEdits()
     port: int = 0  # of the target's service; 0: the port that corresponds to the one that was called
-    port_name: Annotated[str, HARMLESS_0_4] = ""  # in place of `port`, only at gateways
-    caller: Annotated[str, HARMLESS_0_5] = ""  # only at gateways: a namespace with its own policy for a shared backend
+    port_name: str = ""  # in place of `port`, only at gateways
+    caller: str = ""  # only at gateways: a namespace with its own policy for a shared backend
 
 
 class Forward(msgspec.Struct, frozen=True, tag=True):
@@ -71,7 +67,7 @@ class Forward(msgspec.Struct, frozen=True, tag=True):
 
     targets: tuple[WeightedTarget, ...]
     prefix_rewrite: str | None = None
-    regex_rewrite: Annotated[RegexRewrite | None, _REWRITE] = None
+    regex_rewrite: RegexRewrite | None = None
     host_rewrite: str = ""
 
 
@@ -90,8 +86,8 @@ class Redirect(msgspec.Struct, frozen=True, tag=True):
     prefix_rewrite: str | None = None
     strip_query: bool = False
     keep_port: bool = False
-    regex_rewrite: Annotated[RegexRewrite | None, HARMLESS_0_4] = None
-    strip_slash: Annotated[bool, HARMLESS_0_4] = False  # the last one of a path other than `/`, if there is no query
+    regex_rewrite: RegexRewrite | None = None
+    strip_slash: bool = False  # the last one of a path other than `/`, if there is no query
 
 
 class DirectResponse(msgspec.Struct, frozen=True, tag=True):
@@ -124,20 +120,20 @@ class Rule(msgspec.Struct, frozen=True):
     request_headers: HeaderEdits = HeaderEdits()
     response_headers: HeaderEdits = HeaderEdits()
     mirror_keeps_host: bool = False
-    ext_authz: Annotated[ExtAuthzProvider | None, STORED_AS_DENIAL] = None
+    ext_authz: ExtAuthzProvider | None = None
     # The listener's providers that are asked after routing do not apply.
-    skips_ext_authz: Annotated[bool, HARMLESS_0_4] = False
-    body_bytes_max: Annotated[int, _BODY_LIMIT] = 0  # of a request, which otherwise gets 413; 0: no limit
+    skips_ext_authz: bool = False
+    body_bytes_max: int = 0  # of a request, which otherwise gets 413; 0: no limit
     # A bucket for each client address; `tokens_max` is the burst.
-    client_rate_limit: Annotated[RateLimit | None, _CLIENT_LIMIT] = None
-    session_persistence: Annotated[SessionPersistence | None, HARMLESS_0_4] = None
-    basic_auth: Annotated[BasicAuth | None, ONLY_FOR_INGRESSES] = None
-    login: Annotated[str, STORED_AS_DENIAL] = ""  # the name of a provider; see `mesh.filters.login`
-    source_ranges: Annotated[SourceRanges | None, ONLY_FOR_INGRESSES] = None
-    connect_timeout_status: Annotated[int, HARMLESS_0_4] = 503
-    has_default_timeout: Annotated[bool, HARMLESS_0_5] = False  # a request timeout of 0 is only its API's default
-    forwarding: Annotated[Forwarding | None, HARMLESS_0_5] = None
-    error_service: Annotated[ErrorService | None, HARMLESS_0_5] = None  # only with `forwarding`
+    client_rate_limit: RateLimit | None = None
+    session_persistence: SessionPersistence | None = None
+    basic_auth: BasicAuth | None = None
+    login: str = ""  # the name of a provider; see `mesh.filters.login`
+    source_ranges: SourceRanges | None = None
+    connect_timeout_status: int = 503
+    has_default_timeout: bool = False  # a request timeout of 0 is only its API's default
+    forwarding: Forwarding | None = None
+    error_service: ErrorService | None = None  # only with `forwarding`
 
     def request_timeout_s(self, *, has_mesh_timeout: bool) -> float | None:
         """Return the request timeout, or None if the target's applies. That may be `response_timeout_ms`."""

@@ -15,7 +15,7 @@ from tests.support.peers.http2_peers import GOOD
 
 pytestmark = [
     pytest.mark.extended,
-    pytest.mark.older_cluster("protocol", reason="a canary makes a service without a protocol HTTP"),
+    pytest.mark.opposite_setting("protocol", reason="a canary makes a service without a protocol HTTP"),
 ]
 
 PROTOCOLS = {"stock": "grpc", "cache": "tcp", "plain": "", "opaque": "", "detected": "auto", "relayed": "auto"}

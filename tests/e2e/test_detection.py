@@ -18,7 +18,7 @@ BY_PATH = {"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPref
 
 
 @run_on(WORKERS)
-@pytest.mark.older_cluster("protocol", reason="the hint is to turn detection on")
+@pytest.mark.opposite_setting("protocol", reason="the hint is to turn detection on")
 def test_following_the_hint_of_check_keeps_http_and_grpc_working(tmp_path, proxies):
     with world(tmp_path, "-proxy-workers=1") as mesh:
 

@@ -19,7 +19,7 @@ from tests.tools.record_release import checkout
 
 pytestmark = [
     pytest.mark.extended,
-    pytest.mark.older_cluster("protocol", reason="a policy implies HTTP for a service without a protocol"),
+    pytest.mark.opposite_setting("protocol", reason="a policy implies HTTP for a service without a protocol"),
 ]
 
 API = selector(app="api")

@@ -3,17 +3,24 @@
 import http.client
 import json
 import lzma
+import zlib
 from base64 import b64decode
 from datetime import datetime
 from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from agent.server.backups.snapshot_archive import blocks, read_archive
-from mesh.model.formats import ADDITIONS, knows
+from mesh.model.command import COMMAND_CODEC, Applied, FormatsBegin, RestoreChunk, RestoreEnd
+from mesh.model.config_entry import CLUSTER_DEFAULTS
+from mesh.model.formats import ADDITIONS, LEVEL, knows
+from mesh.model.ownership import INITIAL_KEY
 from mesh.state import snapshot
+from mesh.state.fsm import Fsm
 from mesh.state.sealed import sealed_in, unseal
+from mesh.state.store import Store
 from tests.e2e.dated_agent import server_with_data
 from tests.e2e.releases import each_release
 from tests.support.agents.processes import wait_until
@@ -66,6 +73,35 @@ def test_every_row_of_a_released_backup_is_kept(release: str):
     for data in states.values():
         again = b"".join(snapshot.capture(snapshot.restore_store([data]))())
         assert_kept([one for one in raw_frames(data) if one["type"] != "SealedRows"], raw_frames(again))
+
+
+@pytest.mark.parametrize(
+    "backup", sorted(RELEASED.glob("*/*.snap")), ids=lambda path: f"{path.parent.name}-{path.stem}"
+)
+def test_an_upgrade_and_a_restore_give_the_same_rows(backup: Path):
+    state, index = state_in(backup), 10**6
+
+    def with_state() -> Fsm:
+        fsm = Fsm(Store())
+        fsm.restore(index, [state])()
+        return fsm
+
+    upgraded, restored, packed = with_state(), with_state(), zlib.compress(state)
+    restored.store.formats = LEVEL  # its rows are replaced, so only the restore can migrate them
+    restored.apply(index + 1, COMMAND_CODEC.encode(RestoreChunk("id", 0, packed)))
+    assert restored.apply(index + 2, COMMAND_CODEC.encode(RestoreEnd("id", len(packed)))).work()() == Applied(index + 2)
+    assert upgraded.apply(index + 2, COMMAND_CODEC.encode(FormatsBegin(LEVEL))) == Applied(index + 2)
+    assert rules_of(restored.store) == rules_of(upgraded.store)
+    assert upgraded.store.config.get(*CLUSTER_DEFAULTS) or upgraded.store.replicas.state.is_enabled
+
+
+def rules_of(store: Store) -> object:
+    """Return the entries and intentions. A restore advances their indexes, on which the mark INITIAL_KEY depends."""
+    entries = {
+        key: (row.body, {name: value for name, value in row.meta.items() if name != INITIAL_KEY})
+        for key, row in store.config.rows.items()
+    }
+    return entries, {key: replace(row, create_index=0, modify_index=0) for key, row in store.intentions.rows.items()}
 
 
 @pytest.mark.parametrize("release", [one for one in RELEASES if knows(FORMAT_LEVELS[one], "SealedRows")])

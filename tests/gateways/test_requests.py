@@ -53,7 +53,7 @@ def test_h2spec(hops, listener):
     assert hops.pair.worker.counter("mesh_worker_handler_faults") == 0, hops.pair.worker.log.read_text()
 
 
-@pytest.mark.older_cluster("hide_error_details", reason="the body of a 404 shows that a route's host is gone too")
+@pytest.mark.opposite_setting("hide_error_details", reason="the body of a 404 shows that a route's host is gone too")
 def test_no_request_fails_while_routes_are_added_changed_and_removed(tmp_path):
     def at(name, backend="web", host="test"):
         return route(name, to(backend, "" if name == "steady" else f"/{name}", port=8080), hostnames=[host])

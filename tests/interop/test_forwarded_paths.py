@@ -180,7 +180,7 @@ def test_requests_that_skip_no_protection_are_forwarded(tmp_path):
             assert [one and one[0] for one in found] == [case[3] for case in cases]
 
 
-def test_an_older_cluster_checks_only_escaped_slashes_and_every_cluster_removes_other_spellings(tmp_path):
+def test_an_opposite_setting_checks_only_escaped_slashes_and_every_cluster_removes_other_spellings(tmp_path):
     edits = HeaderEdits(set=(("x-team-role", "guest"),), remove=("x-debug",))
     site = [rule(Forward(API), request_headers=edits)], denying("/admin", "/admin/*"), True
     with both(tmp_path, [site], partial(gateway, strict=False)) as (recorder, *sides):

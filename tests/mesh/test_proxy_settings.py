@@ -10,8 +10,9 @@ from agent.common.parsing.notices import collect_warnings
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Proxy
 from mesh.model.config_entry import ConfigEntry
-from mesh.proxy_settings import CURRENT_DEFAULTS, SETTINGS, ProxySettings, invalid_settings
+from mesh.proxy_settings import SETTINGS, ProxySettings, invalid_settings
 from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.state.migrations.defaults import STORED_DEFAULTS
 from mesh.traffic.graph import by_name
 from mesh.traffic.not_followed import not_followed, without_effect
 
@@ -37,8 +38,8 @@ def test_any_stored_value_is_read_and_an_invalid_one_is_named(seed):
 
 
 def test_the_defaults_of_new_clusters_are_valid():
-    assert CURRENT_DEFAULTS
-    assert list(invalid_settings(CURRENT_DEFAULTS)) == []
+    assert STORED_DEFAULTS
+    assert list(invalid_settings(STORED_DEFAULTS)) == []
 
 
 def test_an_invalid_value_falls_back_to_a_safe_one():
@@ -82,13 +83,13 @@ def test_an_invalid_restriction_is_rejected_and_another_invalid_value_is_reporte
             {"hide_error_details": "no"},
             ("auto", True, 9),
         ),
-        ({"protocol": "tcp", "hide_error_details": False, "max_request_body_bytes": 0}, {}, ("tcp", False, 0)),
+        ({"protocol": "tcp", "hide_error_details": False, "max_request_body_bytes": 0}, {}, ("", False, 0)),
         ({"protocol": "tcp"}, {"protocol": "http", "hide_error_details": False}, ("http", False, 9)),
         (None, {"protocol": "", "max_request_body_bytes": 0}, ("auto", True, 9)),  # as in Consul, empty is unset
     ],
 )
 def test_the_clusters_defaults_apply_to_each_key_that_nothing_else_sets(general, own, expected):
-    entries = [ConfigEntry("cluster-defaults", "global", {"Config": {**CURRENT_DEFAULTS, "max_request_body_bytes": 9}})]
+    entries = [ConfigEntry("cluster-defaults", "global", {"Config": {**STORED_DEFAULTS, "max_request_body_bytes": 9}})]
     entries += [ConfigEntry("proxy-defaults", "global", {"Config": general})] * bool(general)
     merged = ProxySettings(with_defaults(Proxy("api", config=own), by_name(entries)).config)
     assert (merged.protocol, merged.hide_error_details, merged.max_request_body_bytes) == expected

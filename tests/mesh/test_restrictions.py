@@ -1,66 +1,40 @@
 """A restriction is rejected by name while an agent would ignore it."""
 
-import re
-
 import pytest
 
-from mesh.agent_levels import LEVEL_0_3, LEVEL_0_4, OlderAgents
+from mesh.agent_levels import PREVIOUS, OlderAgents
 from mesh.errors import Refused
 from mesh.model.config_entry import ConfigEntry
-from mesh.proxyconfig.restrictions import ignored_restrictions, require_enforced, restricting_inputs
-from tests.support.gateways import gateway_api
-from tests.support.resources.restrictions import RESTRICTIONS
+from mesh.proxyconfig.restrictions import require_enforced
 
-LEVELS = {f"{kind}:{path}": level for kind, paths in restricting_inputs().items() for path, level in paths.items()}
+RESTRICTIONS = {"proxy-defaults": ("Config.max_request_body_bytes",), "mesh": ("TLS.Incoming.TLSMinVersion=TLSv1_3",)}
 LIMIT = ConfigEntry("proxy-defaults", "global", {"Config": {"max_request_body_bytes": 100}})
+CLIENT = OlderAgents(level=PREVIOUS.level, name="c1")
 
 
-def test_every_restriction_since_0_3_0_has_a_sample():
-    assert {name for name, level in LEVELS.items() if level > LEVEL_0_3} <= RESTRICTIONS.keys()
-
-
-@pytest.mark.parametrize("name", RESTRICTIONS)
-def test_a_restriction_is_rejected_by_name_below_its_level(name):
-    (accepted,) = gateway_api.read(RESTRICTIONS[name]).accepted
-    path, level = name.partition(":")[2], LEVELS.get(name, LEVEL_0_4)
-    with pytest.raises(Refused, match=f"would ignore .*{re.escape(path)}.*; upgrade c1 "):
-        require_enforced([accepted.entry], [OlderAgents(level=level - 1, name="c1")])
-    assert path not in ignored_restrictions(accepted.entry, level)
+def test_a_new_restriction_is_rejected_with_the_agents_that_would_ignore_it():
+    older = [OlderAgents(level=PREVIOUS.level, name="a", count=3), OlderAgents(level=PREVIOUS.level, datacenter="dc2")]
+    with pytest.raises(Refused) as rejection:
+        require_enforced([LIMIT], older, RESTRICTIONS)
+    assert str(rejection.value) == (
+        f"proxy-defaults global: agents of {PREVIOUS.name} would ignore Config.max_request_body_bytes; upgrade a and 2 "
+        "more (or `mesh force-leave` one that is permanently down) and the agents of the datacenter dc2, then try again"
+    )
 
 
 @pytest.mark.parametrize(
-    "entry",
+    ("entry", "older", "is_rejected"),
     [
-        ConfigEntry("proxy-defaults", "global", {"Config": {"max_request_body_bytes": 0, "compression": ["gzip"]}}),
-        ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_2"}}}),
-        ConfigEntry("resource", "HTTPRoute/default/a", {"annotations": {"timeout.linkerd.io/request": "1s"}}),
+        (LIMIT, [], False),
+        (ConfigEntry("proxy-defaults", "global", {"Config": {"max_request_body_bytes": 0}}), [CLIENT], False),
+        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_2"}}}), [CLIENT], False),
+        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_3"}}}), [CLIENT], True),
     ],
 )
-def test_an_entry_without_such_a_restriction_is_accepted(entry):
-    assert ignored_restrictions(entry, LEVEL_0_3) == {}
-
-
-def test_service_traffic_needs_the_level_of_each_field_that_it_has_at_any_depth():
-    rewrite = {"pattern": "a", "substitution": "b"}
-    rules = [
-        {"action": {"type": "Forward", "targets": [{"target": "api"}], "regex_rewrite": rewrite}, "body_bytes_max": 0}
-    ]
-    traffic = {"routes": {"hosts": [{"rules": rules}]}, "targets": {"api": {"pool": {"no_multiplexing": False}}}}
-    entry = ConfigEntry("service-traffic", "api", {"Traffic": traffic})
-    assert ignored_restrictions(entry, LEVEL_0_3) == dict.fromkeys(("body_bytes_max", "no_multiplexing"), LEVEL_0_4)
-
-
-def test_the_rejection_names_only_the_agents_and_datacenters_that_are_too_old():
-    older = [
-        OlderAgents(level=6, name="b", count=2),
-        OlderAgents(level=LEVEL_0_3, name="a", count=3),
-        OlderAgents(level=LEVEL_0_4, name="c"),
-        OlderAgents(level=LEVEL_0_3, datacenter="dc2"),
-        OlderAgents(level=LEVEL_0_3, datacenter="dc3", is_assumed=True),
-        OlderAgents(level=LEVEL_0_4, datacenter="dc4"),
-    ]
-    with pytest.raises(Refused) as raised:
-        require_enforced([LIMIT], older)
-    assert re.search(
-        r"before 0.4.0 .* b and 4 more .* agents of .* dc2 and the servers of .* dc3, then", str(raised.value)
-    )
+def test_only_a_restricting_value_beside_an_older_agent_is_rejected(entry, older, is_rejected):
+    try:
+        require_enforced([entry], older, RESTRICTIONS)
+    except Refused:
+        assert is_rejected
+    else:
+        assert not is_rejected

@@ -22,11 +22,11 @@ from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.kubernetes_services import STILL_SERVING
 from mesh.model.last_resort import IN_MAINTENANCE
 from mesh.proxy.gate import NEVER
-from mesh.proxy_settings import CURRENT_DEFAULTS
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import UpstreamInputs
+from mesh.state.migrations.defaults import STORED_DEFAULTS
 from mesh.subscriptions.topics import sidecar_instance
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential
@@ -139,7 +139,7 @@ _KEYS = [random.Random(user).getrandbits(64) for user in range(500)]
 
 @cache
 def _cluster(setting, is_new):
-    defaults = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": dict(CURRENT_DEFAULTS) if is_new else {"protocol": "http"}})
+    defaults = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": dict(STORED_DEFAULTS) if is_new else {"protocol": "http"}})
     return Cluster(defaults, *SETTINGS[setting])
 
 

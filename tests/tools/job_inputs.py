@@ -24,7 +24,7 @@ from pathlib import Path
 from posixpath import dirname, join
 
 _COMPILED = (
-    "arch/test_old_paths|mesh/(authz/test_observed|filters/|http2?/|proxy/)|e2e/test_traffic"
+    "mesh/(authz/test_observed|filters/|http2?/|proxy/)|e2e/test_traffic"
     "|agent/(dataplane/|host/workers/|common/http/|interfaces/api/|interfaces/analysis/test_explanation_agrees)"
 )
 # Each pattern matches the start of a path in tests/. A job also has the tests with a marker of its name.
@@ -56,7 +56,6 @@ OWN_TESTS = {
     "migrate": "migrate/",
     "packages": "packages/(?!twin/)",
     "pythons": "mesh/",
-    "released": "tools/released_|mesh/",
     "scripts": "k8s/run",
     "timing": "acceptance/|k8s/(?!conformance/)|packages/",
     "twin": "packages/twin/",
@@ -97,7 +96,6 @@ _FROM_IMPORT = re.compile(r"from ([\w.]+) import (\([^)]*|.*)")
 _NAME = re.compile(r"""(?:import |-m |["'])([\w./-]+)""")
 _FOLDER = re.compile(r'(?:ROOT|parents\[(\d)\])(?: / |, |\.r?glob\()f?"([\w./-]+)')
 _RUNS_THE_AGENT = re.compile(r'"-m",\s+"agent"|agent\.cli\.main\b')  # it imports its commands by computed names
-_OLD_NAMES = "mesh/compat/table.py"  # names most modules, but only for callers that use an old name
 _VARIABLE = re.compile(r"""(?:environ(?:\.get\(|\[)\s*["']|getenv\(["']|\$\{)([A-Z][A-Z0-9_]*)""")
 _OPTION_PREFIXES = ("HYPOTHESIS_", "MAKEFLAGS", "MESH_", "PYTEST_", "PYTHON", "TEST_")
 _NO_OPTIONS = {"GITHUB_STEP_SUMMARY", "PATH", "PWD", "SHELL"}
@@ -166,7 +164,7 @@ class Files:
         start = self._matching(f"tests/({OWN_TESTS[job]})|({programs})/.*py$") - self._prose
         marked = set() if job == "timing" else self._marked(job)  # it selects its marker only in its own folders
         reached = _closure(start | marked | built_prose, self._helpers_of)
-        suites = {f"tests/{name}" for name in OWN_TESTS if name != "released"}  # that folder has shared recordings
+        suites = {f"tests/{name}" for name in OWN_TESTS}
         suites -= {folder for path in reached for folder in _folders(path)}
         unused = self._matching(_TEST_FILE).union(*(self._below.get(suite, ()) for suite in suites))
         return self._texts.keys() - ((unused | self._prose) - reached)
@@ -200,7 +198,7 @@ class Files:
 
     def _used_by(self, path: str) -> set[str]:
         """Return the files that a file names, singly or by their folder."""
-        if not _NAMES_FILES.match(path) or path == _OLD_NAMES:
+        if not _NAMES_FILES.match(path):
             return set()
         text, parents = self._texts[path], dict(enumerate(_folders(path)))
         folders = ["agent", "mesh"] if _RUNS_THE_AGENT.search(text) else []

@@ -29,8 +29,6 @@ def _table(name: str) -> str:
 def _row(setting: Setting) -> tuple[str, ...]:
     is_empty = setting.default is not False and not setting.default
     default = setting.shown_default or ("none" if is_empty else _literal(setting.default))
-    if setting.in_new_clusters is not None:
-        default += f"; {_literal(setting.in_new_clusters)} in new clusters"
     meaning = setting.description + ". Only in a registration." * setting.is_registration_only
     return f"`{setting.key}`{' ▲' * setting.restricts}", meaning, setting.form.expected, default
 

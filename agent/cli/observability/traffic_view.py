@@ -14,7 +14,6 @@ from agent.interfaces.analysis.traffic_metrics import Level, Routes, Traffic, Tr
 from mesh.errors import format_list
 from mesh.model.destinations import is_label_of, split_label
 from mesh.model.duration import format_duration
-from mesh.model.tuples import unpacks_as
 from mesh.names import fold
 from mesh.traffic_metrics.counts import BOUNDS_MS
 
@@ -38,7 +37,6 @@ class Overview(msgspec.Struct, rename="pascal", frozen=True):
     services: tuple[State, ...]
 
 
-@unpacks_as(5)
 class Row(NamedTuple):
     """A row of a traffic table.
 

@@ -1,4 +1,4 @@
-"""`mesh defaults`: the defaults of this cluster, and the move to those of a new cluster."""
+"""`mesh defaults`: the mesh-wide proxy settings, and the removal of those that an upgrade has written."""
 
 import json
 from functools import partial
@@ -6,60 +6,76 @@ from typing import Any, cast
 
 import click
 
-from agent.cli.common.client import Api, ErrorResponse, Json, connect
+from agent.cli.common.client import Api, Json, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.local_writes import note_local_write
-from agent.cli.common.output import print_json, print_table, printable
+from agent.cli.common.output import print_json, print_table
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.resources import VALIDATION_S_MAX, print_changes
 from agent.common.definitions.resources import read_resources
+from mesh.agent_levels import PREVIOUS
 from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS
-from mesh.proxy_settings import CURRENT_DEFAULTS, SETTINGS, keeps_default
+from mesh.model.ownership import INITIAL_KEY, MIGRATED_KEY
+from mesh.proxy_settings import ALWAYS_ON, SETTINGS, ProxySettings, keeps_default
+from mesh.state.migrations.defaults import STORED_DEFAULTS
 
 _KIND, _NAME = CLUSTER_DEFAULTS
+_PROTOCOL = ProxySettings.protocol.key
 
 
 @click.command(cls=FreeCommand)
-@click.option("-update", is_flag=True, help="Move the cluster to the defaults of a new cluster.")
+@click.option("-update", is_flag=True, help="Remove the protocol tcp that an upgrade has written.")
 @api_flags
 @format_flag
 @partial(waits_for_proxies, only_with=("update",))
 def defaults(*, update: bool, output_format: str, **_: object) -> None:
-    """Show the cluster's defaults, and preview the move to those of a new cluster.
+    """List the mesh-wide proxy settings with their sources.
 
-    A cluster keeps the defaults that it started with, also across upgrades. Your own settings, such as those in
-    proxy-defaults, take precedence and are never changed.
+    The upgrade of a cluster that did not detect protocols writes the protocol tcp to proxy-defaults. This command
+    previews its removal. It never changes a setting of your own.
     """
     api = connect(answer_timeout_s=VALIDATION_S_MAX)
     entries = {kind: general_entry(api, kind) for kind in GENERAL_KINDS}
-    stored = entries[_KIND]
-    config, own = (entry.get("Config") or {} for entry in entries.values())
-    wanted = with_fields(stored, Config={**config, **CURRENT_DEFAULTS})
-    is_current = wanted["Config"] == config
-    if update and not is_current:
-        replace_defaults(api, stored, wanted)
-        config = wanted["Config"]
+    migrated = next(filter(_has_migrated_protocol, entries.values()), None)
+    if update and migrated:
+        replace_defaults(api, migrated, _without_migrated_protocol(migrated))
+        entries, migrated = {kind: general_entry(api, kind) for kind in GENERAL_KINDS}, None
+    cluster, own = (entry.get("Config") or {} for entry in entries.values())
     if output_format == "json":
-        print_json({"Cluster": config, "NewClusters": cast(Json, CURRENT_DEFAULTS), "ProxyDefaults": own})
+        print_json({"Cluster": cluster, "NewClusters": cast(Json, STORED_DEFAULTS), "ProxyDefaults": own})
         return
-    rows = []
-    for key in wanted["Config"]:
-        is_own = key in own and not keeps_default(key, own[key])
-        source = "proxy-defaults" if is_own else _KIND if key in config else "built in"
-        rows.append(
-            (key, _shown(key, (own if is_own else config).get(key)), source, _shown(key, CURRENT_DEFAULTS.get(key)))
-        )
-    print_table(("Setting", "In effect", "Source", "New clusters"), rows)
-    if update or is_current:
-        click.echo("\nThe cluster has the current defaults.")
-        return
-    click.echo("\n`mesh defaults -update` would make these changes:\n")
-    document = json.dumps(wanted, indent=2).encode()
-    print_changes(api, read_resources({_KIND: document}), (), "pretty")
-    try:
-        api.attempt("PUT", "/v1/resources", {"dry-run": ""}, body=document, accept=(403,))
-    except ErrorResponse as error:  # during an upgrade, older agents may lack a setting
-        click.echo(printable(f"\nThe update is not possible yet: {error.body}"))
+    keys = (key for key in {**STORED_DEFAULTS, **cluster, **own} if key not in ALWAYS_ON)
+    print_table(("Setting", "In effect", "Source", "Default"), [_row(key, entries) for key in keys])
+    if migrated:
+        click.echo("\n`mesh defaults -update` would make these changes:\n")
+        document = json.dumps(_without_migrated_protocol(migrated), indent=2).encode()
+        print_changes(api, read_resources({migrated["Kind"]: document}), (), "pretty")
+
+
+def _has_migrated_protocol(entry: dict[str, Any]) -> bool:
+    return MIGRATED_KEY in (entry.get("Meta") or {}) and (entry.get("Config") or {}).get(_PROTOCOL) == "tcp"
+
+
+def _without_migrated_protocol(entry: dict[str, Any]) -> dict[str, Any]:
+    kept = {field: value for field, value in entry.items() if field not in ("CreateIndex", "ModifyIndex")}
+    meta = {key: value for key, value in entry["Meta"].items() if key not in (MIGRATED_KEY, INITIAL_KEY)}
+    config = {key: value for key, value in entry["Config"].items() if key != _PROTOCOL}
+    if entry["Kind"] == _KIND:
+        config[_PROTOCOL] = STORED_DEFAULTS[_PROTOCOL]
+    return kept | {"Meta": meta, "Config": config}
+
+
+def _row(key: str, entries: dict[str, dict[str, Any]]) -> tuple[str, str, str, str]:
+    """Return a setting's key, its value, the source of that value, and its default."""
+    default = STORED_DEFAULTS.get(key)
+    for kind, entry in reversed(entries.items()):
+        value = (entry.get("Config") or {}).get(key)
+        if not keeps_default(key, value) and (kind != _KIND or value != default):
+            is_migrated = key == _PROTOCOL and _has_migrated_protocol(entry)
+            return key, _shown(key, value), f"{kind} (from the upgrade)" if is_migrated else kind, _shown(key, default)
+    if key == _PROTOCOL and not (entries[_KIND].get("Config") or {}).get(key):
+        return key, "tcp", f"servers of {PREVIOUS.name}", _shown(key, default)
+    return key, _shown(key, default), "built in", _shown(key, default)
 
 
 def with_fields(stored: dict[str, Any], **fields: object) -> dict[str, Any]:
@@ -70,7 +86,7 @@ def with_fields(stored: dict[str, Any], **fields: object) -> dict[str, Any]:
 
 def replace_defaults(api: Api, stored: dict[str, Any], wanted: dict[str, Any]) -> None:
     if not api.put("/v1/config", {"cas": str(stored.get("ModifyIndex", 0))}, body=wanted):
-        api.fail(f"{_KIND} has changed meanwhile; run the command again")
+        api.fail(f"{wanted['Kind']} has changed meanwhile; run the command again")
     note_local_write(api)
 
 

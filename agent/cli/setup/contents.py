@@ -52,7 +52,7 @@ def bootstrap_settings(management_token: str) -> Settings:
         "bootstrap": True,
         "bootstrap_secure": True,
         "acl": {"tokens": {"initial_management": management_token}},
-        "connect": {"initial_protocol": "auto", **NEW_CA},
+        "connect": {**NEW_CA},
     }
 
 

@@ -19,7 +19,6 @@ from mesh.gateways.key_access import FileKeyRule
 from mesh.model.authors import Author
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import GetConfigEntry, IndexedResult
-from mesh.model.tuples import unpacks_as
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.entries.gateways import FileCertificate
 
@@ -53,7 +52,6 @@ class ResolverContext:
     label_author_of: Callable[[str], Author] = field(default=lambda _proxy_id: Author(), kw_only=True)
 
 
-@unpacks_as(3)
 class Use(NamedTuple):
     """A proxy's use of a reference: as a certificate with its key, or as a CA bundle.
 

@@ -383,7 +383,6 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 # a Python garbage collection can be, so this one is longer; an election still takes well under a second.
 DEV_PRESET: dict[str, object] = {
     "dev_mode": True,
-    "initial_protocol": "auto",
     "server": True,
     "bootstrap_expect": 1,
     "bind_address": "127.0.0.1",

@@ -25,7 +25,7 @@ from mesh.model.peering import is_peer_name
 from mesh.model.ports import PORTS_MAX
 from mesh.model.workload_ports import WORKLOAD_PORTS, parse_workload_ports
 from mesh.names import is_datacenter_name, network_namespace_problem
-from mesh.proxy_settings import ProxySettings, invalid_settings
+from mesh.proxy_settings import ProxySettings, invalid_settings, switched_off
 from mesh.source_ip import source_ip_problem
 from mesh.traffic.not_followed import protocol_problem
 from mesh.traffic.proxy_keys import ignored_keys, keys_for_envoy
@@ -96,6 +96,8 @@ def _reject_unimplemented(fields: Fields) -> None:
     for setting, problem in invalid_settings(config):
         if setting.restricts:
             reject_or_warn(InvalidRequest(f"Proxy.Config.{problem}"))
+    for _, problem in switched_off(config):
+        reject_or_warn(InvalidRequest(f"Proxy.Config.{problem}"))
     if is_misspelled_owner(owner := config.get(OWNER)):
         reject_or_warn(InvalidRequest(f"Invalid Proxy.Config.{OWNER} {owner!r}: use {' or '.join(OWNERS)}"))
 

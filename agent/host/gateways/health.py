@@ -17,7 +17,6 @@ from mesh.gateways.reports import CHECK_NAME, LISTENING, NO_LISTENERS, ListenerP
 from mesh.gateways.sockets import Member, socket_problems
 from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition, CheckStatus, GatewayReport
-from mesh.model.tuples import unpacks_as
 from mesh.names import fold
 from mesh.proxy.sidecar_config import ListenerKey
 from mesh.resources.ingress.schemas import INGRESS_CLASS
@@ -29,7 +28,6 @@ _DETAILS_MAX = 48  # problems, and certificates
 _NAMES_MAX = 1024
 
 
-@unpacks_as(4)
 class Report(NamedTuple):
     """The state of a gateway instance. Each of `problems` and `notes` is one line of the check's output."""
 

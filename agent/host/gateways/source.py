@@ -46,7 +46,6 @@ from mesh.model.destinations import is_local
 from mesh.model.owners import is_run_by_nomad
 from mesh.model.query import ListIntentions, ListServiceHealth, ReadQuery
 from mesh.model.scopes import GATEWAYS
-from mesh.model.tuples import unpacks_as
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayNeeds, GatewayRenderer, as_proxy
@@ -106,7 +105,6 @@ class Registration(NamedTuple):
         return self.is_external or is_managed(with_defaults)
 
 
-@unpacks_as(5)
 class Wanted(NamedTuple):
     """The configurations for a gateway's workers by proxy ID, and the parts that they lack.
 

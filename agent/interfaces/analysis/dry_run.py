@@ -26,7 +26,7 @@ from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import MESH_ENTRY
 from mesh.model.catalog import Service
-from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, PROXY_DEFAULTS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention, is_audit, split_source
 from mesh.model.pairs import PairRow
 from mesh.model.query import GetConfigEntry, ReadOptions
@@ -37,7 +37,7 @@ from mesh.resources.document import MESH_CONFIG
 from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.state.intentions import pair_key
 from mesh.state.validation import intentions_of
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries
+from mesh.traffic.effective import Entries
 from mesh.traffic.entries.security import ServiceIntentions
 
 _DEFAULTS_KINDS = ("service-defaults", *GENERAL_KINDS)

@@ -15,7 +15,6 @@ from mesh.filters.chain import explain_filters, route_filters
 from mesh.filters.headers.edits import EditContext
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.model.match import RouteMatch
-from mesh.model.tuples import unpacks_as
 from mesh.names import ServiceRef
 from mesh.proxy.description import (
     describe_action,
@@ -58,7 +57,6 @@ class Share(NamedTuple):
     head: RequestHead
 
 
-@unpacks_as(6)
 class RouteChoice(NamedTuple):
     """The rule that applies to a request or a connection, and its effects. `rule` is empty if none matches."""
 

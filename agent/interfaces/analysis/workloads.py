@@ -26,7 +26,6 @@ from mesh.model.ports import (
     port_protocol,
 )
 from mesh.model.query import IndexedResult
-from mesh.model.tuples import unpacks_as
 from mesh.model.workload_ports import is_identity_only, served_workload_ports, workload_ports
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
@@ -49,7 +48,6 @@ MemberTags = Mapping[str, Mapping[str, str]]  # gossip tags by node name
 Release = Literal["first", "earlier", "current"]
 
 
-@unpacks_as(9)
 class Workload(NamedTuple):
     """One application port of a sidecar. `protocol` is empty if none is declared. `release` is its agent's."""
 

@@ -16,8 +16,8 @@ from mesh.model.command import Command, CommandResult, ConfigEntrySet
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.formats import knows
 from mesh.model.learning import KEY_PREFIX, LEARNING_DAYS_MAX, WITH_EGRESS, checked_scope, egress_scopes, periods_of
+from mesh.model.ownership import unedited_mark
 from mesh.model.pairs import DAY_S
-from mesh.state.overrides import unedited_mark
 from mesh.state.store import Store
 
 _LOG = logging.getLogger("mesh.leader")

@@ -10,7 +10,6 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from agent.system.net.netlink import Channel, attributes, query
-from mesh.model.tuples import unpacks_as
 
 _SOCK_DIAG: Final = 4  # this and the following constants and structs are from sock_diag(7)
 _BY_FAMILY: Final = 20
@@ -28,7 +27,6 @@ _CGROUP: Final = 21  # INET_DIAG_CGROUP_ID
 _PARSED_MAX: Final = 2048  # sockets; a poll mostly finds the same ones
 
 
-@unpacks_as(4)
 class Listener(NamedTuple):
     """A listening socket and the user ID of its owner. `is_ipv6_only` is the socket option IPV6_V6ONLY."""
 

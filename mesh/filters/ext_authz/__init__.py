@@ -13,11 +13,10 @@
 
 import re
 from collections.abc import Collection, Iterable
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_5, FailsClosed
 from mesh.filters.checks import TOKEN, Location
 from mesh.traffic.external_hosts import display_name
 
@@ -32,7 +31,6 @@ NEVER_RESERVED: Final = (
 )  # fmt: skip
 # nginx's variables, which the templates of a `Subrequest` may have.
 VARIABLE: Final = re.compile(r"\$(escaped_request_uri|host|http_host|request_method|request_uri|scheme)\b")
-_OF_SNIPPETS: Final = FailsClosed(since=LEVEL_0_5, how="it disables the routes of an Ingress with a snippet")
 
 
 class Subrequest(msgspec.Struct, frozen=True):
@@ -43,7 +41,7 @@ class Subrequest(msgspec.Struct, frozen=True):
     method: str = "GET"
     signin: str = ""
     # The headers that an approval sets, whose values read its response with %RESP%. An empty one is removed.
-    approval_headers: Annotated[tuple[tuple[str, str], ...], _OF_SNIPPETS] = ()
+    approval_headers: tuple[tuple[str, str], ...] = ()
 
 
 class ExtAuthzProvider(msgspec.Struct, frozen=True):

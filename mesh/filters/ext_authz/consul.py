@@ -25,12 +25,12 @@ from mesh.filters.ext_authz import (
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import compile_edits
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import PROXY_DEFAULTS, ConfigEntry
 from mesh.model.duration import parse_duration_ns
 from mesh.model.permission import Permission
 from mesh.names import fold
 from mesh.resources.istio.authorization import AccessPolicy
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries
+from mesh.traffic.effective import Entries
 from mesh.traffic.entries.defaults import EnvoyExtension, ProxyDefaults, ServiceDefaults
 from mesh.traffic.entries.gateways import ExtAuthz
 from mesh.traffic.route import Rule

@@ -1,16 +1,8 @@
 """Fault injection: a route delays or fails some of its requests."""
 
-from typing import Annotated
-
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_8, Restricts
 from mesh.filters.checks import Location, check_not_negative, check_percent, check_status
-
-# An older agent would drop the whole VirtualService.
-_GRPC_STATUS = Restricts(
-    since=LEVEL_0_8, inputs=tuple(f"resource:{spec}.http.fault.abort.grpcStatus" for spec in ("spec", "full_spec"))
-)
 
 
 class Delay(msgspec.Struct, frozen=True):
@@ -34,7 +26,7 @@ class Abort(msgspec.Struct, frozen=True):
 
     status: int
     percent: float = 100.0
-    grpc_status: Annotated[int | None, _GRPC_STATUS] = None  # for gRPC calls, instead of the one that `status` maps to
+    grpc_status: int | None = None  # for gRPC calls, instead of the one that `status` maps to
 
     def describe(self) -> str:
         """Describe the abort for `mesh explain`."""

@@ -12,17 +12,14 @@
 The protocol is in `mesh.oidc`. With the Secret, any worker can continue a login or a session.
 """
 
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 
-from mesh.agent_levels import LEVEL_0_5, FailsClosed
 from mesh.jwt.rules import KeySource, TokenRule
 from mesh.traffic.credentials import CredentialRef
 
 SESSION_S_MAX: Final = 7 * 24 * 3600.0  # by default: from the login, however often the session is refreshed
-
-_UNKNOWN_FIELD: Final = FailsClosed(since=LEVEL_0_5, how="it ignores the provider, and denies its requests")
 
 
 class Oidc(msgspec.Struct, frozen=True):
@@ -39,12 +36,12 @@ class Oidc(msgspec.Struct, frozen=True):
     logout_path: str = "/oauth2/logout"
     ca_pem: str = ""  # verifies the provider; default: the system's CAs
     parameters: tuple[tuple[str, str], ...] = ()  # added to the authorization request
-    trusts_email: Annotated[bool, _UNKNOWN_FIELD] = False  # even if the provider has not verified the address
-    skips_userinfo: Annotated[bool, _UNKNOWN_FIELD] = False
-    bearer_audiences: Annotated[tuple[str, ...], _UNKNOWN_FIELD] = ()  # of the JWTs that replace a session
-    cookie_domain: Annotated[str, _UNKNOWN_FIELD] = ""
-    session_s: Annotated[float, _UNKNOWN_FIELD] = SESSION_S_MAX
-    separators: Annotated[tuple[tuple[str, str], ...], _UNKNOWN_FIELD] = ()  # by header, for the items of a list
+    trusts_email: bool = False  # even if the provider has not verified the address
+    skips_userinfo: bool = False
+    bearer_audiences: tuple[str, ...] = ()  # of the JWTs that replace a session
+    cookie_domain: str = ""
+    session_s: float = SESSION_S_MAX
+    separators: tuple[tuple[str, str], ...] = ()  # by header, for the items of a list
 
     @property
     def key_source(self) -> KeySource:

@@ -14,7 +14,6 @@ from mesh.gateways.consul.settings import UNAVAILABLE, checked_host
 from mesh.gateways.model import INVALID_BACKEND
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import NamedMatch, PathKind, PathMatch, RouteMatch, StringKind, StringMatch
-from mesh.model.tuples import unpacks_as
 from mesh.traffic.consul import header_edits_of, retry_policy_of, timeouts_of
 from mesh.traffic.entries.gateways import (
     HeaderComparison,
@@ -38,7 +37,6 @@ _PATH_KINDS: Final[Mapping[str, PathKind]] = {"exact": "exact", "prefix": "prefi
 _EVERY_PATH: Final = PathMatch("prefix", "/")
 
 
-@unpacks_as(4)
 class Matched(NamedTuple):
     """The rules for one match of a route. Those with a lower `rank` are tried first."""
 

@@ -17,7 +17,6 @@ from mesh.gateways.gateway_api.references import (
 from mesh.gateways.hostnames import ANY_HOST, intersection
 from mesh.gateways.model import Condition, Listener, ListenerProtocol, ListenerTls
 from mesh.gateways.sites import is_site
-from mesh.model.tuples import unpacks_as
 from mesh.proxy_settings import GatewayTopology
 from mesh.resources.document import UNREADABLE, Document
 from mesh.resources.gateway_api.gateway_schemas import HTTP2_OPTION
@@ -45,7 +44,6 @@ class Section(NamedTuple):
     closed: Listener | None = None  # in place of `served`, for a TLS listener that cannot be served
 
 
-@unpacks_as(5)
 class Parent(NamedTuple):
     """A Gateway or a ListenerSet. `gateway` names the service that serves it, on each of `addresses`."""
 

@@ -33,13 +33,11 @@ from mesh.kubernetes.settings import (
     PodSettings,
 )
 from mesh.kubernetes.workload import INBOUND_PORT, OUTBOUND_PORT, PROXY_PORTS, SIDECAR_PORTS
-from mesh.model.tuples import unpacks_as
 
 _OWN_CONTAINERS: Final = (REDIRECT_CONTAINER, SIDECAR_CONTAINER)
 _OWN_PORTS: Final = (*SIDECAR_PORTS, INBOUND_PORT, OUTBOUND_PORT)
 
 
-@unpacks_as(2)
 class Injection(NamedTuple):
     """The result for one pod. `spec` is its new specification, or None if it stays as it is."""
 
@@ -68,7 +66,6 @@ class _Spec(Part, frozen=True):
     termination_grace_period_seconds: int = 30
 
 
-@unpacks_as(3)
 class Injector(NamedTuple):
     """The settings of injection.
 

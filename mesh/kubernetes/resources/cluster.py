@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.objects import Object, Service
 from mesh.kubernetes.resources.kinds import Resource
-from mesh.model.tuples import unpacks_as
 from mesh.resources.names import ROOT_NAMESPACE
 
 
@@ -20,7 +19,6 @@ class Origin(NamedTuple):
         return f"{self.kind} {self.key}"
 
 
-@unpacks_as(6)
 class Cluster(NamedTuple):
     """The cached objects. `resources` has only the kinds that are completely known, which includes absent ones."""
 

@@ -4,8 +4,6 @@ from typing import Any, Final, Literal, NamedTuple, get_args
 
 import msgspec
 
-from mesh.model.tuples import unpacks_as
-
 Kind = Literal["policy", "role", "auth-method", "binding-rule", "token", "entry", "query", "node", "key"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 """All kinds, in the order in which they are written: an object refers only to kinds before its own."""
@@ -40,7 +38,6 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
 Outcome = Literal["created", "updated", "unchanged", "conflict", "skipped", "rejected", "deleted"]
 
 
-@unpacks_as(3)
 class Result(NamedTuple):
     """The result of writing or deleting one item. In a conflict, Mesh keeps a different object of the same name."""
 

@@ -5,12 +5,11 @@ outcome (`agent.dataplane.telemetry.istio_counts`), and each scrape takes the in
 agent keeps the totals (`agent.host.workers.istio_series`), so none falls when a worker exits or misses a scrape.
 """
 
-from typing import Annotated, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from mesh.agent_levels import HARMLESS_0_8
 from mesh.proxy.metric_overrides import MetricOverride
 
 UNKNOWN: Final = "unknown"
@@ -20,22 +19,22 @@ OTHER: Final = "other"
 class Party(msgspec.Struct, frozen=True, kw_only=True):
     """The source or the destination of calls. Each field is a label, after the prefix `source_` or `destination_`."""
 
-    workload: Annotated[str, HARMLESS_0_8] = UNKNOWN
-    workload_namespace: Annotated[str, HARMLESS_0_8] = UNKNOWN
-    principal: Annotated[str, HARMLESS_0_8] = UNKNOWN
-    app: Annotated[str, HARMLESS_0_8] = UNKNOWN
-    version: Annotated[str, HARMLESS_0_8] = UNKNOWN
-    canonical_service: Annotated[str, HARMLESS_0_8] = UNKNOWN
-    canonical_revision: Annotated[str, HARMLESS_0_8] = "latest"
-    cluster: Annotated[str, HARMLESS_0_8] = UNKNOWN
+    workload: str = UNKNOWN
+    workload_namespace: str = UNKNOWN
+    principal: str = UNKNOWN
+    app: str = UNKNOWN
+    version: str = UNKNOWN
+    canonical_service: str = UNKNOWN
+    canonical_revision: str = "latest"
+    cluster: str = UNKNOWN
 
 
 class Reporter(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     """A proxy that counts these metrics. The replicas of a workload on one host are equal, and share their series."""
 
-    service: Annotated[str, HARMLESS_0_8]
-    party: Annotated[Party, HARMLESS_0_8]
-    overrides: Annotated[tuple[MetricOverride, ...], HARMLESS_0_8] = ()
+    service: str
+    party: Party
+    overrides: tuple[MetricOverride, ...] = ()
 
 
 class Edge(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):

@@ -25,7 +25,7 @@ from mesh.errors import ConfigError
 from mesh.proxy.access_log.record import LogContext
 from mesh.proxy.sidecar_config import AccessLogConfig, SourceRule
 from tests.support.agents.processes import wait_until
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 
 TIMEOUT_S = 10.0
 
@@ -359,8 +359,8 @@ def collector():
 
 
 @pytest.mark.slow
-@in_both_clusters("otel_conventions")
-def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector, is_new):
+@in_both_settings("otel_conventions")
+def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector, is_default):
     endpoint, received, _ = collector
     hops = pair.hops()
     hops.serve()
@@ -392,10 +392,10 @@ def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector, is_
     assert [record.body.string_value for record in records] == ["/a", "/b"]
     assert records[0].trace_id.hex() == trace.decode()
     assert len(records[0].span_id) == 8
-    assert len(records[1].trace_id) == (16 if is_new else 0)  # of the trace that the proxy has begun, but not sampled
+    assert len(records[1].trace_id) == (16 if is_default else 0)  # of a trace that is begun, but not sampled
     logs = (resource for path, _, request in received if path == "/v1/logs" for resource in request.resource_logs)
     names = {item.value.string_value for log in logs for item in log.resource.attributes if item.key == "service.name"}
-    assert (names == {"web"}) == is_new, names
+    assert (names == {"web"}) == is_default, names
     assert abs(records[0].time_unix_nano / 1e9 - time.time()) < 60
 
 

@@ -13,13 +13,13 @@ from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.last_resort import IN_MAINTENANCE, PORT_CLOSED
 from mesh.proxy.sidecar_config import CONNECT_TIMEOUT_S
 from tests.support.resources.field_table import manifest
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 from tests.support.sidecars.managed_sidecars import settle
 from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
 
 pytestmark = pytest.mark.slow
 
-OLDER_CLUSTER = pytest.mark.older_cluster("avoid_unhealthy_instances", reason="it keeps Consul's balancing")
+OLDER_CLUSTER = pytest.mark.opposite_setting("avoid_unhealthy_instances", reason="it keeps Consul's balancing")
 UPGRADE = {"connectionPool": {"http": {"h2UpgradePolicy": "UPGRADE"}}}
 
 
@@ -140,8 +140,8 @@ async def fail_check(mesh, instance, check_id="alias", output=""):
     await settle(1.0)
 
 
-@in_both_clusters("avoid_unhealthy_instances")
-async def test_panic_mode_overrides_a_failing_check_but_not_maintenance(autojump_clock, is_new):
+@in_both_settings("avoid_unhealthy_instances")
+async def test_panic_mode_overrides_a_failing_check_but_not_maintenance(autojump_clock, is_default):
     rule = policy(outlierDetection={"minHealthPercent": 60})
     async with calling(defaults(), rule, instances=("good", "failing", "closed")) as mesh:
         await fail_check(mesh, "closed", "maintenance", IN_MAINTENANCE)
@@ -152,8 +152,8 @@ async def test_panic_mode_overrides_a_failing_check_but_not_maintenance(autojump
         assert await served(mesh, 3) == {503: 3}
 
 
-@in_both_clusters("avoid_unhealthy_instances")
-async def test_a_silent_instance_reinforces_a_failing_one_under_outlier_detection(autojump_clock, is_new):
+@in_both_settings("avoid_unhealthy_instances")
+async def test_a_silent_instance_reinforces_a_failing_one_under_outlier_detection(autojump_clock, is_default):
     async with calling(defaults(), policy(outlierDetection={"consecutive5xxErrors": 50})) as mesh:
         await fail_check(mesh, "good", SERF_HEALTH_ID)
         assert await served(mesh, 10) == {"sick": 10}
@@ -161,9 +161,9 @@ async def test_a_silent_instance_reinforces_a_failing_one_under_outlier_detectio
         assert (await served(mesh, 20))["good"] >= 6
 
 
-@in_both_clusters("avoid_unhealthy_instances")
+@in_both_settings("avoid_unhealthy_instances")
 @pytest.mark.parametrize("protocol", ["auto", "tcp"])
-async def test_hashed_calls_stay_with_a_silent_instance(autojump_clock, is_new, protocol):
+async def test_hashed_calls_stay_with_a_silent_instance(autojump_clock, is_default, protocol):
     async with calling(defaults(protocol), policy(loadBalancer={"consistentHash": {"useSourceIp": True}})) as mesh:
         (home,) = await served(mesh, 4)
         await fail_check(mesh, home, SERF_HEALTH_ID)
@@ -172,8 +172,8 @@ async def test_hashed_calls_stay_with_a_silent_instance(autojump_clock, is_new, 
         assert home not in await served(mesh, 4)
 
 
-@in_both_clusters("avoid_unhealthy_instances")
-async def test_a_dead_host_delays_one_hashed_call_and_gets_no_probes(autojump_clock, is_new):
+@in_both_settings("avoid_unhealthy_instances")
+async def test_a_dead_host_delays_one_hashed_call_and_gets_no_probes(autojump_clock, is_default):
     rule = policy(loadBalancer={"consistentHash": {"httpHeaderName": "x-user"}})
     async with calling(defaults(), rule, instances=("good",)) as mesh:
         with await mesh.add_silent("api", "dead") as listener, socket.socket() as filler:

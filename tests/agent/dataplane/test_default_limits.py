@@ -96,7 +96,7 @@ async def test_the_timeout_of_the_mesh_can_remove_consuls_default(autojump_clock
             [],
             LimitsConfig(1024, 1024, 1024),
             8192,
-            marks=pytest.mark.older_cluster("protocol", reason="it relays TCP"),
+            marks=pytest.mark.opposite_setting("protocol", reason="it relays TCP"),
         ),
     ],
 )

@@ -210,8 +210,8 @@ async def test_a_call_stays_with_the_dialed_instance(autojump_clock, dialing, ma
         assert await dialer.outcomes("a") == {("a", 503): 10}
 
 
-@pytest.mark.older_cluster("move_dialed_calls", reason="the rules wait for the operator")
-async def test_an_older_cluster_lists_the_waiting_rules_until_it_decides(autojump_clock, dialing):
+@pytest.mark.opposite_setting("move_dialed_calls", reason="the rules wait for the operator")
+async def test_an_opposite_setting_lists_the_waiting_rules_until_it_decides(autojump_clock, dialing):
     async def waiting():
         findings = await analyse(dialer.mesh.backend, (), datacenter="dc1")
         return [finding.text for finding in findings if finding.code == "rule-waiting"]

@@ -24,7 +24,7 @@ from tests.agent.dataplane.http2_client import Client, sessions
 from tests.agent.dataplane.own_sidecars import until_end
 from tests.support.gateways.gateway_listeners import browser, table
 from tests.support.peers.external_servers import ExternalCa
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 
 pytestmark = pytest.mark.slow
 
@@ -135,8 +135,8 @@ def open_streams(client):
 
 
 @pytest.mark.parametrize("cancels", [False, True])
-@in_both_clusters("hide_error_details")
-async def test_a_client_may_stop_its_upload_without_getting_a_reset(autojump_clock, client, cancels, is_new):
+@in_both_settings("hide_error_details")
+async def test_a_client_may_stop_its_upload_without_getting_a_reset(autojump_clock, client, cancels, is_default):
     stream = await upload(client)
     client.frames.send_body(stream, bytes(1000))
     await settle(client)
@@ -150,7 +150,9 @@ async def test_a_client_may_stop_its_upload_without_getting_a_reset(autojump_clo
     assert open_streams(client) == 0
     await settle(client, 2 * DISCARD_TIMEOUT_S)
 
-    assert client.answers[stream.number] == (b"413 Content Too Large" if is_new else b"the request body is too large")
+    assert client.answers[stream.number] == (
+        b"413 Content Too Large" if is_default else b"the request body is too large"
+    )
     assert client.codes(RST_STREAM) == client.goaways == []
 
 

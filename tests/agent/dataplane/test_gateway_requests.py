@@ -34,7 +34,7 @@ from tests.support.gateways.gateway_listeners import Edge, ask, table, under
 from tests.support.peers import http2_peers
 from tests.support.peers.external_servers import ExternalCa
 from tests.support.peers.socket_peers import Application, Peer
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 
 PROXY, STRANGER, CLIENT = "127.0.0.8", "127.0.0.9", "198.51.100.7"
 TRUSTING = EdgePolicy(trusted_proxies=(PROXY,))
@@ -81,13 +81,13 @@ def test_responses_have_a_date_and_no_internal_headers(edge):
     assert ask(edge.client())[1].keys() == {"x-own", "date", "content-length"}
 
 
-@in_both_clusters("hide_error_details")
-def test_a_header_name_with_an_underscore_is_rejected_and_named_unless_details_are_hidden(edge, is_new):
+@in_both_settings("hide_error_details")
+def test_a_header_name_with_an_underscore_is_rejected_and_named_unless_details_are_hidden(edge, is_default):
     edge.apply()
     status, _, body = ask(edge.client(), "/", "Api_Key: 1")
 
     assert status == 400
-    assert body == b"400 Bad Request" if is_new else b"api_key" in body
+    assert body == b"400 Bad Request" if is_default else b"api_key" in body
 
 
 @pytest.mark.parametrize(("count", "size", "status"), [(89, 1, 200), (90, 1, 431), (1, 60_000, 200), (1, 61_300, 431)])
@@ -100,8 +100,8 @@ def test_the_gateway_rejects_headers_that_the_next_sidecar_would_reject(edge, co
     assert ask(client)[0] == 200
 
 
-@in_both_clusters("hide_error_details")
-def test_a_host_matches_with_any_port_and_a_404_states_its_cause_unless_details_are_hidden(edge, is_new):
+@in_both_settings("hide_error_details")
+def test_a_host_matches_with_any_port_and_a_404_states_its_cause_unless_details_are_hidden(edge, is_default):
     edge.apply(edge.chain(routes=table(Rule(API, matches=under("/cart")), domain="shop.example")))
     edge.serve()
     client = edge.client()
@@ -110,7 +110,7 @@ def test_a_host_matches_with_any_port_and_a_404_states_its_cause_unless_details_
     causes = b"no route of this host matches the request", b"no host matches the request's Host header"
     responses = ask(client, "/other"), ask(client, "/cart", host="other.example")
     assert [response[::2] for response in responses] == [
-        (404, b"404 Not Found" if is_new else cause) for cause in causes
+        (404, b"404 Not Found" if is_default else cause) for cause in causes
     ]
 
 

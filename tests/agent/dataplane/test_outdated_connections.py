@@ -148,7 +148,7 @@ async def test_a_database_connection_outlives_its_route_until_it_is_closed_on_re
         assert outdated(tables) == {}
 
 
-@pytest.mark.older_cluster("protocol", reason="both sidecars relay TCP")
+@pytest.mark.opposite_setting("protocol", reason="both sidecars relay TCP")
 async def test_relayed_http_drains_from_an_old_route_but_not_for_a_new_weight(autojump_clock):
     async with routed_mesh("tcp") as (mesh, _tables, connect):
         client, app = await connect(REQUEST, RESPONSE)
@@ -195,7 +195,7 @@ async def test_a_stream_on_an_old_http_route_is_counted_and_an_idle_connection_i
         assert (await passes(idle, idle, REQUEST)).endswith(b"new")
 
 
-@pytest.mark.older_cluster("protocol", reason="detection is off at first")
+@pytest.mark.opposite_setting("protocol", reason="detection is off at first")
 async def test_turning_detection_on_keeps_a_database_connection_and_drains_http(autojump_clock):
     async with routed_mesh("tcp") as (mesh, tables, connect):
         redirect = {"Kind": "service-resolver", "Name": "api", "Redirect": {"Service": "old"}}

@@ -15,7 +15,7 @@ from mesh.model.match import RouteMatch
 from mesh.traffic.route import Forward, Rule, WeightedTarget
 from tests.support.agents.clusters import until
 from tests.support.gateways.gateway_listeners import table
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 
 BODY = bytes(range(256)) * 1000
 POST = b"POST / HTTP/1.1\r\nHost: shop.example\r\n"
@@ -75,12 +75,12 @@ async def test_an_abandoned_upload_leaves_nothing_behind(world, tmp_path):
         (os, "fstatvfs", lambda _file: SimpleNamespace(f_frsize=4096, f_blocks=1000, f_bavail=120), b"503"),
     ],
 )
-@in_both_clusters("hide_error_details")
+@in_both_settings("hide_error_details")
 async def test_a_chunked_body_without_room_is_rejected_with_its_cause_unless_details_are_hidden(
-    world, monkeypatch, owner, name, value, status, is_new
+    world, monkeypatch, owner, name, value, status, is_default
 ):
     monkeypatch.setattr(owner, name, value)
-    body = b"\r\n\r\n" + status if is_new else b" to buffer"
+    body = b"\r\n\r\n" + status if is_default else b" to buffer"
     response = await read_until(await sent(world, CHUNKED + END), body)
 
     assert response.split()[1] == status

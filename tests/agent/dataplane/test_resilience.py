@@ -450,7 +450,7 @@ async def test_the_panic_threshold_applies_when_all_endpoints_are_ejected(
     assert watched.exchanges[-1].flags == ("UH" if expected == 503 else "")
 
 
-@pytest.mark.older_cluster("avoid_unhealthy_instances", reason="the call would leave an overdue connection")
+@pytest.mark.opposite_setting("avoid_unhealthy_instances", reason="the call would leave an overdue connection")
 async def test_connecting_that_fails_after_its_request_timed_out_counts_against_the_endpoint(autojump_clock, world):
     endpoint = world.dead_endpoint()
     full = socket.create_server((endpoint.address, endpoint.port), backlog=0)

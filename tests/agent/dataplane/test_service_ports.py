@@ -13,7 +13,7 @@ from agent.interfaces.analysis.checks.traffic_config import analyse
 from agent.interfaces.analysis.explanation import ExplainedRequest, explain
 from tests.support.resources.field_table import manifest
 from tests.support.resources.shaped_documents import TEXTS
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 from tests.support.sidecars.port_mesh import CLOSED, QUERY, REQUEST, client_hello, exchange, port_mesh
 from tests.support.state.state_backend import MemoryBackend
 
@@ -45,8 +45,8 @@ async def results(mesh, *upstreams):
     return [await mesh.call(upstream, QUERY if upstream.lower().endswith(":db") else REQUEST) for upstream in upstreams]
 
 
-@in_both_clusters("protocol")
-async def test_an_upstream_reaches_the_port_that_it_names_and_no_other(autojump_clock, is_new):
+@in_both_settings("protocol")
+async def test_an_upstream_reaches_the_port_that_it_names_and_no_other(autojump_clock, is_default):
     async with port_mesh() as mesh:
         await mesh.serve("api", PORTS)
         await mesh.serve("single", 8090)
@@ -58,7 +58,7 @@ async def test_an_upstream_reaches_the_port_that_it_names_and_no_other(autojump_
             "api:8082": "api/db",
             "api:http-typo": "503",
             "api:DB": CLOSED,
-            "api:8090": "503" if is_new else CLOSED,
+            "api:8090": "503" if is_default else CLOSED,
             "single:80": "single",
             "single:db": CLOSED,
         }
@@ -110,8 +110,8 @@ async def test_any_port_name_can_be_selected(autojump_clock):
         assert [len(seen) for seen in mesh.received.values()] == [1, 1, 1, 1]
 
 
-@in_both_clusters("protocol")
-async def test_each_port_has_its_own_protocol(autojump_clock, is_new):
+@in_both_settings("protocol")
+async def test_each_port_has_its_own_protocol(autojump_clock, is_default):
     async with port_mesh() as mesh:
         ports = ["main", "http-a", "grpc", "mysql", "other", "http-b=tcp", "admin=http"]
         await mesh.serve("api", {name: 8080 + number for number, name in enumerate(ports)})
@@ -125,10 +125,10 @@ async def test_each_port_has_its_own_protocol(autojump_clock, is_new):
             return " ".join(found)
 
         assert await protocols() == (
-            "http http http2 tcp http tcp http" if is_new else "tcp http http2 tcp tcp tcp http"
+            "http http http2 tcp http tcp http" if is_default else "tcp http http2 tcp tcp tcp http"
         )
         await mesh.apply(routes({"route": [to("api")]}))
-        assert await protocols() == f"http http http2 tcp {'http' if is_new else 'tcp'} tcp http"
+        assert await protocols() == f"http http http2 tcp {'http' if is_default else 'tcp'} tcp http"
         await mesh.apply(defaults("http"))
         assert await protocols() == "http http http2 tcp http tcp http"
 
@@ -161,8 +161,8 @@ async def test_authorization_policies_and_intentions_apply_to_each_port(autojump
         assert await results(mesh, *upstreams) == ["403", "403", CLOSED]
 
 
-@in_both_clusters("protocol")
-async def test_a_request_authentication_closes_the_ports_that_might_carry_unverified_http(autojump_clock, is_new):
+@in_both_settings("protocol")
+async def test_a_request_authentication_closes_the_ports_that_might_carry_unverified_http(autojump_clock, is_default):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"http": 8080, "http-admin": 8081, "mysql": 8082, "other": 8083})
         upstreams = ("api", "api:http-admin", "api:mysql", "api:other")
@@ -172,9 +172,9 @@ async def test_a_request_authentication_closes_the_ports_that_might_carry_unveri
         await mesh.apply(manifest("RequestAuthentication", spec))
         invalid = b"GET / HTTP/1.1\r\nhost: api\r\nauthorization: Bearer invalid\r\n\r\n"
         found = [await mesh.call(upstream, invalid) for upstream in upstreams]
-        assert found == ["401", "401", "api/mysql", "401" if is_new else CLOSED]
+        assert found == ["401", "401", "api/mysql", "401" if is_default else CLOSED]
         assert await mesh.call("api:other", QUERY) == CLOSED
-        assert [(await explained(mesh, port))[3] for port in ("mysql", "other")] == [200, 200 if is_new else 403]
+        assert [(await explained(mesh, port))[3] for port in ("mysql", "other")] == [200, 200 if is_default else 403]
 
 
 @pytest.mark.parametrize(("name", "results"), [("tcp", ["401", "api/tcp"]), ("tcp=tcp", ["api/tcp", "api/tcp"])])
@@ -284,8 +284,8 @@ def attached(kind, *backends, name="api", parent=None, **spec):
     return manifest(kind, {"parentRefs": [{**PARENT, **(parent or {})}], "rules": rules, **spec}, name)
 
 
-@in_both_clusters("protocol")
-async def test_connections_are_split_by_weight_between_subsets_and_services(autojump_clock, is_new):
+@in_both_settings("protocol")
+async def test_connections_are_split_by_weight_between_subsets_and_services(autojump_clock, is_default):
     async with port_mesh() as mesh:
         await mesh.serve("api", 8080, "a", meta={"version": "v1"})
         await mesh.serve("api", 8081, "b", meta={"version": "v2"})
@@ -296,7 +296,7 @@ async def test_connections_are_split_by_weight_between_subsets_and_services(auto
         counts = await mesh.calls(60, "api")
         assert set(counts) == {"a", "next"}
         assert counts["a"] > 45
-        assert await mesh.protocol("api") == ("http" if is_new else "tcp")  # the callee's sidecar detects it
+        assert await mesh.protocol("api") == ("http" if is_default else "tcp")  # the callee's sidecar detects it
         await mesh.apply(
             attached("TCPRoute", {"name": "next", "weight": 9}, {"name": "api"}, {"name": "x", "weight": 0})
         )

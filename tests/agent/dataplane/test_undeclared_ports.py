@@ -431,7 +431,7 @@ async def test_opting_in_and_out_keeps_relayed_connections(autojump_clock, proje
                 assert await stream.receive_some() == b"NOOP\r\n"
 
 
-@pytest.mark.older_cluster("detect_undeclared_ports", reason="tests the adoption")
+@pytest.mark.opposite_setting("detect_undeclared_ports", reason="tests the adoption")
 async def test_an_existing_cluster_relays_the_calls_and_lists_the_waiting_rules(autojump_clock, project):
     async with project(TEAPOT) as shop:
         await shop.start("geo", 8083)

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from tests.support.resources.field_table import manifest
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 from tests.support.sidecars.port_mesh import CLOSED, QUERY, REQUEST, exchange, port_mesh
 
 
@@ -32,9 +32,9 @@ async def test_a_pooled_connection_stays_with_its_port_when_the_default_port_cha
     ],
     ids=["another default", "swapped numbers"],
 )
-@in_both_clusters("protocol")
+@in_both_settings("protocol")
 async def test_an_open_connection_follows_the_rules_of_the_port_that_it_reached(
-    autojump_clock, upstream, number, ports, is_new
+    autojump_clock, upstream, number, ports, is_default
 ):
     async with port_mesh() as mesh:
         await mesh.serve("api", {"one": 8080, "two": 8081, "three": 8082})
@@ -42,7 +42,7 @@ async def test_an_open_connection_follows_the_rules_of_the_port_that_it_reached(
         before, after = await mesh.connect(upstream), await mesh.connect(upstream)
         await trio.sleep(1)
         await mesh.serve("api", ports)
-        data = QUERY if is_new else REQUEST  # a detected request is forwarded by the current rules
+        data = QUERY if is_default else REQUEST  # a detected request is forwarded by the current rules
         assert await exchange(before, data) == ("api/one" if number == 8080 else "api/two")
         await mesh.apply(deny({"to": [{"operation": {"ports": [str(number)]}}]}))
         assert await exchange(after, data) == CLOSED

@@ -59,7 +59,7 @@ async def test_the_table_is_true(kind, protocol, tmp_path, autojump_clock):
     assert not wrong, "\n".join(wrong)
 
 
-@pytest.mark.older_cluster("move_dialed_calls", "detect_undeclared_ports", reason="tests the reports without them")
+@pytest.mark.opposite_setting("move_dialed_calls", "detect_undeclared_ports", reason="tests the reports without them")
 @pytest.mark.parametrize("kind", [ShortName, UndeclaredPort, DiscoveredAddress], ids=lambda kind: kind.__name__)
 async def test_the_reports_are_true_in_a_cluster_without_the_new_defaults(kind, tmp_path, autojump_clock):
     async with running(kind, GRPC, tmp_path) as column:

@@ -1,8 +1,8 @@
-"""The defaults of a new cluster, which the shared fixtures apply.
+"""The entry cluster-defaults, which every cluster stores and the shared fixtures apply.
 
-A test of a cluster that was created by an earlier release names the defaults that it lacks:
+A test of an operator's other choice names the setting. The opposite of the protocol `auto` is `tcp`.
 
-    @pytest.mark.older_cluster("strict_paths", reason="only one reading of a path is authorized")
+    @pytest.mark.opposite_setting("hide_error_details", reason="the test reads the error's text")
 
 A fixture that a module shares follows only the module's `pytestmark`.
 """
@@ -11,27 +11,29 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.proxy_settings import CURRENT_DEFAULTS
+from mesh.proxy_settings import ALWAYS_ON
+from mesh.state.migrations.defaults import STORED_DEFAULTS
 
-_lacking: set[str] = set()
+OPPOSITES = dict.fromkeys(STORED_DEFAULTS.keys() - ALWAYS_ON, False) | {"protocol": "tcp", "http_check_failures": 1}
+_opposite: set[str] = set()
 
 
 @contextmanager
-def older_cluster(*keys: str) -> Iterator[None]:
-    """Leave these defaults out of the fixtures for the duration of the block."""
-    unknown = set(keys) - CURRENT_DEFAULTS.keys()
-    assert not unknown, f"{sorted(unknown)} are not among the defaults of new clusters"
-    added = set(keys) - _lacking
-    _lacking.update(added)
+def opposite_setting(*keys: str) -> Iterator[None]:
+    """Give the fixtures the opposites of these defaults for the duration of the block."""
+    unknown = set(keys) - OPPOSITES.keys()
+    assert not unknown, f"{sorted(unknown)} have no opposite"
+    added = set(keys) - _opposite
+    _opposite.update(added)
     try:
         yield
     finally:
-        _lacking.difference_update(added)
+        _opposite.difference_update(added)
 
 
 def cluster_defaults() -> dict[str, object]:
-    """Return the defaults of the current test's cluster."""
-    return {key: value for key, value in CURRENT_DEFAULTS.items() if key not in _lacking}
+    """Return the mesh-wide settings of the current test's cluster."""
+    return {**STORED_DEFAULTS, **{key: OPPOSITES[key] for key in _opposite}}
 
 
 def defaults_entry() -> ConfigEntry:

@@ -1,7 +1,7 @@
 """The cluster's defaults for configurations that a test builds without the renderer.
 
 The real renderers produce a sidecar and a gateway with and without the defaults. Each field that differs gets its new
-value wherever the test's configuration has that field's default. To keep the old value, use the mark `older_cluster`.
+value wherever the test's configuration has that field's default. For the other value, use `opposite_setting`.
 Such a configuration declares its protocols, so the default `protocol` does not apply to it.
 """
 

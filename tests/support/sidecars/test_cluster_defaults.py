@@ -9,12 +9,12 @@ from agent.common.config.loader import load
 from agent.server.leader.first_entries import initial_entries
 from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.proxy.sidecar_config import GatewayListener
-from mesh.proxy_settings import CURRENT_DEFAULTS
+from mesh.state.migrations.defaults import STORED_DEFAULTS
 from mesh.traffic.policy import OutlierDetection, RetryBudget
 from tests.support.agents.meshed_cluster import meshed
 from tests.support.agents.workers import Authority
 from tests.support.gateways.gateway_agent import gateway_mesh
-from tests.support.sidecars.cluster_defaults import cluster_defaults, defaults_entry, older_cluster
+from tests.support.sidecars.cluster_defaults import cluster_defaults, defaults_entry, opposite_setting
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 from tests.support.sidecars.rendered_defaults import differences, rendered_proxies
 
@@ -51,7 +51,7 @@ async def test_a_mesh_in_this_process_has_every_default(autojump_clock):
     async with manifest_mesh() as mesh:
         await mesh.add("api")
         await mesh.apply()
-        assert mesh.backend.fsm.store.config.get(*CLUSTER_DEFAULTS).body == {"Config": CURRENT_DEFAULTS}
+        assert mesh.backend.fsm.store.config.get(*CLUSTER_DEFAULTS).body == {"Config": STORED_DEFAULTS}
         (api,) = mesh.worker.configs[-1].sidecars
         assert (api.inbound.detects, api.strict_paths) == (True, True)
 
@@ -59,21 +59,21 @@ async def test_a_mesh_in_this_process_has_every_default(autojump_clock):
 @pytest.mark.slow
 def test_an_agent_with_gateways_has_every_default(tmp_path):
     with gateway_mesh(tmp_path) as mesh:
-        assert json.loads(mesh.agent.get("/v1/config/cluster-defaults/global"))["Config"] == CURRENT_DEFAULTS
+        assert json.loads(mesh.agent.get("/v1/config/cluster-defaults/global"))["Config"] == STORED_DEFAULTS
 
 
 @pytest.mark.slow
 def test_a_cluster_with_sidecars_has_every_default(tmp_path):
     with meshed(tmp_path, "-proxy-workers=1", servers=1, clients=1) as mesh:
-        assert json.loads(mesh.web.get("/v1/config/cluster-defaults/global"))["Config"] == CURRENT_DEFAULTS
+        assert json.loads(mesh.web.get("/v1/config/cluster-defaults/global"))["Config"] == STORED_DEFAULTS
 
 
-@pytest.mark.parametrize("key", [key for key in CURRENT_DEFAULTS if key != "protocol"])  # the test declares that
+@pytest.mark.parametrize("key", [key for key in STORED_DEFAULTS if key != "protocol"])  # the test declares that
 def test_a_configuration_that_a_test_builds_has_each_default_as_the_renderer_sets_it(key):
-    with older_cluster(key):
+    with opposite_setting(key):
         built, rendered = built_proxies(), rendered_proxies(cluster_defaults())
     built_changes = set(differences(built, built_proxies()))
-    assert built_changes <= set(differences(rendered, rendered_proxies(CURRENT_DEFAULTS)))
+    assert built_changes <= set(differences(rendered, rendered_proxies(STORED_DEFAULTS)))
     assert bool(built_changes) == (key not in OF_WORKLOADS)
 
 
@@ -83,11 +83,11 @@ def test_a_retry_budget_replaces_its_default_and_an_outlier_rule_does_not():
     assert (target.avoids_unhealthy, target.throttles_retries) == (True, False)
 
 
-@pytest.mark.older_cluster("strict_paths", "protocol", reason="tests the mark")
+@pytest.mark.opposite_setting("strict_paths", "protocol", reason="tests the mark")
 def test_the_mark_leaves_out_only_the_defaults_that_it_names():
-    assert CURRENT_DEFAULTS.keys() - cluster_defaults().keys() == {"strict_paths", "protocol"}
+    assert STORED_DEFAULTS.keys() - cluster_defaults().keys() == {"strict_paths", "protocol"}
 
 
 def test_only_a_default_can_be_left_out():
-    with pytest.raises(AssertionError, match="bind_port"), older_cluster("bind_port"):
+    with pytest.raises(AssertionError, match="bind_port"), opposite_setting("bind_port"):
         pass

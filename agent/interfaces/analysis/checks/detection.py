@@ -12,11 +12,11 @@ from agent.interfaces.analysis.workloads import MemberTags, Workloads
 from mesh.agent_levels import LEVEL_0_4
 from mesh.findings import kinds
 from mesh.findings.objects import entry_ref, node_refs, service_refs
-from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, PROXY_DEFAULTS, ConfigEntry
 from mesh.model.ports import AUTO
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
-from mesh.traffic.effective import PROXY_DEFAULTS, general_config
+from mesh.traffic.effective import general_config
 from mesh.traffic.entries.defaults import ServiceDefaults
 
 

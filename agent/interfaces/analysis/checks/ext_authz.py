@@ -18,14 +18,14 @@ from mesh.filters.ext_authz.stored import PROVIDER_SPEC
 from mesh.findings import kinds
 from mesh.findings.objects import ObjectRef, entry_ref, intentions_ref, service_ref
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND
-from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.config_entry import PROXY_DEFAULTS, RESOURCE, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention, is_audit
 from mesh.names import fold
 from mesh.resources.document import Document, document_of
 from mesh.resources.gateway_api.backends import backend_references, backend_target
 from mesh.resources.gateway_api.parents import gateway_parents
 from mesh.resources.names import NameScope, matches_any_name
-from mesh.traffic.effective import PROXY_DEFAULTS, may_carry_http
+from mesh.traffic.effective import may_carry_http
 from mesh.traffic.ports import ServicePorts
 
 

@@ -7,7 +7,6 @@ from mesh.errors import format_list
 from mesh.findings.declaration import Check, FindingKind, Level
 from mesh.findings.kinds import KINDS
 from mesh.findings.objects import ObjectRef
-from mesh.model.tuples import unpacks_as
 
 NAMES_MAX = 5  # in one finding about the configuration
 OBJECTS_MAX: Final = 20
@@ -18,7 +17,6 @@ _NAMED_CHECKS: Final[dict[tuple[str | None, str], Check]] = {
 }
 
 
-@unpacks_as(5, compares_all=False)
 class Finding(NamedTuple):
     """The result of one check. Create it with `of`. Findings are equal if their first five fields are.
 

@@ -32,7 +32,6 @@ from agent.interfaces.analysis.checks.pod_identities import check_pod_identities
 from agent.interfaces.analysis.checks.telemetry import selects_providers, unusable_collectors
 from agent.interfaces.analysis.checks.upgrades import (
     check_upgrade,
-    unenforced_restrictions,
 )
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
@@ -46,7 +45,7 @@ from mesh.errors import ConfigError, Refused
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
 from mesh.findings.objects import entry_ref, intentions_ref
-from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, PROXY_DEFAULTS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.permission import PORT
 from mesh.model.ports import AUTO
@@ -69,7 +68,7 @@ from mesh.resources.token_providers import tests_jwt_claims
 from mesh.resources.translate import translate
 from mesh.resources.validity import SECURITY_KINDS, SELECTING_KINDS, dropped_fields
 from mesh.state.validation import intentions_of
-from mesh.traffic.effective import PROXY_DEFAULTS, Entries, may_carry_http
+from mesh.traffic.effective import Entries, may_carry_http
 from mesh.traffic.graph import by_name
 
 DEFAULTS_KINDS = ("service-defaults", *GENERAL_KINDS)  # the config entries that declare protocols
@@ -132,7 +131,6 @@ class PolicyChecks:
                 *_check_intentions(intentions, workloads),
                 *check_pod_identities(workloads.proxies, intentions, default_allow=default_allow),
                 *widened_originals(workloads),
-                *unenforced_restrictions(stored.values(), workloads, members),
                 *undetected_protocols(workloads, members),
                 *unasked_providers(stored.values(), workloads, members),
                 *unusable_providers(stored.values(), workloads, inputs),

@@ -1,25 +1,15 @@
 """Findings about what an earlier release stored, and this release reads or validates differently."""
 
-from collections.abc import Iterable, Iterator
-from itertools import product
+from collections.abc import Iterator
 
-from agent.cluster.gossip.servers import agent_level
 from agent.common.config.documents import read_yaml
 from agent.common.definitions.resources import read_resources
 from agent.common.parsing.notices import collect_warnings
 from agent.common.parsing.yaml_limits import MisplacedYaml
-from agent.interfaces.analysis.checks.finding import Finding, list_names
-from agent.interfaces.analysis.workloads import MemberTags, Workloads
-from mesh.agent_levels import AGENT_LEVEL
 from mesh.causes import Cause, as_caused
 from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
-from mesh.findings.objects import entry_ref, node_refs
-from mesh.model.catalog import TERMINATING_KIND
-from mesh.model.config_entry import ConfigEntry
-from mesh.names import fold
-from mesh.proxyconfig.restrictions import ignored_restrictions
 from mesh.resources.document import Document, document_of, once_per_version
 from mesh.resources.gateway_api.parents import gateway_parents
 from mesh.resources.istio.service_entry_caveats import mtls_note
@@ -28,24 +18,6 @@ from mesh.resources.validity import dropped_fields
 from mesh.traffic.fields import Table
 
 _CORRECT = "correct it and apply it again"
-
-
-def unenforced_restrictions(
-    entries: Iterable[ConfigEntry], workloads: Workloads, members: MemberTags
-) -> Iterator[Finding]:
-    """Yield the stored restrictions that older agents ignore. They can cut clients once those are upgraded."""
-    older: dict[int, dict[str, set[str]]] = {}  # by level and service, the nodes with its proxies
-    for node, service in (*((one.node, fold(one.service)) for one in workloads.all), *workloads.terminating):
-        if (level := agent_level(members.get(node, {})) or AGENT_LEVEL) < AGENT_LEVEL:
-            older.setdefault(level, {}).setdefault(service, set()).add(node)
-    for entry, level in product(entries, sorted(older)):
-        if ignored := ignored_restrictions(entry, level):
-            is_for_one = entry.kind in ("service-defaults", TERMINATING_KIND)
-            nodes = older[level].get(fold(entry.name)) if is_for_one else set[str]().union(*older[level].values())
-            if nodes:
-                text = f"the older agent on {list_names(nodes)} ignores {' and '.join(ignored)}"
-                advice = "check that the callers comply, then upgrade the agent"
-                yield Finding.of(kinds.OLDER_AGENT, text, advice, entry_ref(entry.kind, entry.name), *node_refs(nodes))
 
 
 def check_upgrade(document: Document) -> Iterator[tuple[FindingKind, str, str]]:

@@ -23,7 +23,7 @@ from agent.interfaces.analysis.explanation import (
     explain,
 )
 from tests.agent.dataplane.detecting_scene import AUTO, HTTP_POLICIES
-from tests.support.sidecars.both_clusters import in_both_clusters
+from tests.support.sidecars.both_settings import in_both_settings
 from tests.support.sidecars.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
 from tests.support.sidecars.random_configs import Request, accepted_config, add_services, random_request
 
@@ -201,13 +201,13 @@ async def check_seed(seed: int, reached: Counter[str]) -> None:
 
 
 @pytest.mark.extended
-@in_both_clusters("protocol")
-async def test_sidecars_do_what_explain_predicts(autojump_clock, is_new):
+@in_both_settings("protocol")
+async def test_sidecars_do_what_explain_predicts(autojump_clock, is_default):
     reached: Counter[str] = Counter()
     for seed in SEEDS:
         await check_seed(seed, reached)
     if len(SEEDS) >= 100 or "EXPLAIN_SEEDS" not in os.environ:
-        covered = set(COVERED) - (RELAYED if is_new else set())
+        covered = set(COVERED) - (RELAYED if is_default else set())
         assert {name: reached[name] for name in covered if reached[name] < 2} == {}
 
 

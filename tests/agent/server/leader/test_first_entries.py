@@ -1,19 +1,15 @@
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from agent.cluster.state.backends.formats import require_known
 from agent.common.config import load
 from agent.common.definitions import check_definitions, configured_entries
-from agent.server.leader.first_entries import initial_entries, write_first_entries, write_initial_entries
-from mesh.errors import ConfigError, Refused
+from agent.server.leader.first_entries import initial_entries, write_first_entries
+from mesh.errors import ConfigError
 from mesh.model.command import ConfigEntrySet
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.formats import level_of
-from mesh.model.ownership import require_owner
 from mesh.model.query import GetConfigEntry, ReadOptions
-from mesh.proxy_settings import CURRENT_DEFAULTS
+from mesh.state.migrations.defaults import STORED_DEFAULTS
 from tests.support.state.state_backend import MemoryBackend, WallClock
 
 FIRST = """
@@ -64,33 +60,15 @@ async def test_a_cluster_begins_with_the_entries_of_its_configuration(tmp_path: 
     assert await protocol() == {"protocol": "grpc"}
 
 
-def test_the_initial_protocol_gives_way_to_bootstrap_entries_primaries_and_owners(tmp_path: Path) -> None:
-    path = tmp_path / "a.hcl"
-    path.write_text(FIRST + 'connect { initial_protocol = "auto" }')
-    config = load({}, [path])
-    assert [one.kind for one in initial_entries(config)] == ["cluster-defaults"]
-    config = replace(config, bootstrap_entries=())
-    assert initial_entries(replace(config, primary_datacenter="other")) == ()
-    defaults, entry = initial_entries(config)
-    assert not any("hide_error_details" in one.body["Config"] for one in initial_entries(load({"dev": True}, [])))
-    assert entry.body == {"Config": {"protocol": "auto", "hide_error_details": True}}
-    assert defaults.body == {"Config": CURRENT_DEFAULTS}
-    require_owner("kubernetes/a", entry)
-    with pytest.raises(Refused, match="written directly"):
-        require_owner("kubernetes/a", replace(entry, modify_index=9))
+def test_every_new_cluster_but_a_secondary_stores_the_same_defaults() -> None:
+    def stored(flags: dict[str, object], *fragments: str) -> list[object]:
+        return [entry.body["Config"] for entry in initial_entries(load(flags, [], fragments=list(fragments)))]
 
-
-async def test_an_entry_that_waits_for_an_upgrade_holds_back_no_other():
-    backend, entries = MemoryBackend(), initial_entries(load({"dev": True}, []))
-
-    async def commit(command):
-        require_known(level_of(command), {"old": 77})
-        await backend.apply(command)
-
-    with pytest.raises(Refused, match="server old"):
-        await write_first_entries(entries, backend, commit, WallClock(1.0), "dc1")
-    await write_initial_entries(entries, backend, commit, WallClock(1.0), "dc1")
-    assert [command.entry.kind for command in backend.commands] == ["proxy-defaults"]
+    plain = {"server": True, "bootstrap": True, "data_dir": "/var/lib/mesh", "bind": "127.0.0.1"}
+    assert stored(plain) == [STORED_DEFAULTS]
+    assert stored({"dev": True}) == [{**STORED_DEFAULTS, "hide_error_details": False}]
+    assert stored(plain, 'connect { initial_protocol = "http" }') == [{**STORED_DEFAULTS, "protocol": "http"}]
+    assert stored(plain, 'primary_datacenter = "other"') == []
 
 
 def test_an_invalid_bootstrap_entry_is_rejected_at_startup(tmp_path: Path) -> None:

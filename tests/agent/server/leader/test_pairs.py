@@ -16,10 +16,10 @@ from mesh.model.command import COMMAND_CODEC, ConfigEntrySet, Deregister, PairsR
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.formats import LEVEL, level_of
 from mesh.model.learning import periods_of
+from mesh.model.ownership import unedited_mark
 from mesh.model.pairs import DAY_S, Pair, Seen
 from mesh.state import snapshot
 from mesh.state.fsm import Fsm
-from mesh.state.overrides import unedited_mark
 from mesh.state.store import Store
 from tests.support.sidecars.managed_sidecars import proxy_of
 from tests.support.state.acl_states import may, rights

@@ -37,7 +37,7 @@ def test_status_compares_the_acl_mode_and_default_policy(world):
         assert [expected in one for one in status.problems if "ACL rule" in one] == ([True] if expected else [])
 
 
-def test_status_reports_locks_and_semaphores_that_are_held_in_both_clusters(world):
+def test_status_reports_locks_and_semaphores_that_are_held_in_both_settings(world):
     world.fake.put("session", "theirs", ID="theirs", Node="db1", Name="patroni")
     for key in ("pg/leader", "jobs/theirs", "only-consul", "released"):
         world.fake.put("key", key, Key=key, Session="theirs")

@@ -1,0 +1,125 @@
+"""The steps that bring the rows of an earlier release to today's level."""
+
+import pytest
+
+from mesh.agent_levels import PREVIOUS
+from mesh.model.command import ConfigEntryDelete, ConfigEntrySet, FormatsBegin, ReplicationSet
+from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, ConfigEntry
+from mesh.model.formats import LEVEL
+from mesh.model.ownership import MIGRATED_KEY, OWNER_KEY
+from mesh.model.replication import Replica, ReplicationState
+from mesh.model.scopes import MESH_WIDE
+from mesh.proxy_settings import ALWAYS_ON, SETTINGS
+from mesh.state.migrations.defaults import STORED_DEFAULTS
+from mesh.state.store import Store
+from mesh.traffic.effective import TrafficConfig
+
+
+def previous_store(cluster=None, proxy=None, *, primarys=None, owner=""):
+    """Return a store of the previous release with these settings. `primarys` are the entries of a primary."""
+    store = Store()
+    store.formats, store.roots.cluster_id = PREVIOUS.formats, "a-cluster"
+    for key, config in ((CLUSTER_DEFAULTS, cluster), (PROXY_DEFAULTS, proxy)):
+        meta = {OWNER_KEY: owner} if owner and key == PROXY_DEFAULTS else {}
+        if config is not None:
+            store.config.put(ConfigEntry(*key, {"Config": config}, meta), None, 2, set())
+    if primarys is not None:
+        store.replicas.state = ReplicationState("on")
+        for key, config in primarys.items():
+            store.replicas.rows[key] = Replica(ConfigEntry(*key, {"Config": config}, create_index=1))
+        store.replicas.merge(primarys, store.config, store.intentions, 3, set())
+    return store
+
+
+def upgraded(store):
+    store.apply(10, FormatsBegin(LEVEL), set())
+    return store
+
+
+def settings(store, key):
+    entry = store.config.get(*key)
+    return entry and entry.body["Config"]
+
+
+def protocols(store):
+    """Return an undeclared service's protocol in the stored entries, and in those that proxies get."""
+    served = {entry.key: entry for entry in store.config.in_scope(MESH_WIDE)}
+    return {TrafficConfig(rows).service("api").protocol.value for rows in (store.config.rows, served)}
+
+
+def test_the_stored_defaults_are_the_built_in_ones():
+    assert {key for key in STORED_DEFAULTS if key in ALWAYS_ON or key not in SETTINGS} == ALWAYS_ON
+    for key in STORED_DEFAULTS.keys() - ALWAYS_ON - {"protocol"}:
+        assert STORED_DEFAULTS[key] == SETTINGS[key].default
+
+
+def test_a_cluster_without_defaults_gets_them_and_keeps_tcp_as_a_setting():
+    store = previous_store()
+    assert protocols(store) == {"tcp"}
+    upgraded(store)
+    assert (settings(store, CLUSTER_DEFAULTS), settings(store, PROXY_DEFAULTS)) == (
+        STORED_DEFAULTS,
+        {"protocol": "tcp"},
+    )
+    assert MIGRATED_KEY in store.config.get(*PROXY_DEFAULTS).meta
+    assert protocols(store) == {"tcp"}
+    store.apply(11, ConfigEntryDelete(*PROXY_DEFAULTS), set())
+    assert protocols(store) == {"auto"}
+
+
+def test_agents_of_the_previous_release_do_not_get_the_migrated_protocol_as_a_declaration():
+    served = [entry.body["Config"] for entry in upgraded(previous_store()).config.in_scope(MESH_WIDE)]
+    assert served == [{key: value for key, value in STORED_DEFAULTS.items() if key != "protocol"}, {}]
+
+
+def test_a_new_cluster_is_not_migrated():
+    assert upgraded(Store()).config.rows == {}
+
+
+def test_a_cluster_with_all_defaults_is_not_written_to():
+    store = upgraded(previous_store(dict(STORED_DEFAULTS), {"protocol": "auto", "hide_error_details": True}))
+    assert store.config.index == 2
+
+
+def test_an_operators_choices_stay_and_the_switches_for_old_behaviour_go():
+    proxy = {"protocol": "http", "move_dialed_calls": False, "strict_paths": False}
+    store = upgraded(previous_store({"hide_error_details": False, "scale_workers": False}, proxy))
+    assert settings(store, CLUSTER_DEFAULTS) == {**STORED_DEFAULTS, "hide_error_details": False}
+    assert settings(store, PROXY_DEFAULTS) == {"protocol": "http", "move_dialed_calls": False}
+
+
+def test_an_owners_proxy_defaults_are_left_alone():
+    store = upgraded(previous_store(proxy={"route_labels": True}, owner="kubernetes/a"))
+    assert (settings(store, PROXY_DEFAULTS), protocols(store)) == ({"route_labels": True}, {"tcp"})
+
+
+@pytest.mark.parametrize(
+    "command", [ConfigEntryDelete(*CLUSTER_DEFAULTS), ConfigEntrySet(ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {}}))]
+)
+def test_cluster_defaults_cannot_lose_the_built_in_values(command):
+    store = upgraded(previous_store({"protocol": "auto", "move_dialed_calls": False}))
+    store.apply(11, command, set())
+    assert settings(store, CLUSTER_DEFAULTS) == STORED_DEFAULTS
+
+
+@pytest.mark.parametrize("primarys", [{}, {CLUSTER_DEFAULTS: {}}, {PROXY_DEFAULTS: {"route_labels": True}}])
+def test_a_secondary_leaves_the_migration_to_its_primary_until_replication_ends(primarys):
+    store = upgraded(previous_store(primarys=primarys))
+    assert all(entry.is_replicated for entry in store.config.rows.values())
+    assert protocols(store) == {"tcp"}
+    store.apply(11, ReplicationSet("off"), set())
+    assert settings(store, CLUSTER_DEFAULTS) == STORED_DEFAULTS
+    assert protocols(store) == {"tcp"}
+
+
+def test_a_secondary_with_its_own_proxy_defaults_migrates_itself():
+    store = upgraded(previous_store(proxy={"route_labels": True}, primarys={}))
+    assert settings(store, PROXY_DEFAULTS) == {"route_labels": True, "protocol": "tcp"}
+    assert settings(store, CLUSTER_DEFAULTS) == STORED_DEFAULTS
+
+
+@pytest.mark.parametrize(("primarys", "protocol"), [({}, "tcp"), ({CLUSTER_DEFAULTS: STORED_DEFAULTS}, "auto")])
+def test_a_secondary_that_writes_cluster_defaults_keeps_its_primarys_protocol(primarys, protocol):
+    store = upgraded(previous_store(primarys=primarys))
+    store.apply(11, ConfigEntrySet(ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {}, "MetricsPort": 9102})), set())
+    assert protocols(store) == {protocol}
