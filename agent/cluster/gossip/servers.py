@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 import trio
 
-from agent.cluster.gossip.security_tags import INTENTIONS_TAG, own_intention_policy
+from agent.cluster.gossip.security_tags import own_intention_policy
 from agent.system.net.addresses import Address, split_address
 from agent.system.reconnection import Reconnection
 from agent.system.subscribers import Subscribers
 from agent.system.version import VERSION
-from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, LEVEL_0_4, OlderAgents
+from mesh.agent_levels import AGENT_LEVEL, PREVIOUS, OlderAgents
 from mesh.causes import Cause, Caused
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
 from mesh.gossip.members import Member
@@ -46,8 +46,6 @@ JOIN_TOKEN_ADVICE = (  # for an agent without a gossip key
     "stop this agent, move its data directory elsewhere, and run here what `mesh join-token create -command` prints "
     "on a server"
 )
-# The releases that have no LEVEL_TAG, by the start of their VERSION_TAG. Later releases are never added.
-_UNADVERTISED_LEVELS = {"0.2.": LEVEL_0_2, "0.3.": LEVEL_0_3, "0.4.": LEVEL_0_4}
 
 
 class ServerMember(msgspec.Struct, frozen=True):
@@ -108,17 +106,21 @@ def retention_s(tags: Mapping[str, str]) -> float:
 
 
 def agent_level(tags: Mapping[str, str]) -> int | None:
-    """Return the level of a member's agent, or None if the member is not a Mesh agent, but Serf's or Consul's."""
-    if level := _number(tags.get(LEVEL_TAG, "")):
-        return level
-    if VERSION_TAG in tags:
-        return _UNADVERTISED_LEVELS.get(tags[VERSION_TAG][:4], LEVEL_0_3 if INTENTIONS_TAG in tags else LEVEL_0_2)
-    return LEVEL_0_1 if tags.get("build", "").endswith(":mesh") else None
+    """Return a member's level, 0 if it advertises none, or None if it is not a Mesh agent, but Serf's or Consul's."""
+    is_mesh = LEVEL_TAG in tags or tags.get("build", "").endswith(":mesh")
+    return _number(tags.get(LEVEL_TAG, "")) if is_mesh else None
+
+
+def is_too_old(tags: Mapping[str, str]) -> bool:
+    """Return whether the tags are those of a Mesh agent that is older than `PREVIOUS`."""
+    level = agent_level(tags)
+    return level is not None and level < PREVIOUS.level
 
 
 def is_below(level: int, tags: Mapping[str, str] | None) -> bool:
     """Return whether the tags are those of a Mesh agent below this level. A node that is no member has None."""
-    return (agent_level(tags or {}) or level) < level
+    own = agent_level(tags or {})
+    return own is not None and own < level
 
 
 def _common_tags(datacenter: str, node_id: str, build: str) -> dict[str, str]:
