@@ -305,9 +305,6 @@ DATACENTER_OK = _REMOTE_CLUSTER.passed("datacenter-ok")
 DATACENTER_UNREACHABLE = _REMOTE_CLUSTER.kind(
     "datacenter-unreachable", "The servers of another datacenter do not respond.", "failure"
 )
-DATACENTER_OLDER = _REMOTE_CLUSTER.kind(
-    "datacenter-older", "Another datacenter runs a release that is too old.", "warning"
-)
 DATACENTER_SPLIT = _REMOTE_CLUSTER.kind(
     "datacenter-split", "Two clusters have the name of another datacenter.", "failure"
 )
@@ -358,9 +355,6 @@ _REVOCATIONS = Check(group="access", name="revocations")
 REVOCATIONS_INCOMPLETE = _REVOCATIONS.kind(
     "revocations-incomplete", "Some service certificates could not be revoked.", "warning"
 )
-REVOKED_CERTIFICATE_IN_USE = _REVOCATIONS.kind(
-    "revoked-certificate-in-use", "An older agent keeps a revoked certificate.", "warning"
-)
 
 _JOIN_TOKENS = Check(group="access", name="join tokens", is_advice=True, notifies="if strict")
 JOIN_TOKEN_IDLE = _JOIN_TOKENS.kind(
@@ -391,12 +385,6 @@ INTENTIONS_DEFAULT_ALLOW = _INTENTIONS.kind(
 _DEFAULT_POLICY = Check(group="access", name="default policy")
 DEFAULT_DENY_OVERRIDDEN = _DEFAULT_POLICY.kind(
     "default-deny-overridden", "The cluster's default is deny, but some agents set allow.", "failure"
-)
-DEFAULT_DENY_NOT_INHERITED = _DEFAULT_POLICY.kind(
-    "default-deny-not-inherited", "Older agents do not inherit the cluster's default deny.", "warning"
-)
-DEFAULT_DENY_OLDER_SERVER = _DEFAULT_POLICY.kind(
-    "default-deny-older-server", "No agent inherits a default deny while a server is older.", "warning"
 )
 DEFAULT_DENY_PARTIAL = _DEFAULT_POLICY.kind(
     "default-deny-partial", "Some agents set deny, but the cluster's default is allow.", "warning"
@@ -475,9 +463,6 @@ NEVER_MATCHES = _ACCESS.kind("never-matches", "A name, path, host, method or por
 NO_REQUEST_AUTHENTICATION = _ACCESS.kind(
     "no-request-authentication", "A policy tests claims that nothing verifies.", "warning"
 )
-PROTOCOL_ASSUMED = _ACCESS.kind(
-    "protocol-assumed", "A selected service declares no protocol, so its sidecar assumes `http`.", "warning"
-)
 JWT_SKIPPED = _ACCESS.kind("jwt-skipped", "A port skips JWT verification only because of its name.", "warning")
 NO_RULES = _ACCESS.kind("no-rules", "A `DENY` policy has no rules.", "warning")
 NEEDS_HTTP = _ACCESS.kind("needs-http", "HTTP conditions or JWT rules fail closed on a `tcp` service.", "failure")
@@ -486,15 +471,10 @@ NO_PROVIDER = _ACCESS.kind(
     "An [authorization provider](../how-to/external-authorization.md) is missing or cannot be called.",
     "failure",
 )
-OLDER_AGENT = _ACCESS.kind("older-agent", "An older agent ignores a resource, or enforces it differently.", "failure")
-OLDER_CALLER = _ACCESS.kind("older-caller", "Older sidecars of callers ignore or misread a resource.", "warning")
 SHARED_NAME = _ACCESS.kind("shared-name", "Callers from other namespaces bypass a resource.", "warning")
 NAMESPACE_IGNORED = _ACCESS.kind("namespace-ignored", "An old policy excludes a name in every namespace.", "warning")
 DRY_RUN_ENFORCED = _ACCESS.kind(
     "dry-run-enforced", "An old policy has lost its annotation `istio.io/dry-run`.", "warning"
-)
-CHANGED_MEANING = _ACCESS.kind(
-    "changed-meaning", "An [upgrade](../how-to/upgrade.md) changes the effect of a stored field.", "warning"
 )
 OUTDATED_RESOURCE = _ACCESS.kind(
     "outdated-resource", "A stored resource would now be rejected, but stays in effect.", "warning"
@@ -570,9 +550,6 @@ HOST_CONFLICT = _GATEWAY.kind(
     "Routes of several namespaces have a host name that is not [shared](../how-to/acl-tokens.md#host-names).",
     "warning",
 )
-INGRESS_AFTER_UPGRADE = _GATEWAY.kind(
-    "ingress-after-upgrade", "A part of an Ingress will not be served after the upgrade.", "warning"
-)
 MESH_GATEWAYS_DOWN = _GATEWAY.kind("mesh-gateways-down", "No mesh gateway of a remote cluster is healthy.", "warning")
 
 # Services
@@ -604,10 +581,6 @@ PROXIES_PENDING = _PROXIES.kind(
 _WORKLOADS = Check(group="services", name="workloads")
 WORKLOADS_OK = _WORKLOADS.passed("workloads-ok")
 
-_UPGRADE = Check(group="services", name="upgrade")
-UPGRADE_NOT_CHECKED = _UPGRADE.kind(
-    "upgrade-not-checked", "The effect of an upgrade on containers and units is unknown.", "unknown"
-)
 
 _TRAFFIC = Check(group="services", name="traffic")
 TRAFFIC_OK = _TRAFFIC.passed("traffic-ok")
@@ -628,11 +601,6 @@ TRACE_FORMAT_UNREAD = _TELEMETRY.kind(
     "trace-format-unread", "Calls get no spans, because Mesh does not read the format of their trace header.", "well"
 )
 
-_PROTOCOLS = Check(group="services", name="protocols")
-DETECTION_OFF = _PROTOCOLS.kind("detection-off", "Calls are relayed as TCP, because protocol detection is off.", "well")
-
-_EJECTION = Check(group="services", name="ejection")
-EJECTION_OFF = _EJECTION.kind("ejection-off", "Failing instances keep their share of the calls.", "well")
 
 _SERVICE = Check(group="services")
 SUSPECT = _SERVICE.kind(
@@ -703,10 +671,6 @@ PROXY_STARTING = _SERVICE.kind("proxy-starting", "The proxy has not started yet.
 PROXY_PROBLEM = _SERVICE.kind(
     "proxy-problem", "The proxy does not run as it was registered, for another reason.", "warning"
 )
-EGRESS_IGNORED = _SERVICE.kind("egress-ignored", "Egress rules do not apply to the proxy's workload.", "warning")
-ORIGINATION_BYPASSED = _SERVICE.kind(
-    "origination-bypassed", "Calls bypass the sidecar that would originate TLS.", "warning"
-)
 SERVICE_REVOKED = _SERVICE.kind("service-revoked", "This host may no longer run the service.", "warning")
 CERTIFICATE_DENIED = _SERVICE.kind("certificate-denied", "The proxy's request for a certificate is denied.", "warning")
 UNDECLARED_PROTOCOL = _SERVICE.kind(
@@ -773,9 +737,6 @@ NO_INSTANCE = _CONFIGURATION.kind("no-instance", "A route's destination has no i
 NO_SECRET = _CONFIGURATION.kind(
     "no-secret", "Proxies cannot use the Secret of a `DestinationRule`. Only in a status in Kubernetes.", "warning"
 )
-RULE_WAITING = _CONFIGURATION.kind(
-    "rule-waiting", "A rule takes effect for more calls after `mesh defaults -update`.", "warning"
-)
 NO_EJECTION = _CONFIGURATION.kind("no-ejection", "`maxEjectionPercent` is less than one instance.", "warning")
 NO_HASH = _CONFIGURATION.kind("no-hash", "A TCP port is hashed by an HTTP attribute.", "warning")
 DOES_NOT_COUNT = _CONFIGURATION.kind(
@@ -821,9 +782,6 @@ WRONG_NAMESPACE = _CONFIGURATION.kind(
 )
 UNDEFINED_SUBSET = _CONFIGURATION.kind(
     "undefined-subset", "A route leads to a subset that nothing defines. Only in notes.", "warning"
-)
-NO_DETECTION = _CONFIGURATION.kind(
-    "no-detection", "A new `proxy-defaults` entry ends protocol detection. Only in notes.", "warning"
 )
 REDIRECTED = _CONFIGURATION.kind(
     "redirected", "Connections to an external host's port now pass the sidecar. Only in notes.", "warning"

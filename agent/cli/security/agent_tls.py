@@ -162,7 +162,7 @@ def revoke(*, node: str, compromised: bool = False, keep_join_token: bool = Fals
         click.echo(f"Note: no current member is named {node}; check the name with `mesh members`", err=True)
     if not compromised:
         click.echo("Its services get no more calls. If it is not trusted, add -compromised to stop all their calls.")
-        warn_of_valid_certificates(api, (node,))
+        warn_of_valid_certificates(api)
         return
     try:
         api.attempt("PUT", f"{TLS}/rotate", {"services": ""})

@@ -17,11 +17,9 @@ from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.dry_run_view import days_flag
 from mesh.errors import ConfigError, format_count, format_list
-from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.intention import split_source
 from mesh.model.learning import WHOLE_MESH
 from mesh.names import fold
-from mesh.proxy_settings import ProxySettings
 
 F = TypeVar("F", bound=Callable[..., object])
 Row = dict[str, Any]
@@ -194,9 +192,6 @@ def _egress_rules(api: Api, days: int, scopes: Sequence[str], *, with_blocked: b
 
     found = _read(api, "/v1/mesh/egress", {"days": str(days)})
     warn_not_seen(found)
-    defaults = [cast(Row, api.aside(f"/v1/config/{kind}/global") or {}) for kind in GENERAL_KINDS]
-    if not any(ProxySettings(one.get("Config")).workload_egress for one in defaults):
-        _warn("egress rules apply to containers and units only after `mesh defaults -update`")
     return suggested_rules(api, found["Hosts"], scopes=scopes, with_blocked=with_blocked)
 
 

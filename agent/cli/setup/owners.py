@@ -11,7 +11,7 @@ from agent.cli.common.client import Api, CallFailed, Json, connect, segment
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.propagation import waits_for_proxies
-from agent.cli.security.revocations import warn_of_revoked_in_use, warn_of_valid_certificates
+from agent.cli.security.revocations import warn_of_valid_certificates
 from agent.cli.setup.changes import Changes, transaction
 from mesh.acl.owners import is_service
 from mesh.errors import Refused
@@ -125,7 +125,6 @@ def grant(*, names: dict[str, list[Json]], running: bool, project: str = "", **_
     for name, hosts in owners_by_name(api).items():
         if hosts[1:] and is_service(name) and "*" not in name and any(name in granted for granted in names.values()):
             click.echo(printable(f"Note: the instances on {', '.join(hosts)} share the calls to {name}."), err=True)
-    warn_of_revoked_in_use(api, names)
 
 
 @click.command(cls=FreeCommand)
@@ -146,8 +145,8 @@ def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
             click.echo(f"Revoked {', '.join(map(str, of_node))} from {node}.")
         except CallFailed as error:
             failures[node] = str(error)
-    if revoked := [node for node in names if node not in failures]:
-        warn_of_valid_certificates(api, revoked)
+    if names.keys() - failures.keys():
+        warn_of_valid_certificates(api)
     if failures:
         api.fail("\n".join(dict.fromkeys(failures.values())))
 

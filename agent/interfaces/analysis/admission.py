@@ -36,7 +36,6 @@ from mesh.model.remotes import RemoteCluster
 from mesh.model.workload_ports import direct_port_number, workload_ports
 from mesh.names import ServiceRef, is_service_label
 from mesh.proxy.any_port import inbound_at
-from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.inbound import inbound_listener, token_issuers, unverifiable_ports, with_tokens
 from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
@@ -112,12 +111,7 @@ class InboundSidecar:
         inbound = with_tokens(inputs, self._proxy, inbound, issuers, [])
         other = inbound_at(inbound, direct_port_number(self._port_name)) or inbound.ports[0]
         listener = next((one for one in inbound.ports if one.port_name == self._port_name), other)
-        config = config_of(
-            listener,
-            self._service,
-            ext_authz=inputs.providers,
-            strict_paths=ProxySettings(self._proxy.config).strict_paths,
-        )
+        config = config_of(listener, self._service, ext_authz=inputs.providers)
         relayed, detects = None, config.detected is not None
         is_only_relayed = self._is_envoy and config.protocol == "tcp"  # Envoy detects nothing
         if config.detected is not None and not is_only_relayed:

@@ -8,7 +8,6 @@ from agent.interfaces.analysis.located import Located
 from agent.system.net.addresses import join_address
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.workload import MESH_ENTRY
-from mesh.model.catalog import Service
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.resources.document import MESH_CONFIG
 from mesh.resources.names import meta_namespace
@@ -28,7 +27,7 @@ def egress_warnings(calls: Iterable[EgressKey], located: Located, before: Entrie
         by_caller.setdefault(call.caller, []).append(call)
     blocked, unsure = set[str](), set[str]()
     for caller, own_calls in by_caller.items():
-        for sidecar in (row.service for row in located.instances[caller] if _follows_egress_rules(row.service)):
+        for sidecar in (row.service for row in located.instances[caller]):
             old, new = (egress_of(sidecar, config) for config in configs)
             namespace = meta_namespace((sidecar.meta,))
             for call in (call for call in own_calls if call.namespace in ("", namespace) and _is_cut(call, old, new)):
@@ -39,11 +38,6 @@ def egress_warnings(calls: Iterable[EgressKey], located: Located, before: Entrie
         yield f"the change blocks recent calls to external hosts: {list_names(blocked)}"
     if unsure:
         yield f"the change may block recent calls to external hosts: {list_names(unsure)}{_MAY_BE_LISTED}"
-
-
-def _follows_egress_rules(sidecar: Service) -> bool:
-    settings = sidecar.proxy_settings
-    return not settings.host_workload or settings.workload_egress or bool(settings.egress_hosts)
 
 
 def _is_cut(call: EgressKey, old: Egress, new: Egress) -> bool:

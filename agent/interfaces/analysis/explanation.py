@@ -73,7 +73,6 @@ from mesh.proxyconfig.listener import HttpConfig, ListenerConfig
 from mesh.proxyconfig.neighbours import (
     any_port_listener,
     chooses_instances,
-    detects_undeclared_ports,
     undeclared_port_listener,
 )
 from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_services
@@ -509,31 +508,28 @@ class CalledPort:
         self.neighbours = tuple(neighbours_among(callers, facts.instances.get(label, ())))
         self.dialed_instance = ""  # the endpoint ID of the neighbour, if `listener` leads only to the dialed one
         if self.neighbours and (not wanted or wanted.isdecimal()):
-            self._call_undeclared(int(wanted or 0), *self.neighbours[0], callers, config or EffectiveConfig())
+            self._call_undeclared(int(wanted or 0), *self.neighbours[0], callers)
 
-    def _call_undeclared(
-        self, number: int, row: ServiceHealth, address: str, callers: Sequence[ServiceHealth], config: EffectiveConfig
-    ) -> None:
+    def _call_undeclared(self, number: int, row: ServiceHealth, address: str, callers: Sequence[ServiceHealth]) -> None:
         """Use the listener for a neighbour's other ports, unless it declares this one. 0 is its default port."""
         proxy, listening = row.service.proxy, listening_ports(row.service)
         assert proxy is not None
         if any(one.port and number in (0, one.port) for one in application_ports(proxy, proxy.local_service_port)):
             return
         number = number or (listening[0] if len(listening) == 1 else 0)
-        detects = detects_undeclared_ports(row.service, config)
         listener: OutboundListener | None
-        if detects and number in listening:
+        if number in listening:
             rows = [other for rows in self._inputs.instances.values() for other in rows]
             near = {endpoint_id(other): other.service for other, _address in neighbours_among(callers, rows)}
             listener = undeclared_port_listener(self._inputs, row, (address, number), near, self._here, [])
         else:
-            general = any_port_listener(self.render, row, address, detects=detects)
+            general = any_port_listener(self.render, row, address, detects=True)
             listener = outbound_at(general, number) if number else general
         if listener is not None:
             self.listener, self.exists, self.other_names = listener, True, ()
             is_routed = bool(listener.bind_port) and chooses_instances(chain_at(self._chain, row.service, number))
             self.dialed_instance = "" if is_routed else endpoint_id(row)
-            self.protocol = self.render.undeclared_protocol if detects else "tcp"
+            self.protocol = self.render.undeclared_protocol
 
     def _upstream(self, wanted: str, callers: Iterable[ServiceHealth]) -> Upstream:
         """Return the caller's upstream for the port, which may have settings of its own, or else a plain one."""

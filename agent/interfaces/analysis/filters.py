@@ -45,14 +45,10 @@ def config_of(
     service: str,
     labels: Iterable[tuple[str, str]] = (),
     ext_authz: Iterable[ExtAuthzProvider] = (),
-    *,
-    strict_paths: bool = False,
 ) -> ListenerConfig:
     """Return a rendered listener as a sidecar of `service` serves it."""
     metadata, providers = tuple(sorted(labels)), tuple(ext_authz)
-    sidecar = SidecarConfig(
-        "", service, "", "", "", "", "", (), service_metadata=metadata, ext_authz=providers, strict_paths=strict_paths
-    )
+    sidecar = SidecarConfig("", service, "", "", "", "", "", (), service_metadata=metadata, ext_authz=providers)
     return listener_config(sidecar, listener)
 
 

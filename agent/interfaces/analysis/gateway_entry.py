@@ -70,7 +70,6 @@ class GatewayView:
     ) -> None:
         self.rows = rows
         self.intentions: tuple[Intention, ...] = ()  # for the listeners that mesh services call
-        self._has_older_agents = state.has_older_agents
         self.renderer = GatewayRenderer(datacenter, state.compiler)
         host = HostInputs(
             datacenter,
@@ -101,7 +100,6 @@ class GatewayView:
             lambda _reference: _ANY_CREDENTIAL,
             registered=lambda name: registered.get(name, ()),
             intentions=self.intentions,
-            has_older_agents=self._has_older_agents,
         )
         self.rendered = self.renderer.render(inputs)
 

@@ -53,8 +53,6 @@ class GatewayState:
         configs: ConfigCompiler,
         compiler: GatewayCompiler,
         now_s: float,
-        *,
-        has_older_agents: bool = False,
     ) -> None:
         rows = [row for node in nodes.value for row in node.instances()]
         backends: dict[str, list[ServiceHealth]] = {}
@@ -62,7 +60,6 @@ class GatewayState:
             if name := _mesh_service(row.service):
                 backends.setdefault(fold(name), []).append(row)
         self._applications = {fold(row.service.service) for row in rows if not row.service.kind}
-        self.has_older_agents = has_older_agents
         self.applied = applied
         self.stored = {**applied, **proposed}
         for name, row in _linked_services(self.stored, rows):
@@ -188,10 +185,7 @@ def _mesh_service(service: Service) -> str:
 class GatewayReader:
     """The source of `GatewayState`s. It keeps what it has compiled between reads."""
 
-    def __init__(
-        self, datacenter: str, unix_time_s: Callable[[], float], has_older_agents: Callable[[], bool] = bool
-    ) -> None:
-        self._has_older_agents = has_older_agents
+    def __init__(self, datacenter: str, unix_time_s: Callable[[], float]) -> None:
         self._unix_time_s = unix_time_s
         self._configs = ConfigCompiler()
         self._compiler = GatewayCompiler(datacenter)
@@ -205,7 +199,7 @@ class GatewayReader:
         nodes = await backend.read(ListNodeHealth(), options)
         rows = sum(len(node.services) for node in nodes.value)
         build = partial(GatewayState, stored, new, nodes, self._configs, self._compiler, self._unix_time_s())
-        return await offload(stored, partial(build, has_older_agents=self._has_older_agents()), rows=rows)
+        return await offload(stored, build, rows=rows)
 
 
 def _advice(source: Source, reason: str) -> str:

@@ -5,10 +5,9 @@ from collections.abc import Iterable, Mapping, Sequence
 import trio
 
 from agent.cluster.state.backend import Backend
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.registered import health_of
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
-from mesh.errors import MeshError, PermissionDenied
+from mesh.errors import PermissionDenied
 from mesh.model.acl import AclToken
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import is_local
@@ -30,7 +29,6 @@ class Located:
         self.filtered: set[str] = set()  # services of which ACLs hide instances
         self.remotes = Remotes()  # empty until `read_remotes`
         self.hides_gateways = False
-        self.has_older_servers = False  # they know no remote clusters
         self._backend = backend
 
     async def read(self, services: Iterable[str]) -> bool:
@@ -55,12 +53,7 @@ class Located:
 
     async def read_remotes(self, options: ReadOptions | None = None, *, with_gateways: bool = False) -> None:
         """Read the remote clusters, and optionally this datacenter's mesh gateways."""
-        try:
-            self.remotes = Remotes((await self._backend.read(REMOTE_CLUSTERS, options or ReadOptions())).value)
-        except MeshError as error:
-            if not is_unknown_to_server(error):
-                raise
-            self.has_older_servers = True
+        self.remotes = Remotes((await self._backend.read(REMOTE_CLUSTERS, options or ReadOptions())).value)
         if with_gateways and self.remotes.clusters:
             result = await self._backend.read(MESH_GATEWAYS, ReadOptions())
             self.remotes, self.hides_gateways = Remotes(self.remotes.clusters, result.value), result.meta.is_less

@@ -23,7 +23,6 @@ from mesh.proxyconfig.ineffective_rules import (
     merged,
     of_instances,
 )
-from mesh.proxyconfig.neighbours import detects_undeclared_ports
 from mesh.proxyconfig.peer_groups import Decision, RoutedRequest, may_have_rule
 from mesh.proxyconfig.upstreams import UpstreamInputs, UpstreamRender
 from mesh.resources.names import meta_namespace
@@ -62,10 +61,7 @@ def sidecar_effects(
     for dialed in DialedListeners(caller, known, config, datacenter, request).at_ports(numbers):
         row, why = dialed.instance, ""
         if dialed.path == "undeclared-port":
-            detects = detects_undeclared_ports(row.service, config)
-            skipped = skipped_rules(
-                chain, row.service, dialed.listener.bind_port or min(numbers, default=0), detects=detects
-            )
+            skipped = skipped_rules(chain, row.service, dialed.listener.bind_port or min(numbers, default=0))
             why = f"{skipped.text}; {skipped.advice}" if skipped else ""
         results = by_path.setdefault(dialed.path, {}).setdefault(endpoint_id(row), [])
         results += rules.at_address(dialed, by_name, why)

@@ -47,15 +47,12 @@ def cluster_fix(origin: Origin) -> str:
     """Return the next step for a remote cluster that has a problem."""
     if origin.peer:
         return f"see the peering's state on both sides: mesh peering read -name {origin.peer}"
-    return "check that its servers run this release and are reachable on ports 8300 and 8302: mesh members -wan"
+    return "check that its servers are reachable on ports 8300 and 8302: mesh members -wan"
 
 
 def cluster_hops(origin: Origin, located: Located) -> tuple[RemoteCluster | None, list[Hop]]:
     """Check that a cluster is known and trusted. The cluster in the result is None unless it is."""
     cluster = next((one for one in located.remotes.clusters if one.origin == origin), None)
-    if located.has_older_servers:
-        text = "this datacenter's servers run an earlier release, which knows no remote clusters"
-        return None, [Hop("cluster", "failed", text, "upgrade the servers")]
     if cluster is None:
         command = "mesh peering list" if origin.peer else "mesh members -wan"
         text = f"no peering with {origin.peer} is established" if origin.peer else f"the {origin} is unknown"

@@ -4,9 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.common.rpc.calls import ListPairsCall
-from agent.common.rpc.failures import is_unknown_to_server
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.errors import MeshError
 from mesh.model.pairs import Pair, PairRow
 
 ReadPairs = Callable[[AclAuthorizer, ListPairsCall], Awaitable[tuple[list[PairRow], list[str]]]]
@@ -26,12 +24,7 @@ async def read_pairs_and_withdrawn(
     """Return the results of `read_pairs`, and the pairs whose intention was deleted."""
     if not call.days or not rights.allows_any("service", "read"):
         return [], [], set()
-    try:
-        stored = await backend.ask(call)
-    except MeshError as error:
-        if not is_unknown_to_server(error):
-            raise
-        return [], ["the servers run an earlier release, and store no calls"], set()
+    stored = await backend.ask(call)
     sees_names = rights.allows_all("service", "read") and rights.allows_all("node", "read")
     full = dict.fromkeys(f"{limit} {name if sees_names else ''}".strip() for limit, name in stored.full)
     names = {name for pair, _ in stored.rows for name in (pair.source, pair.observer)}

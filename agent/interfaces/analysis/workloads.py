@@ -1,12 +1,10 @@
 """The sidecars and gateways in the catalog, indexed by label, to find those that a resource selects."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import is_below
-from mesh.agent_levels import LEVEL_0_2, LEVEL_0_3
 from mesh.authz.bypasses import find_bypasses
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
@@ -44,19 +42,16 @@ from mesh.resources.names import (
 from mesh.traffic.effective import Entries
 
 MemberTags = Mapping[str, Mapping[str, str]]  # gossip tags by node name
-# `first` knows no resources. `earlier` knows them, but enforces less of them than `current`.
-Release = Literal["first", "earlier", "current"]
 
 
 class Workload(NamedTuple):
-    """One application port of a sidecar. `protocol` is empty if none is declared. `release` is its agent's."""
+    """One application port of a sidecar. `protocol` is empty if none is declared."""
 
     service: str
     node: str
     labels: Labels
     port: int
     protocol: str
-    release: Release
     port_name: str = ""  # set if the sidecar has several ports
     is_never_http: bool = False
     is_gateway: bool = False  # its clients are outside the mesh, so no intention applies to them
@@ -80,7 +75,6 @@ class Workloads:
     def __init__(
         self,
         nodes: IndexedResult[tuple[NodeHealth, ...]],
-        members: MemberTags,
         stored: Entries,
         compiler: ConfigCompiler,
         *,
@@ -119,7 +113,6 @@ class Workloads:
                 labels,
                 port.port,
                 _declared_protocol(proxy, port, self.config, labels),
-                release_of(members.get(node)),
                 port.name if len(proxy.local_service_ports) > 1 else "",
                 is_never_http(port),
                 is_tcp_by_name=is_tcp_only_by_name(port)
@@ -134,7 +127,7 @@ class Workloads:
             for labels in (labels_of(proxy.destination_service_name, service.meta, service.tags),)
             for port in application_ports(proxy, proxy.local_service_port)
         ]
-        self.all += _gateways(nodes.value, members, self.config)
+        self.all += _gateways(nodes.value, self.config)
         self._by_label: dict[tuple[str, str], list[Workload]] = {}
         for workload in self.all:
             for pair in workload.labels.pairs:
@@ -180,7 +173,7 @@ def _sidecars(nodes: Sequence[NodeHealth]) -> Iterator[tuple[str, Service, Proxy
                 yield row.node.node, service, service.proxy
 
 
-def _gateways(nodes: Sequence[NodeHealth], members: MemberTags, config: EffectiveConfig) -> Iterator[Workload]:
+def _gateways(nodes: Sequence[NodeHealth], config: EffectiveConfig) -> Iterator[Workload]:
     without_routes = {key: document for key, document in config.documents.items() if document.kind == "Gateway"}
     compiled = GatewayCompiler().compile(EffectiveConfig(documents=without_routes)).gateways
     for row in nodes:
@@ -196,14 +189,8 @@ def _gateways(nodes: Sequence[NodeHealth], members: MemberTags, config: Effectiv
                     labels,
                     0,
                     "http",
-                    release_of(members.get(node)),
                     is_gateway=True,
                     is_envoy=registered_owner(one) == "external",
                     is_proxied=bool(settings.trusted_proxies)
                     or counts_hops(one, served_by(one, compiled), config.policies.gateway_topology),
                 )
-
-
-def release_of(tags: Mapping[str, str] | None) -> Release:
-    """Return `first` for 0.1.0, `earlier` for 0.2.0, and `current` for later agents and for a node without one."""
-    return "first" if is_below(LEVEL_0_2, tags) else "earlier" if is_below(LEVEL_0_3, tags) else "current"

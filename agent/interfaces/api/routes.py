@@ -32,7 +32,6 @@ from agent.common.rpc.calls import (
     StatusCall,
     UsageGatherCall,
 )
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.common.telemetry.metrics import MergedMetrics, Metrics
 from agent.host.expiry import host_expiry
 from agent.host.host import Host
@@ -124,8 +123,7 @@ from agent.interfaces.api.service_mesh.propagation import PropagationApi
 from agent.interfaces.api.service_mesh.resources import ResourcesApi
 from agent.system.runtime import Runtime
 from mesh.acl.usage import UsageRecord
-from mesh.agent_levels import LEVEL_0_4, OlderAgents
-from mesh.errors import MeshError
+from mesh.agent_levels import OlderAgents
 from mesh.model.acl import Mode
 from mesh.model.catalog import Service
 from mesh.model.query import ReadOptions
@@ -325,13 +323,8 @@ class Api:
         return (ServerDiagnostics(self._config.node_name, overload=self._cluster.overload.status()),)
 
     async def _older_agents(self, datacenter: str) -> Sequence[OlderAgents]:
-        """Return the older agents that would receive an entry. With older servers, only gossip knows some."""
-        try:
-            return await self._cluster.backend.in_datacenter(datacenter).ask(OlderAgentsCall())
-        except MeshError as error:
-            if not is_unknown_to_server(error):
-                raise
-            return self._cluster.servers.older_agents() if datacenter == self._config.datacenter else ()
+        """Return the older agents that would receive an entry."""
+        return await self._cluster.backend.in_datacenter(datacenter).ask(OlderAgentsCall())
 
     def _state_routes(self, datacenter: str) -> tuple[Route, ...]:
         """Build the routes that are served from a datacenter's replicated state."""
@@ -350,9 +343,7 @@ class Api:
             return backend.ask(EdgesGatherCall(0.0, service))
 
         cut_calls = CutCalls(backend, default_allow, members, runtime.unix_time_s)
-        gateways = GatewayReader(
-            datacenter, runtime.unix_time_s, lambda: is_own and self._cluster.servers.oldest_level < LEVEL_0_4
-        )
+        gateways = GatewayReader(datacenter, runtime.unix_time_s)
         return (
             *self._acl_routes(backend, datacenter, mode),
             *CoordinatesApi(backend, datacenter, lambda: self._cluster.backend.ask(PlacesCall())).routes(),
@@ -485,7 +476,7 @@ class Api:
             default_allow=default_allow,
             pairs=partial(read_pairs, backend),
         )
-        learning = LearningApi(backend, default_allow, partial(self._older_agents, datacenter), self._config.node_name)
+        learning = LearningApi(backend, default_allow, self._config.node_name)
         return *traffic.routes(), *learning.routes()
 
     def _server_token(self) -> str:

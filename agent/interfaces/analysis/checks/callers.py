@@ -23,7 +23,6 @@ class KnownCallers:
         self._services = workloads.names
         self.namespaces = {DEFAULT_NAMESPACE}
         self._by_name: dict[str, set[ServiceRef]] = {}
-        self._on_older_agents: dict[str, ServiceRef] = {}  # by node and service
         self._sidecars: dict[str, list[Service]] = {}
         for _node, sidecar, proxy in workloads.sidecars:
             self._sidecars.setdefault(fold(proxy.destination_service_name), []).append(sidecar)
@@ -32,8 +31,6 @@ class KnownCallers:
             self.namespaces.add(caller.namespace or DEFAULT_NAMESPACE)
             if caller.namespace == DEFAULT_NAMESPACE and not caller.service_account:
                 caller = replace(caller, namespace="")  # labels have this value also if none is declared
-            elif workload.release != "current":
-                self._on_older_agents[f"{workload.node} ({workload.service})"] = caller
             for name in (caller.name, account_of(caller)):
                 self._by_name.setdefault(name, set()).add(caller)
 
@@ -73,17 +70,7 @@ class KnownCallers:
         """Return those of the names under which some sidecar declares a namespace or a service account."""
         return {name for name in names if any(one.namespace for one in self._by_name.get(name, ()))}
 
-    def without_namespace(self, rules: Iterable[PolicyRule]) -> set[str]:
-        """Return the sidecars whose agents are too old to obtain the declared namespace, if that changes a match."""
-        principals = {value for rule in rules if self._on_older_agents for value in rule.principals()}
-        return {
-            host
-            for host, caller in self._on_older_agents.items()
-            for one in principals
-            if one.matches(caller, if_unknown=False) != one.matches(ServiceRef(caller.name), if_unknown=False)
-        }
-
 
 def matched_by_name(rules: Iterable[PolicyRule]) -> set[str]:
-    """Return the services that a policy from before namespaces still keeps out by name."""
+    """Return the services that a policy keeps out by name, whatever their namespace."""
     return {name for rule in rules for one in rule.callers for name in (*one.named, *one.excluded)} - {WILDCARD}

@@ -8,7 +8,6 @@ from typing import Any, Final
 import msgspec
 
 from agent.cluster.gossip.servers import SERVER_ROLE
-from agent.common.parsing.error_texts import cause_of, failing_check_in, name_in
 from agent.interfaces.analysis.checks.finding import Finding, received_finding
 from agent.interfaces.analysis.traffic_metrics import Traffic
 from agent.system.compile_advice import GAIN
@@ -37,7 +36,7 @@ _ADD_SERVER_FIX: Final = (
     "to add a server, run what this prints on its host: mesh join-token create -role server -command"
 )
 # The kind of a proxy's problem and its fix, by its cause.
-_PROXY_PROBLEMS: Final = {
+_PROXY_PROBLEMS: Final[dict[str, tuple[FindingKind, str]]] = {
     Cause.PORT_IN_USE: (
         kinds.PROXY_PORT_IN_USE,
         "stop the program that uses the port (see `ss -ltnp`), or register the service with another port",
@@ -46,8 +45,6 @@ _PROXY_PROBLEMS: Final = {
         kinds.PROXY_NAMESPACE_UNKNOWN,
         "start the container or pod if it has stopped; otherwise restart it",
     ),
-    Cause.EGRESS_IGNORED: (kinds.EGRESS_IGNORED, "adopt the default workload_egress; `mesh defaults` shows how"),
-    Cause.ORIGINATION_BYPASSED: (kinds.ORIGINATION_BYPASSED, "upgrade its agent"),
     Cause.ENVOY_REJECTED: (
         kinds.ENVOY_REJECTED,
         "correct the proxy's `envoy_*_json` override if it has one; otherwise upgrade Envoy",
@@ -68,7 +65,7 @@ _PROXY_PROBLEMS: Final = {
     ),
     Cause.CERTIFICATE_DENIED: (
         kinds.CERTIFICATE_DENIED,
-        "grant the permission to the service's token, correct its metadata, or finish upgrading the servers",
+        "grant the permission to the service's token, or correct its metadata",
     ),
     Cause.REMOTE_UPSTREAM: (kinds.REMOTE_UPSTREAM, "see the hop that fails: mesh explain -from SERVICE -to "),
     Cause.NO_VIRTUAL_IP: (
@@ -107,17 +104,14 @@ class HostResponse(msgspec.Struct, rename="pascal", frozen=True):
     disk: Usage | None
 
 
-class _GossipAddress(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
-    addr: str = ""
-    port: int = 0
-
-
-class Member(_GossipAddress, frozen=True):
+class Member(msgspec.Struct, rename="pascal", frozen=True):
     """An item of /v1/agent/members."""
 
     name: str
     status: int
     tags: dict[str, str]
+    addr: str = ""
+    port: int = 0
 
 
 class Server(msgspec.Struct, rename="pascal", frozen=True):
@@ -163,7 +157,6 @@ class AgentsTls(msgspec.Struct, rename="pascal", frozen=True):
     signed_by_old_ca: tuple[str, ...] = msgspec.field(name="SignedByOldCA", default=())
     knows_gossip_key: tuple[str, ...] = ()
     revocation_gaps: tuple[str, ...] = ()
-    revoked_in_use: tuple[str, ...] = ()
 
 
 class Mode(msgspec.Struct, rename="pascal", frozen=True):
@@ -183,16 +176,13 @@ class Replication(msgspec.Struct, rename="pascal", frozen=True):
     last_error_message: str = ""
 
 
-class _RootOptions(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
-    issuer_chain: tuple[str, ...] = ()
-    outage_tolerance_seconds: int = 0
-
-
-class Root(_RootOptions, rename="pascal", frozen=True):
+class Root(msgspec.Struct, rename="pascal", frozen=True):
     """A root certificate of the service CA."""
 
     active: bool
     not_after: datetime
+    issuer_chain: tuple[str, ...] = ()
+    outage_tolerance_seconds: int = 0
 
 
 class Roots(msgspec.Struct, rename="pascal", frozen=True):
@@ -216,7 +206,7 @@ class Service(msgspec.Struct, rename="pascal", frozen=True):
     instances: int
     why: str
     in_mesh: bool = True
-    failing_check: str | None = None  # agents before 0.4.0 send neither
+    failing_check: str = ""
     failing_node: str = ""
     other_failing: tuple[OtherFailing, ...] = ()
     has_last_resort: bool = False
@@ -242,7 +232,7 @@ class Problem(msgspec.Struct, rename="pascal", frozen=True):
     proxy_id: str
     reason: str
     service: str = ""
-    cause: str = ""  # agents before 0.5.0 send neither
+    cause: str = ""
     subject: str = ""
 
 
@@ -258,7 +248,7 @@ class Worker(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
 
     problems: tuple[str, ...] = ()
     firewall_problems: tuple[str, ...] = ()
-    export_problems: tuple[str, ...] = ()  # a subset of `problems`; workers before 0.9.0 do not report it
+    export_problems: tuple[str, ...] = ()  # a subset of `problems`
 
 
 class Retained(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
@@ -284,18 +274,15 @@ class Proxies(msgspec.Struct, rename="pascal", frozen=True):
     replaced_workers: tuple[ReplacedWorker, ...] = ()
 
 
-class _AnalyzedOptions(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
-    qualifier: str = ""  # agents before 0.9.0 send neither
-    objects: tuple[ObjectRef, ...] = ()
-
-
-class Analyzed(_AnalyzedOptions, rename="pascal", frozen=True):
+class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
     """One row of /v1/resources/analysis."""
 
     code: str
     subject: str
     text: str
     advice: str
+    qualifier: str
+    objects: tuple[ObjectRef, ...]
 
 
 def check_agent(own: AgentSelf) -> Iterator[Finding]:
@@ -465,7 +452,7 @@ def check_agents_tls(tls: AgentsTls) -> Iterator[Finding]:
             f"any host can join or query the servers, and these agents have no certificate yet: {list_names(waiting)}"
         )
         yield Finding.of(
-            kinds.AGENT_TLS_OPTIONAL, text, "upgrade these agents, then run: mesh secure", *node_refs(waiting)
+            kinds.AGENT_TLS_OPTIONAL, text, "run `mesh check` on these hosts, then: mesh secure", *node_refs(waiting)
         )
     else:
         text = "not required: anyone who can reach port 8300 of a server can read and change all data"
@@ -587,7 +574,7 @@ def check_services(overview: Overview, local: Sequence[Problem] = (), node: str 
 
     `local` has the problems of the proxies on this `node`, which may be the cause.
     """
-    stopped = {fold(one.service): one for one in local if cause_of(one.reason, (Cause.NO_ENVOY,), sent=one.cause)}
+    stopped = {fold(one.service): one for one in local if one.cause == Cause.NO_ENVOY}
     for service in overview.services:
         if service.is_starting:
             yield Finding.of(
@@ -598,8 +585,7 @@ def check_services(overview: Overview, local: Sequence[Problem] = (), node: str 
             yield Finding.of(kinds.SERVICE_DEPLOYING, text, "wait for the deployment", service_ref(service.name))
         elif service.critical:
             level: Level = "failure" if service.critical >= service.instances else "warning"
-            is_older = service.failing_check is None
-            first = failing_check_in(service.why) if is_older else (service.failing_check, service.failing_node)
+            first = service.failing_check, service.failing_node
             causes = [first, *((one.name, one.node) for one in service.other_failing)]
             problem = stopped.get(fold(service.name))
             fixes = [
@@ -624,7 +610,7 @@ def _envoy_fix(problem: Problem) -> str:
     )
 
 
-def _health_fix(service: Service, check_name: str | None, node: str) -> str:
+def _health_fix(service: Service, check_name: str, node: str) -> str:
     if check_name == check.ENVOY_DENIED_NAME:
         return _ENVOY_TOKEN_FIX
     if check_name == check.NODE_MAINTENANCE_NAME:
@@ -710,12 +696,11 @@ def check_proxies(proxies: Proxies) -> Iterator[Finding]:
     yield from _check_jwks([one for one in proxies.problems if one.cause == Cause.JWKS_FETCH])
     yield from _check_origination([problem for problem in proxies.problems if problem.cause == Cause.TLS_ORIGINATION])
     for problem in (one for one in proxies.problems if one.cause not in (Cause.JWKS_FETCH, Cause.TLS_ORIGINATION)):
-        cause = cause_of(problem.reason, _PROXY_PROBLEMS, sent=problem.cause)
-        kind, fix = _PROXY_PROBLEMS[cause] if cause else (kinds.PROXY_PROBLEM, _REGISTRATION_FIX)
-        if cause is Cause.NO_ENVOY:
+        kind, fix = _PROXY_PROBLEMS.get(problem.cause, (kinds.PROXY_PROBLEM, _REGISTRATION_FIX))
+        if problem.cause == Cause.NO_ENVOY:
             fix = _envoy_fix(problem)
-        elif cause is Cause.REMOTE_UPSTREAM:
-            fix += problem.subject if problem.cause else name_in(problem.reason, cause)
+        elif problem.cause == Cause.REMOTE_UPSTREAM:
+            fix += problem.subject
         service = service_ref(problem.service or problem.proxy_id)
         yield Finding.of(kind, problem.reason, fix, service, name=problem.proxy_id, qualifier=problem.subject)
     yield from _check_workers(proxies.workers)

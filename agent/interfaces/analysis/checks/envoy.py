@@ -3,10 +3,9 @@
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from agent.cluster.gossip.servers import ENVOY_TAG, is_below
+from agent.cluster.gossip.servers import ENVOY_TAG
 from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
-from mesh.agent_levels import LEVEL_0_4
 from mesh.authz.rules import SourceRule, source_rules
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, Refused
@@ -30,7 +29,7 @@ def has_conditions(entry: ConfigEntry) -> bool:
 
 def may_have_envoy(workloads: Workloads, members: MemberTags) -> bool:
     """Return False if the datacenter is known to have no Envoy. The members of a remote one are unknown."""
-    is_tagged = any(ENVOY_TAG in tags or is_below(LEVEL_0_4, tags) for tags in members.values())
+    is_tagged = any(ENVOY_TAG in tags for tags in members.values())
     return is_tagged or not members or any(one.is_envoy for one in workloads.all)
 
 

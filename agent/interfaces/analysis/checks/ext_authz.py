@@ -5,10 +5,8 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from agent.cluster.gossip.servers import is_below
 from agent.interfaces.analysis.checks.finding import Finding, list_names
-from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
-from mesh.agent_levels import LEVEL_0_4
+from agent.interfaces.analysis.workloads import Workload, Workloads
 from mesh.authz.connections import callable_services
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
@@ -42,42 +40,17 @@ def asks_provider(entry: ConfigEntry) -> bool:
     return PROVIDER_SPEC in entry.body if entry.kind == RESOURCE else has_extension(entry)
 
 
-def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
-    """Yield the older agents that the entries concern, and the TCP ports that an extension closes."""
-    for entry in filter(asks_provider, entries):
-        subject = entry_ref(entry.kind, entry.name)
-        if entry.kind == RESOURCE:
-            yield from _older_agents(subject, *_of_resource(document_of(entry), workloads), members)
-        else:
-            selected = _extended(entry, workloads)
-            if closed := {one.name for one in selected if one.protocol and not may_carry_http(one.protocol)}:
-                text = (
-                    f"the protocol of {list_names(closed)} is not http, so {CONSUL_EXTENSION} denies every connection"
-                )
-                yield Finding.of(kinds.NEEDS_HTTP, text, "set Protocol to http, or remove the extension", subject)
-            if not selected and (named := [one for one in workloads.all if fold(one.service) == fold(entry.name)]):
-                text = f"{CONSUL_EXTENSION} has no effect on {entry.name}, because its ProxyType selects other proxies"
-                kind = "api-gateway" if named[0].is_gateway else "connect-proxy"
-                yield Finding.of(kinds.NO_WORKLOAD, text, f"set ProxyType to {kind}", subject)
-
-
-def _older_agents(
-    subject: ObjectRef, selected: Sequence[Workload], effect: str, members: MemberTags
-) -> Iterator[Finding]:
-    older = [one for one in selected if is_below(LEVEL_0_4, members.get(one.node))]
-    for is_first, text in ((True, "ignores it, and allows requests unchecked"), (False, effect)):
-        if hosts := {f"{one.node} ({one.service})" for one in older if (one.release == "first") == is_first}:
-            text = f"the older agent on {list_names(hosts)} {text}"
-            yield Finding.of(kinds.OLDER_AGENT, text, "upgrade the agent", subject)
-
-
-def _of_resource(document: Document, workloads: Workloads) -> tuple[Sequence[Workload], str]:
-    """Return the proxies that may use a resource, and what an older agent does with it."""
-    if document.kind == "AuthorizationPolicy":
-        selected = () if document.dry_run else workloads.selected_by(document)
-        return selected, "cannot ask a provider, and denies the calls that the policy matches, except in audit mode"
-    selected = [one for one in workloads.all if one.is_gateway and gateway_parents(document.table)]
-    return selected, "cannot ask a provider, and responds with 500 wherever it uses a rule with ExternalAuth or a login"
+def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads) -> Iterator[Finding]:
+    """Yield the TCP ports that an extension closes, and the extensions that select no proxy."""
+    for entry in (entry for entry in entries if entry.kind != RESOURCE and has_extension(entry)):
+        subject, selected = entry_ref(entry.kind, entry.name), _extended(entry, workloads)
+        if closed := {one.name for one in selected if one.protocol and not may_carry_http(one.protocol)}:
+            text = f"the protocol of {list_names(closed)} is not http, so {CONSUL_EXTENSION} denies every connection"
+            yield Finding.of(kinds.NEEDS_HTTP, text, "set Protocol to http, or remove the extension", subject)
+        if not selected and (named := [one for one in workloads.all if fold(one.service) == fold(entry.name)]):
+            text = f"{CONSUL_EXTENSION} has no effect on {entry.name}, because its ProxyType selects other proxies"
+            kind = "api-gateway" if named[0].is_gateway else "connect-proxy"
+            yield Finding.of(kinds.NO_WORKLOAD, text, f"set ProxyType to {kind}", subject)
 
 
 def _extended(entry: ConfigEntry, workloads: Workloads) -> list[Workload]:

@@ -7,11 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import is_below
 from agent.interfaces.analysis.caller import Caller
 from agent.interfaces.analysis.checks.finding import Finding, list_names
-from agent.interfaces.analysis.workloads import MemberTags, Workloads
-from mesh.agent_levels import LEVEL_0_8
+from agent.interfaces.analysis.workloads import Workloads
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.findings import kinds
@@ -32,12 +30,6 @@ _BYPASSED: Final = (
 )
 _REDIRECTED: Final = "new connections from {callers} to port {port} of any host pass the sidecar"
 _REDIRECT: Final = "add each as a unit, or use `mesh redirect-traffic`"
-_NOT_ADOPTED: Final = (
-    kinds.NO_EFFECT,
-    _BYPASSED,
-    "adopt the default workload_external_routes; `mesh defaults` shows how",
-)
-_OLDER: Final = kinds.NO_EFFECT, _BYPASSED, "upgrade their agents"
 _PLAIN: Final = kinds.PLAIN_CALLER, _BYPASSED, f"if they call it, declare an upstream, {_REDIRECT}"
 _EXPORTS: Final = kinds.COLLECTOR, _BYPASSED, "exports use them; if applications need them too, add a VirtualService"
 _DEFAULTS: Final = kinds.MESH_WIDE, _BYPASSED, "a rule for `*` redirects no port; add a DestinationRule for this host"
@@ -52,7 +44,7 @@ _OUTAGE: Final = "while no worker runs, a container's connections wait during th
 _ROUTED: Final = kinds.REDIRECTED, _REDIRECTED, f"{_OUTAGE} they are direct"
 
 
-def external_effects(workloads: Workloads, members: MemberTags) -> Iterator[Finding]:
+def external_effects(workloads: Workloads) -> Iterator[Finding]:
     """Yield the effects on each host and port. Only those of the kind NO_EFFECT are problems."""
     config = workloads.config
 
@@ -64,7 +56,7 @@ def external_effects(workloads: Workloads, members: MemberTags) -> Iterator[Find
 
     callers: dict[tuple[ObjectRef, int, _Effect], set[str]] = {}
     seen: set[object] = set()
-    for node, registered, proxy in workloads.sidecars:
+    for _node, registered, proxy in workloads.sidecars:
         proxy = with_defaults(proxy, config)
         # A pod has a proxy for each of its Services, and the first one takes all of its redirected calls.
         is_redirected_pod = (
@@ -72,9 +64,9 @@ def external_effects(workloads: Workloads, members: MemberTags) -> Iterator[Find
         )
         if is_redirected_pod or (proxy.mode == "transparent" and not proxy.is_host_workload):
             continue
-        service, is_older = replace(registered, proxy=proxy), is_below(LEVEL_0_8, members.get(node))
+        service = replace(registered, proxy=proxy)
         egress = egress_of(service, config)
-        if (key := (egress.caller, frozenset(egress.labels.pairs), is_older)) in seen:
+        if (key := (egress.caller, frozenset(egress.labels.pairs))) in seen:
             continue
         seen.add(key)
         if egress.workload.mesh_only.value and not proxy.is_host_workload:
@@ -83,7 +75,7 @@ def external_effects(workloads: Workloads, members: MemberTags) -> Iterator[Find
             callers.setdefault((subject, 0, _UNBLOCKED), set()).add(egress.caller)
         chains = partial(chain_of, egress.workload.namespace)
         for routed in routed_hosts(egress, egress.dialable(config.resources), chains, config):
-            if effect := _effect(service, egress, routed, is_older=is_older):
+            if effect := _effect(service, egress, routed):
                 callers.setdefault((service_ref(routed.host.name), routed.host.outside.port, effect), set()).add(
                     egress.caller
                 )
@@ -104,7 +96,7 @@ def bypass_problems(caller: Caller, config: EffectiveConfig, host: ExternalHost,
             yield f"{host.name}: {effect[1].format(callers=egress.caller, port=host.outside.port)}; {effect[2]}"
 
 
-def _effect(service: Service, egress: Egress, routed: RoutedHost, *, is_older: bool = False) -> _Effect | None:
+def _effect(service: Service, egress: Egress, routed: RoutedHost) -> _Effect | None:
     """Return None if the caller's connections to the host pass its sidecar anyway."""
     proxy, settings = service.proxy, service.proxy_settings
     if proxy is None:
@@ -112,14 +104,13 @@ def _effect(service: Service, egress: Egress, routed: RoutedHost, *, is_older: b
     if not proxy.is_host_workload:
         declared = (egress.upstream_label(upstream.destination_name) for upstream in proxy.upstreams)
         return None if proxy.mode == "transparent" or routed.host.label in declared else _PLAIN
-    is_enforced = egress.workload.mesh_only.value and (settings.workload_egress or egress.allowlist is not None)
-    if is_enforced or routed.host.is_in(VIRTUAL_NETWORK):
+    if egress.workload.mesh_only.value or routed.host.is_in(VIRTUAL_NETWORK):
         return None
     if not routed.is_redirected(settings):
         if routed.negotiates_tls:
             return _NEGOTIATED
-        return _EXPORTS if routed.is_for_exports else _DEFAULTS if routed.has_only_defaults else _NOT_ADOPTED
-    return _OLDER if is_older else _encrypted(routed) if routed.is_encrypted else _ROUTED
+        return _EXPORTS if routed.is_for_exports else _DEFAULTS
+    return _encrypted(routed) if routed.is_encrypted else _ROUTED
 
 
 def _encrypted(routed: RoutedHost) -> _Effect:

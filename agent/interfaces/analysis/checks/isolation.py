@@ -1,25 +1,21 @@
-"""Findings of `mesh check` about legitimate uses that the isolation between tenants ends.
+"""Findings of `mesh check` about settings that the isolation between tenants makes ineffective."""
 
-They need only responses that agents of 0.5.0 have too, so they also work before an upgrade.
-"""
-
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
 
 from agent.common.parsing.notices import collect_warnings
-from agent.interfaces.analysis.checks.cluster import Analyzed, Member
+from agent.interfaces.analysis.checks.cluster import Member
 from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.system.variables import without_credentials
 from mesh.errors import ConfigError
 from mesh.findings import kinds
-from mesh.findings.objects import ObjectRef, node_ref, node_refs, service_refs, source_ref
+from mesh.findings.objects import ObjectRef, node_ref, service_refs
 from mesh.gateways.sites import SITE_PREFIX
 from mesh.model.catalog import EDGE_KINDS
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.host_workloads import KIND_KEY
 from mesh.names import fold
 
 
@@ -53,7 +49,7 @@ def check_variables(subject: ObjectRef, settings: str) -> Iterator[Finding]:
     """Report the variables that an access log's format in `settings` prints, and that workers do not inherit."""
     names = dict.fromkeys((part.partition(")")[0] for part in settings.split("%ENVIRONMENT(")[1:]), "")
     if hidden := names.keys() - without_credentials(names).keys():
-        text = f"built-in proxies of 0.6.0 or later log no value for {list_names(hidden)}: it is named like a secret"
+        text = f"built-in proxies log no value for {list_names(hidden)}: it is named like a secret"
         yield Finding.of(kinds.SECRET_VARIABLE, text, "rename the environment variable", subject)
 
 
@@ -65,7 +61,7 @@ def check_node_addresses(members: Iterable[Member], nodes: Sequence[Node]) -> It
         if one.addr and one.addr in holders and stored.get(fold(one.name)) != one.addr:
             text = (
                 f"its address {one.addr} is in use on {holders[one.addr]}; with DialedDirectly, "
-                "a leader of 0.6.0 or later registers it only if this agent responds there"
+                "the leader registers it only if this agent responds there"
             )
             yield Finding.of(
                 kinds.NODE_ADDRESS_TAKEN,
@@ -74,35 +70,6 @@ def check_node_addresses(members: Iterable[Member], nodes: Sequence[Node]) -> It
                 node_ref(one.name),
                 node_ref(holders[one.addr]),
             )
-
-
-def check_older_hosts(older: Collection[str], nodes: Iterable[Node]) -> Iterator[Finding]:
-    """Name the hosts among `older` that have containers or units, which only root on each host can inspect."""
-    enrolled = {node.node for node in nodes if any(KIND_KEY in (one.meta or ()) for one in node.services)}
-    if hosts := enrolled.intersection(older):
-        text = f"not checked: whether 0.6.0 changes the names or ports of containers and units on {list_names(hosts)}"
-        fix = "before the upgrade, run the new version's `mesh check` there as root"
-        yield Finding.of(kinds.UPGRADE_NOT_CHECKED, text, fix, *node_refs(hosts))
-
-
-def check_ingresses(resources: Sequence[Resource], reported: Iterable[Analyzed]) -> Iterator[Finding]:
-    """Report the parts of Ingresses that this version does not serve, unless an older agent has `reported` them."""
-    if all(one.kind != "Ingress" for one in resources):
-        return
-    from mesh.effective.compiler import ConfigCompiler  # late: few checks need the compilers
-    from mesh.gateways.ingress.compiler import IngressCompiler
-
-    known = {(one.subject, one.text) for one in reported}
-    config = ConfigCompiler().compile({entry.key: entry for entry in _entries(resources)})
-    for source, status in IngressCompiler().compile(config).statuses.items():
-        for problem in (one.message for one in status.conditions if one.type == "PartiallyInvalid"):
-            if not any(subject == str(source) and problem in text for subject, text in known):
-                yield Finding.of(
-                    kinds.INGRESS_AFTER_UPGRADE,
-                    f"after the upgrade: {problem}",
-                    "correct that first",
-                    source_ref(source),
-                )
 
 
 def challenged_sites(resources: Sequence[Resource]) -> dict[str, str]:
@@ -139,7 +106,7 @@ def check_challenge(host: str, gateway: str, resolved: set[str], gateways: Mappi
     foreign = resolved - gateways.get(fold(gateway), set())
     if others := [name for name, addresses in gateways.items() if addresses & foreign]:
         text = (
-            f"this name leads to the gateway {list_names(others)}, but from 0.6.0 only {gateway} responds to its "
+            f"this name leads to the gateway {list_names(others)}, but only {gateway} responds to its "
             "ACME challenges, so its certificate may not be issued or renewed"
         )
         fix = f"send its requests for port 80 to {gateway}, or use an issuer with DNS-01"

@@ -51,7 +51,7 @@ def unusable_logins(
             if not (providers or secrets):
                 continue
             for name in _needing_verified_email(providers, workloads):
-                text = f"the login with {name} needs Entra ID's email, and denies users without xms_edov since 0.6.0"
+                text = f"the login with {name} needs Entra ID's email, and denies users without xms_edov"
                 advice = "use the claim oid, add the optional claim xms_edov, or set trustUnverifiedEmail"
                 yield Finding.of(kinds.CHANGED_MEANING, text, advice, subject, qualifier=name)
             feature = f"the login with {list_names(providers)}" if providers else "basic authentication"

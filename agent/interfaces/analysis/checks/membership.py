@@ -83,14 +83,6 @@ def check_revocation_gaps(gaps: Sequence[str]) -> Iterator[Finding]:
     return (Finding.of(kinds.REVOCATIONS_INCOMPLETE, text, fix) for text in gaps)
 
 
-def check_revoked_in_use(grants: Sequence[str]) -> Iterator[Finding]:
-    """Report the new grants whose calls fail, because an older agent does not replace a revoked certificate."""
-    if grants:
-        text = f"{list_names(grants)}: an agent before 0.6.0 keeps its revoked certificate, which other proxies reject"
-        fix = "upgrade that agent, or renew all certificates: mesh tls renew-secrets"
-        yield Finding.of(kinds.REVOKED_CERTIFICATE_IN_USE, text, fix)
-
-
 class OwnedName(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """An item of /v1/acl/owners."""
 
@@ -101,7 +93,7 @@ class OwnedName(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
 def check_gateway_owners(
     gateways: Collection[str], names: Sequence[OwnedName], node: str, servers: Collection[str]
 ) -> Iterator[Finding]:
-    """Report the gateways of `node` that belong to clients and not to it. Until 0.6.0, a server joined them unasked."""
+    """Report the gateways of `node` that belong to clients and not to it."""
     for one in names:
         if one.name in gateways and node not in one.nodes and (clients := set(one.nodes).difference(servers)):
             text = f"this gateway belongs to {list_names(sorted(clients))}, which can obtain all its keys"

@@ -33,7 +33,7 @@ def check_overload(traffic: Traffic) -> Iterator[Finding]:
         if retries >= CALLS_MIN and factors[key] >= LOAD_FACTOR_MIN:
             text = f"retries multiply its load by about {factors[key]:.1f}: {retries} came from {callers} {window}"
             text += f", and the retry budget prevented {denied} more" if denied else ""
-            fix = "retry at only one hop of a chain, and check that `mesh defaults` shows throttle_retries as true"
+            fix = "retry at only one hop of a chain"
             yield Finding.of(kinds.RETRIES_MULTIPLY_LOAD, text, fix, service_ref(name), *service_refs(retrying))
         elif denied >= FAILURES_MIN:
             text = f"the retry budget of {callers} prevented {denied} retries {window}"

@@ -8,12 +8,10 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import is_below
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.interfaces.analysis.checks.callers import KnownCallers, matched_by_name
-from agent.interfaces.analysis.checks.detection import declared_protocol, ended_detection, undetected_protocols
 from agent.interfaces.analysis.checks.envoy import envoy_notes, has_conditions, may_have_envoy
 from agent.interfaces.analysis.checks.ext_authz import (
     ProviderInputs,
@@ -29,13 +27,10 @@ from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
 from agent.interfaces.analysis.checks.intention_advice import add_source
 from agent.interfaces.analysis.checks.login import has_login_claims, may_need_login, unusable_logins
 from agent.interfaces.analysis.checks.pod_identities import check_pod_identities
+from agent.interfaces.analysis.checks.stored_resources import check_stored
 from agent.interfaces.analysis.checks.telemetry import selects_providers, unusable_collectors
-from agent.interfaces.analysis.checks.upgrades import (
-    check_upgrade,
-)
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
-from mesh.agent_levels import LEVEL_0_4
 from mesh.authz.dry_run import replace_intentions
 from mesh.authz.slips import policy_slips
 from mesh.effective.compiler import ConfigCompiler
@@ -45,19 +40,16 @@ from mesh.errors import ConfigError, Refused
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
 from mesh.findings.objects import entry_ref, intentions_ref
-from mesh.model.config_entry import GENERAL_KINDS, PROXY_DEFAULTS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.permission import PORT
-from mesh.model.ports import AUTO
 from mesh.model.query import ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
 from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.resources.document import UNREADABLE, Document, document_of, once_per_version
 from mesh.resources.istio.admission import has_mesh_wide_selector
 from mesh.resources.istio.authorization import AccessPolicy, stored_policy
-from mesh.resources.istio.authorization_manifest import DRY_RUN, has_newer_forms, is_enforced_dry_run
-from mesh.resources.istio.authorization_older import older_spec
+from mesh.resources.istio.authorization_manifest import DRY_RUN, is_enforced_dry_run
 from mesh.resources.istio.caller_scope import caller_of
-from mesh.resources.istio.egress import denying_intention
 from mesh.resources.istio.identity_labels import HOW_TO_GRANT, ignored_override
 from mesh.resources.istio.telemetry import STORED_FILTER
 from mesh.resources.kinds import KINDS
@@ -98,15 +90,14 @@ class PolicyChecks:
         proposed = tuple(proposed)
         stored, workloads = await self._read(backend, proposed, options)
         sources = await self._sources(backend, proposed, options)
-        members = self._members()
-        has_envoy = may_have_envoy(workloads, members)
+        has_envoy = may_have_envoy(workloads, self._members())
         notes = (note for one in conditional if has_envoy for note in envoy_notes(one, workloads))
         inputs = await self._provider_inputs(backend, resources, proposed, options)
         ignored = chain(
-            unasked_providers(resources, workloads, members),
+            unasked_providers(resources, workloads),
             unusable_providers(resources, workloads, inputs),
             unusable_logins(resources, workloads, reads_definitions=inputs.reads_definitions, assumes_envoy=has_envoy),
-            unusable_collectors(resources, workloads, inputs, members),
+            unusable_collectors(resources, workloads, inputs),
             _overridden(() if proposed else checked, workloads.config),  # a write gets these from `conflicts`
         )
         return await offload(
@@ -120,7 +111,7 @@ class PolicyChecks:
         intentions = (await backend.read(ListIntentions(), ReadOptions())).value
         sources = await self._sources(backend, proposed, ReadOptions())
         default_allow = await is_allowed_by_default(self._default_allow)
-        resources, members = [entry for entry in stored.values() if entry.kind == RESOURCE], self._members()
+        resources = [entry for entry in stored.values() if entry.kind == RESOURCE]
         others = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in _OTHER_KINDS]
         entries = by_name(entry for result in others for entry in result.value) | dict(stored)
         inputs = await self._provider_inputs(backend, stored.values(), proposed, ReadOptions())
@@ -131,22 +122,21 @@ class PolicyChecks:
                 *_check_intentions(intentions, workloads),
                 *check_pod_identities(workloads.proxies, intentions, default_allow=default_allow),
                 *widened_originals(workloads),
-                *undetected_protocols(workloads, members),
-                *unasked_providers(stored.values(), workloads, members),
+                *unasked_providers(stored.values(), workloads),
                 *unusable_providers(stored.values(), workloads, inputs),
-                *unusable_collectors(stored.values(), workloads, inputs, members),
+                *unusable_collectors(stored.values(), workloads, inputs),
                 *host_conflicts(stored),
                 *unusable_logins(
                     stored.values(), workloads, reads_definitions=inputs.reads_definitions, assumes_envoy=False
                 ),
                 *ignored_settings(entries.values(), workloads.proxies),
-                *(found for found in external_effects(workloads, members) if found.code == kinds.NO_EFFECT.code),
+                *(found for found in external_effects(workloads) if found.code == kinds.NO_EFFECT.code),
             ),
             rows=len(workloads.all),
         )
 
     async def caused_by(self, backend: Backend, proposed: Sequence[ConfigEntry]) -> tuple[Finding, ...]:
-        """Return the findings about stored resources and protocol detection that proposed protocols would add."""
+        """Return the findings about stored resources that proposed protocols would add."""
         defaults = [entry for entry in proposed if entry.kind in DEFAULTS_KINDS]
         if not defaults:
             return ()
@@ -155,7 +145,7 @@ class PolicyChecks:
         others = [entry for entry in resources if entry.name not in named]
         before = set(await self.of_resources(backend, others, (), ReadOptions()))
         after = await self.of_resources(backend, others, proposed, ReadOptions())
-        return (*(one for one in after if one not in before), *await self.of_detection(backend, proposed))
+        return tuple(finding for finding in after if finding not in before)
 
     async def of_external_calls(self, backend: Backend, proposed: Sequence[ConfigEntry]) -> list[Finding]:
         """Return the effects that a write has on the callers of external hosts."""
@@ -164,27 +154,14 @@ class PolicyChecks:
             return []
 
         async def effects(entries: Sequence[ConfigEntry]) -> list[Finding]:
-            workloads, members = (await self._read(backend, entries, ReadOptions()))[1], self._members()
-            return await offload(stored, lambda: [*external_effects(workloads, members)], rows=len(workloads.all))
+            _stored, workloads = await self._read(backend, entries, ReadOptions())
+            return await offload(stored, lambda: [*external_effects(workloads)], rows=len(workloads.all))
 
         after = await effects(proposed)
         before = set(await effects(()) if after else ())
         specs = [document_of(entry).table for entry in proposed if entry.kind == RESOURCE]
         named = {fold(host) for spec in specs for host in (spec.text("host"), *spec.texts("hosts"))}
         return [found for found in after if found not in before or found.subject in named]
-
-    async def of_detection(self, backend: Backend, proposed: Sequence[ConfigEntry]) -> list[Finding]:
-        """Return the findings about entries that end protocol detection, or begin it while older agents run."""
-        found: list[Finding] = []
-        for entry in (one for one in proposed if one.key == PROXY_DEFAULTS):
-            results = [await backend.read(ListConfigEntries(kind), ReadOptions()) for kind in GENERAL_KINDS]
-            found += ended_detection([one for result in results for one in result.value], entry)
-        members = self._members()
-        if any(declared_protocol(one) == AUTO for one in proposed) and any(
-            is_below(LEVEL_0_4, members.get(one)) for one in members
-        ):
-            found += undetected_protocols((await self._read(backend, tuple(proposed), ReadOptions()))[1], members)
-        return found
 
     async def _provider_inputs(
         self, backend: Backend, entries: Iterable[ConfigEntry], proposed: Sequence[ConfigEntry], options: ReadOptions
@@ -219,12 +196,12 @@ class PolicyChecks:
     ) -> tuple[Entries, Workloads]:
         stored = await stored_entries(backend, options)
         stored |= proposed_entries(proposed, stored)
-        nodes, members = await backend.read(ListNodeHealth(), options), self._members()
+        nodes = await backend.read(ListNodeHealth(), options)
         rows = sum(len(row.services) for row in nodes.value)
         located = Located(backend)
         await located.read_remotes(replace(options, min_index=0))
         is_federated = any(one.origin.datacenter for one in located.remotes.clusters)
-        build = partial(Workloads, nodes, members, stored, self._compiler, is_federated=is_federated)
+        build = partial(Workloads, nodes, stored, self._compiler, is_federated=is_federated)
         return stored, await offload(stored, build, rows=rows)
 
 
@@ -258,16 +235,13 @@ def _check_resources(
         problem = _rejection(document)
         if problem:
             found = [(kinds.INVALID_RESOURCE, problem, "correct it and apply it again")]
-            if document.kind in SECURITY_KINDS and not document.dry_run:
-                with suppress(ConfigError):  # the selector may be the invalid part
-                    found += _older_agents(workloads.selected_by(document), "may not fail closed")
         else:
             found = (
                 list(_check_valid_resource(document, workloads, callers, sources))
                 if document.kind in SELECTING_KINDS
                 else []
             )
-            found += check_upgrade(document)
+            found += check_stored(document)
         yield from (Finding.of(kind, text, advice, subject) for kind, text, advice in found)
 
 
@@ -324,13 +298,13 @@ def _check_valid_resource(
     for text, advice in dict.fromkeys(policy_slips(rule for policy in own.policies for rule in policy.rules)):
         yield kinds.NEVER_MATCHES, text, advice
     if own.policies and is_enforced_dry_run(document):
-        text = f"it is enforced, because the release that stored it ignored {DRY_RUN}"
+        text = f"it is enforced, because it is stored without its annotation {DRY_RUN}"
         yield kinds.DRY_RUN_ENFORCED, text, "apply it again, with the annotation or without"
     if text := ignored_override(document):
         yield kinds.NO_EFFECT, text, HOW_TO_GRANT
     if has_mesh_wide_selector(document):
-        text = f"an earlier release stored it, so its selector reaches every namespace; in Istio, only {ROOT_NAMESPACE}"
-        yield kinds.CHANGED_MEANING, text, "apply a copy in each namespace that needs it, then delete this one"
+        text = f"its selector reaches every namespace; in Istio, it reaches only {ROOT_NAMESPACE}"
+        yield kinds.OUTDATED_RESOURCE, text, "apply a copy in each namespace that needs it, then delete this one"
     if workloads.is_complete:
         yield from _unmatched_selectors(document, selected, workloads)
         guarded = {fold(workload.service) for workload in selected if own.policies}
@@ -345,8 +319,6 @@ def _check_valid_resource(
         yield kinds.NOT_CHECKED, text, "use a token with service:read and node:read on every name"
     if document.kind in SECURITY_KINDS:
         yield from _check_protocols(own, selected, workloads)
-    if document.kind != "Telemetry" and not document.dry_run and not any(one.provider for one in own.policies):
-        yield from _check_older_agents(document, selected, workloads)
 
 
 def _unmatched_selectors(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
@@ -384,11 +356,8 @@ def _check_callers(own: WorkloadPolicies, callers: KnownCallers, *, is_federated
             advice,
         )
     if by_name := callers.declaring(matched_by_name(rules)):
-        text = f"it keeps out {list_names(by_name)} in every namespace, as it did in the release that stored it"
+        text = f"it keeps out {list_names(by_name)} in every namespace, because it is stored without their namespaces"
         yield kinds.NAMESPACE_IGNORED, text, "check the namespaces in its principals, and apply it again"
-    if hosts := callers.without_namespace(rules):
-        text = f"the older agent on {list_names(hosts)} obtains no namespace, so that caller counts as declaring none"
-        yield kinds.OLDER_AGENT, text, "upgrade the agent"
 
 
 def _check_denied_ports(own: WorkloadPolicies, selected: Sequence[Workload]) -> Iterator[_Problem]:
@@ -434,17 +403,11 @@ def _without_intention(
 
 
 def _check_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
-    """Find the selected services on which a resource cannot inspect requests, or does so only by assumption."""
+    """Find the selected services on which a resource cannot inspect requests."""
     alone = EffectiveConfig(policies=own)
     by_port = {one.port: one for one in selected}  # the resource compiles alike for all that share a port
     ports = {port for port, one in by_port.items() if alone.workload(one.service, one.labels).inspects_requests(port)}
     inspected = [one for one in selected if one.port in ports]
-    if assumed := {one.service for one in inspected if not one.protocol}:
-        text = f"no protocol is declared for {list_names(assumed)}: sidecars assume http and reject other traffic"
-        yield kinds.PROTOCOL_ASSUMED, text, "set Protocol in the service-defaults of each service"
-    if own.authentications and (detecting := {one.name for one in inspected if one.protocol == AUTO}):
-        text = f"the protocol of {list_names(detecting)} is auto, so connections that are not HTTP are denied"
-        yield kinds.PROTOCOL_ASSUMED, text, "set Protocol in the service-defaults of each service"
     opaque = [one for one in inspected if one.protocol and not may_carry_http(one.protocol)]
     if own.authentications:
         by_name = {one.name for one in opaque if one.is_tcp_by_name}
@@ -474,26 +437,7 @@ def _check_protocols(own: WorkloadPolicies, selected: Sequence[Workload], worklo
             yield kinds.NO_REQUEST_AUTHENTICATION, text, "apply a RequestAuthentication with the same selector"
 
 
-def _check_older_agents(document: Document, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
-    if document.kind != "AuthorizationPolicy" or not has_newer_forms(document):
-        is_stricter = document.kind == "AuthorizationPolicy" and older_spec(document.spec) is not None
-        stricter = "cannot read all of its conditions on callers, and denies the calls that depend on them"
-        return _older_agents(selected, stricter if is_stricter else "may not enforce it as written")
-    # Such an agent keeps only the selector of the policy, so targetRefs no longer limit it within the namespace.
-    reached = workloads.selected_by(replace(document, spec={"selector": document.spec.get("selector")}))
-    affected = [*selected, *(one for one in reached if one.release == "earlier")]
-    return _older_agents(affected, "cannot read it: it admits what other ALLOW policies admit, and denies the rest")
-
-
-def _older_agents(selected: Sequence[Workload], earlier_effect: str) -> Iterator[_Problem]:
-    effects: Mapping[str, str] = {"first": "ignores it", "earlier": earlier_effect}
-    for release, effect in effects.items():
-        if hosts := {f"{one.node} ({one.service})" for one in selected if one.release == release}:
-            yield kinds.OLDER_AGENT, f"the older agent on {list_names(hosts)} {effect}", "upgrade the agent"
-
-
 def _check_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Iterator[Finding]:
-    everything = workloads.config.policies
     opaque = {
         (fold(one.service), fold(one.name))
         for one in workloads.all
@@ -512,19 +456,3 @@ def _check_intentions(intentions: Sequence[Intention], workloads: Workloads) -> 
                 intentions_ref(rule.destination),
                 name=f"{rule.source} => {rule.destination}",
             )
-    hosts = set(map(fold, chain.from_iterable(one.names for one in everything.outside)))
-    external = [rule for rule in intentions if fold(rule.destination) in hosts]
-    ignoring: dict[tuple[str, str], set[str]] = {}
-    for one in workloads.all if external else ():
-        for outside in everything.outside if one.release != "current" else ():
-            if denying := denying_intention(outside, one.service, external):
-                ignoring.setdefault((denying.source, denying.destination), set()).add(f"{one.node} ({one.service})")
-    for (source, destination), nodes in ignoring.items():
-        subject = f"{source} => {destination}"
-        yield Finding.of(
-            kinds.OLDER_AGENT,
-            f"the older agent on {list_names(nodes)} ignores it",
-            "upgrade the agent",
-            intentions_ref(destination),
-            name=subject,
-        )

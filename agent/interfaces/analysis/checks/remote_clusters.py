@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from agent.common.parsing.error_texts import cause_of
 from agent.interfaces.analysis.checks.finding import Finding
 from mesh.causes import Cause
 from mesh.findings import kinds
@@ -48,10 +47,7 @@ def check_remote_clusters(clusters: Sequence[RemoteCluster], peerings: Sequence[
 def _check_datacenter(name: str, cluster: RemoteCluster) -> Finding:
     effect = "its last known instances stay in use" if cluster.is_trusted else "no call to or from it succeeds"
     text = f"{cluster.problem}; {effect}"
-    cause = cause_of(cluster.problem, (Cause.EARLIER_RELEASE, Cause.SPLIT_DATACENTER), sent=cluster.cause)
-    if cause is Cause.EARLIER_RELEASE:
-        return Finding.of(kinds.DATACENTER_OLDER, text, f"upgrade the servers of {cluster.name}", name=name)
-    if cause is Cause.SPLIT_DATACENTER:
+    if cluster.cause == Cause.SPLIT_DATACENTER:
         return Finding.of(
             kinds.DATACENTER_SPLIT, text, "find the servers with `mesh members -wan`, and stop one cluster", name=name
         )

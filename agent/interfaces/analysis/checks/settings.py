@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from agent.cluster.gossip.security_tags import ACL_DEFAULT_TAG, INTENTIONS_TAG, KEY_LIST_TAG, PRIMARY_TAG
-from agent.cluster.gossip.servers import SERVER_ROLE, VERSION_TAG
+from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, list_names
 from agent.interfaces.analysis.checks.finding import Finding
 from mesh.acl.logins import jwt_method
@@ -35,70 +35,31 @@ class AuthMethod(msgspec.Struct, rename="pascal", frozen=True):
 
 
 def check_intention_policies(own: AgentSelf, members: Sequence[Member]) -> Iterator[Finding]:
-    """Report the agents whose default intention policy differs from the cluster's, or is unknown."""
-    agents = [one for one in members if one.status in _PRESENT and VERSION_TAG in one.tags]
-    settings = {one.name: one.tags.get(INTENTIONS_TAG, "") for one in agents}
-    request = own.debug_config.get("NodeName")
-    if settings.get(str(request)) == "":  # an older release reports its policy only through its own API
-        settings[str(request)] = own.debug_config.get("DefaultIntentionPolicy", "")
-    allowing, denying, older = (
-        sorted(name for name, setting in settings.items() if setting == value) for value in ("allow", "deny", "")
+    """Report the agents whose default intention policy differs from the cluster's."""
+    present = [member for member in members if member.status in _PRESENT]
+    allowing, denying = (
+        sorted(member.name for member in present if member.tags.get(INTENTIONS_TAG) == policy)
+        for policy in ("allow", "deny")
     )
-    servers = [one for one in agents if one.tags.get("role") == SERVER_ROLE]
-    older_servers = sorted(one.name for one in servers if INTENTIONS_TAG not in one.tags)
     cluster = own.stats.get("default_policy", {}).get("cluster_intentions")
-    if cluster is None and any(settings[one.name] == "deny" for one in servers):
-        cluster = "deny"  # the agent that was asked is too old to know
-    if cluster == "deny":
-        yield from _default_deny_findings(allowing, older)
-    elif denying and older_servers:
-        text = (
-            f"{list_names(denying)} set deny, but other agents inherit nothing while a server runs an older release: "
-            "they admit callers without an intention"
-        )
-        yield Finding.of(
-            kinds.DEFAULT_DENY_OLDER_SERVER, text, f"upgrade {list_names(older_servers)}", *node_refs(older_servers)
-        )
-    elif denying and cluster == "allow":
-        text = (
-            f"the cluster's default for intentions is allow, but the configuration of {list_names(denying)} sets deny"
-        )
-        yield Finding.of(
-            kinds.DEFAULT_DENY_PARTIAL,
-            text,
-            'set default_intention_policy = "deny" on the servers',
-            *node_refs(denying),
-        )
-
-
-def _default_deny_findings(allowing: Sequence[str], older: Sequence[str]) -> Iterator[Finding]:
-    if allowing:
+    if allowing and cluster == "deny":
         text = (
             f"the cluster's default for intentions is deny, but it is allow on {list_names(allowing)}: "
             "sidecars there admit callers without an intention"
         )
         fix = 'set default_intention_policy = "deny" on these agents and restart them'
         yield Finding.of(kinds.DEFAULT_DENY_OVERRIDDEN, text, fix, *node_refs(allowing))
-    if older:
+    elif denying and cluster == "allow":
         text = (
-            f"the cluster's default for intentions is deny, but the older release on {list_names(older)} does not "
-            "inherit it: unless their own configuration sets deny, sidecars there admit callers without an intention"
+            f"the cluster's default for intentions is allow, but the configuration of {list_names(denying)} sets deny"
         )
-        yield Finding.of(
-            kinds.DEFAULT_DENY_NOT_INHERITED,
-            text,
-            "upgrade these agents, or run `mesh check` on each of them",
-            *node_refs(older),
-        )
+        fix = 'set default_intention_policy = "deny" on the servers'
+        yield Finding.of(kinds.DEFAULT_DENY_PARTIAL, text, fix, *node_refs(denying))
 
 
 def check_server_settings(members: Sequence[Member]) -> Iterator[Finding]:
     """Report settings on which servers disagree: their effect depends on which server leads or responds."""
-    servers = [
-        one
-        for one in members
-        if one.status in _PRESENT and one.tags.get("role") == SERVER_ROLE and INTENTIONS_TAG in one.tags
-    ]
+    servers = [one for one in members if one.status in _PRESENT and one.tags.get("role") == SERVER_ROLE]
     for key, tag, otherwise in _SERVER_SETTINGS:
         names: dict[str, list[str]] = {}
         for server in servers:
@@ -127,7 +88,7 @@ def check_auth_method(method: AuthMethod) -> Iterator[Finding]:
         yield Finding.of(kinds.AUTH_METHOD_INVALID, f"denies every login: {error}", fix, name=subject)
         return
     if jwt and "email" in jwt.mapped and not jwt.trusts_email:
-        text = "maps email; if a binding rule uses that, logins need email_verified or xms_edov since 0.6.0"
+        text = "maps email; if a binding rule uses that, logins need email_verified or xms_edov"
         is_entra = is_from_entra({"iss": jwt.rule.issuer})
         yield Finding.of(
             kinds.AUTH_METHOD_EMAIL,

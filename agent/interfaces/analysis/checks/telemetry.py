@@ -3,14 +3,12 @@
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from agent.cluster.gossip.servers import is_below
 from agent.interfaces.analysis.checks.ext_authz import ProviderInputs, denied_callers
 from agent.interfaces.analysis.checks.finding import Finding, list_names
-from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
-from mesh.agent_levels import LEVEL_0_8
+from agent.interfaces.analysis.workloads import Workload, Workloads
 from mesh.errors import ConfigError
 from mesh.findings import kinds
-from mesh.findings.objects import ObjectRef, entry_ref, node_ref, node_refs, service_ref
+from mesh.findings.objects import ObjectRef, entry_ref, node_ref, service_ref
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.ports import AUTO
 from mesh.names import fold, qualified_name
@@ -35,7 +33,7 @@ def selects_providers(entry: ConfigEntry) -> bool:
 
 
 def unusable_collectors(
-    entries: Iterable[ConfigEntry], workloads: Workloads, inputs: ProviderInputs, members: MemberTags
+    entries: Iterable[ConfigEntry], workloads: Workloads, inputs: ProviderInputs
 ) -> Iterator[Finding]:
     """Yield the reasons why selected providers get nothing. A collector's findings go to the first of `entries`."""
     resources = sorted(filter(selects_providers, entries), key=lambda entry: entry.name)
@@ -79,11 +77,6 @@ def unusable_collectors(
     subject = entry_ref(resources[0].kind, resources[0].name)
     for collector, own in senders.items():
         lost = f"the provider {collector.name} gets no {collector.signal}"
-        if older := {workload.node for workload in own if is_below(LEVEL_0_8, members.get(workload.node))}:
-            text = f"{lost} from the older agent on {list_names(older)}"
-            yield Finding.of(
-                kinds.NO_COLLECTOR, text, "upgrade the agent", subject, *node_refs(older), qualifier=collector.name
-            )
         for reason, advice in _obstacles(collector, own, workloads, inputs):
             yield Finding.of(kinds.NO_COLLECTOR, f"{lost}: {reason}", advice, subject, qualifier=collector.name)
 

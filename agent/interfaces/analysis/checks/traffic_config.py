@@ -6,7 +6,6 @@ from functools import partial
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
 from agent.interfaces.analysis.checks.causes import Causes, service_of, with_definition
-from agent.interfaces.analysis.checks.dialed_calls import waiting_rules
 from agent.interfaces.analysis.checks.external_hosts import check_external_hosts
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.ports import check_ports
@@ -275,10 +274,9 @@ def _check_chains(
                 objects = causes.of_policy(at) if wrong.is_of_policy else causes.of_target(at)
                 yield wrong.problem.finding(subject, service_of(at), *objects)
         own_rows = instances.get(chain.service, ())
-        for skipped in check_undeclared_ports(chain, own_rows, view):
+        for skipped in check_undeclared_ports(chain, own_rows):
             yield Finding.of(skipped.kind, skipped.text, skipped.advice, subject, *causes.all, qualifier="undeclared")
         known = UpstreamInputs(chain, catalog)
-        yield from waiting_rules(known, view, datacenter)
         render = UpstreamRender(Upstream(service), known, chain, here, [])
         for target in _routed_targets(chain, is_declared=fold(chain.service) in declared):
             if not is_in_catalog(target) or originates(chain, target):

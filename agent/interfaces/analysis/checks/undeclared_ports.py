@@ -4,9 +4,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import msgspec
-from msgspec.structs import replace
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
+from agent.interfaces.analysis.checks.finding import Finding
 from mesh.effective.config import EffectiveConfig
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
@@ -15,9 +14,8 @@ from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth
 from mesh.model.neighbours import neighbours_among
 from mesh.model.workload_ports import declares_no_port, listening_ports
-from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.ineffective_rules import DECLARE_PORT, no_calls_by_name
-from mesh.proxyconfig.neighbours import chooses_instances, detects_undeclared_ports
+from mesh.proxyconfig.neighbours import chooses_instances
 from mesh.proxyconfig.peer_groups import PeerGroups
 from mesh.proxyconfig.undeclared_ports import has_routes, has_routes_without_port
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamRender
@@ -33,13 +31,9 @@ class SkippedRules(msgspec.Struct, frozen=True, kw_only=True):
     advice: str
 
 
-def skipped_rules(chain: Chain, sidecar: Service, port: int, *, detects: bool) -> SkippedRules | None:
+def skipped_rules(chain: Chain, sidecar: Service, port: int) -> SkippedRules | None:
     """Return why rules are skipped at a port that a container does not declare, or with 0 at all such ports."""
     name, listening = chain.service, listening_ports(sidecar)
-    if not detects and (has_routes(chain) or _has_request_policies(chain)):
-        text = f"calls to the undeclared ports of {name} are relayed as TCP, without its routes and HTTP policies"
-        advice = f"adopt the default {ProxySettings.detect_undeclared_ports.key} with `mesh defaults -update`"
-        return SkippedRules(kind=kinds.RULE_WAITING, text=text, advice=f"{advice}, or {DECLARE_PORT}")
     if not has_routes(chain):
         return None
     if not declares_no_port(sidecar):
@@ -47,16 +41,11 @@ def skipped_rules(chain: Chain, sidecar: Service, port: int, *, detects: bool) -
     if not listening or port not in (0, *listening):
         where = f"port {port}" if port else "any port"
         text = f"{name} declares no port, and is not known to listen on {where}, so its routes do not apply"
-        return SkippedRules(text=text, advice=f"{DECLARE_PORT}; an agent before 0.9.0 reports no listeners")
+        return SkippedRules(text=text, advice=DECLARE_PORT)
     if len(listening) > 1 and has_routes_without_port(chain):
         text = f"{name} declares no port and listens on {_listed(listening)}, so routes without a port apply to none"
         return SkippedRules(text=text, advice=f"name the port in each route's `match`, or {DECLARE_PORT}")
     return None
-
-
-def _has_request_policies(chain: Chain) -> bool:
-    has_timeout = any(target.request_timeout_s for target in (chain.target, *chain.targets))
-    return has_timeout or any(policy.retry or policy.outlier for policy in chain.policies.values())
 
 
 def _listed(ports: Sequence[int]) -> str:
@@ -103,19 +92,12 @@ def _is_neighbour_without_port(sidecar: Service) -> bool:
     return declares_no_port(sidecar) and bool(sidecar.proxy_settings.container_interfaces)
 
 
-def _with_sources(reason: SkippedRules, chain: Chain, config: EffectiveConfig) -> SkippedRules:
-    sources = [str(source) for source in config.service(chain.service).sources]
-    return replace(reason, text=f"{reason.text} ({list_names(sources)})") if sources else reason
-
-
-def check_undeclared_ports(
-    chain: Chain, rows: Sequence[ServiceHealth], config: EffectiveConfig
-) -> Iterator[SkippedRules]:
+def check_undeclared_ports(chain: Chain, rows: Sequence[ServiceHealth]) -> Iterator[SkippedRules]:
     """Yield the problems of a service's rules at its containers that declare no port."""
     sidecars = [row.service for row in rows if _is_neighbour_without_port(row.service)]
     for sidecar in [*filter(listening_ports, sidecars)] or sidecars:  # a container of `compose run` reports no port
-        if reason := skipped_rules(chain, sidecar, 0, detects=detects_undeclared_ports(sidecar, config)):
-            yield _with_sources(reason, chain, config) if reason.kind is kinds.RULE_WAITING else reason
+        if reason := skipped_rules(chain, sidecar, 0):
+            yield reason
     listening = sorted({port for sidecar in sidecars for port in listening_ports(sidecar)})
     named = matched_ports((*(rule for host in chain.routes.hosts for rule in host.rules), *chain.tcp_routes))
     for port in named if listening and _has_only_neighbours(rows) else ():

@@ -1,4 +1,4 @@
-"""Findings of `mesh check` about the users' gateway. They need only the catalog, so they work before an upgrade."""
+"""Findings of `mesh check` about the users' gateway."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -52,9 +52,7 @@ def check_addresses(service: str, instances: Iterable[Instance]) -> Iterator[Fin
         if not is_relayed_address(one.service.address, one.node.address, one.service.meta or {})
     ]
     if skipped:
-        text = (
-            f"a users' gateway of 0.6.0 or later does not relay to {list_names(skipped)}: it is not its node's address"
-        )
+        text = f"a users' gateway does not relay to {list_names(skipped)}: it is not its node's address"
         yield Finding.of(kinds.NOT_RELAYED, text, "register the sidecar without an address", service_ref(service))
 
 
@@ -65,10 +63,10 @@ def check_logins(logins: Sequence[Login]) -> Iterator[Finding]:
         fix = "have jobs log out when they end, shorten the auth method's -max-token-ttl, or bind more user names"
         yield Finding.of(kinds.LOGIN_LIMIT, text, fix)
     if large := {one.user for one in logins if one.user and len(one.description.partition(":")[2]) >= META_BYTES_MAX}:
-        text = f"{list_names(large)}: servers of 0.6.0 or later reject a login with over {META_BYTES_MAX} bytes of Meta"
+        text = f"{list_names(large)}: servers reject a login with over {META_BYTES_MAX} bytes of Meta"
         yield Finding.of(kinds.LOGIN_META_TOO_LARGE, text, "shorten the login's -meta")
     # A token does not record the port of its login, so this is only a hint. `mesh ui` never uses the users' gateway.
     if methods := {one.auth_method for one in logins if one.auth_method not in ("", INVITED) and not one.user}:
-        text = f"logins with {list_names(methods)} name no user, so a users' gateway of 0.6.0 or later denies them"
+        text = f"logins with {list_names(methods)} name no user, so a users' gateway denies them"
         fix = "if they use that port, add a binding rule with -bind-type user, or log in at an agent's API"
         yield Finding.of(kinds.LOGIN_WITHOUT_USER, text, fix)

@@ -6,12 +6,10 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
-from agent.cluster.gossip.servers import is_below
 from agent.interfaces.analysis.checks import isolation
-from agent.interfaces.analysis.checks.cluster import AgentSelf, AgentsTls, Member
+from agent.interfaces.analysis.checks.cluster import AgentsTls, Member
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.examination.queries import AgentQueries
-from mesh.agent_levels import LEVEL_0_6
 from mesh.findings.objects import entry_ref, service_ref, source_ref
 from mesh.traffic.sources import Source
 
@@ -19,8 +17,8 @@ _ALIVE: Final = 1
 _LOOKUPS_S: Final = 3.0  # for all host names together
 
 
-def check_isolation(queries: AgentQueries, own: AgentSelf | None, members: Sequence[Member]) -> Iterator[Finding]:
-    """Yield the legitimate uses that the isolation between tenants has ended, or will end with the upgrade."""
+def check_isolation(queries: AgentQueries, members: Sequence[Member]) -> Iterator[Finding]:
+    """Yield the settings that the isolation between tenants makes ineffective."""
     nodes = cache(lambda: queries.optional("/v1/internal/ui/nodes", tuple[isolation.Node, ...]) or ())
     resources = queries.optional("/v1/resources", tuple[isolation.Resource, ...]) or ()
     paths = "/v1/config/proxy-defaults", "/v1/config/service-defaults"
@@ -41,14 +39,6 @@ def check_isolation(queries: AgentQueries, own: AgentSelf | None, members: Seque
     if (sites := isolation.challenged_sites(resources)) and len(gateways := isolation.gateway_addresses(nodes())) > 1:
         for host, addresses in sorted(_resolve(sites).items()):
             yield from isolation.check_challenge(host, sites[host], addresses, gateways)
-    older = {one.name for one in alive if is_below(LEVEL_0_6, one.tags)}
-    if own and (node := own.debug_config.get("NodeName", "")) in older:
-        yield from isolation.check_ingresses(resources, queries.cached("/v1/resources/analysis", tuple) or ())
-        if (previewed := queries.preview_workloads()) is not None:
-            older.remove(node)
-            yield from previewed
-    if older:
-        yield from isolation.check_older_hosts(older, nodes())
 
 
 def _resolve(hosts: Collection[str]) -> dict[str, set[str]]:

@@ -191,9 +191,6 @@ class AgentQueries(ABC):
     def check_redirections(self, _services: dict[str, Any], /) -> Iterable[Finding]:
         return ()
 
-    def preview_workloads(self) -> Iterable[Finding] | None:
-        return None
-
 
 def reason_of(error: ApiError) -> str:
     """Describe an error response in one short line. A body that is not an error message is never included."""

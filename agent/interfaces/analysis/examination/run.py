@@ -30,7 +30,6 @@ from agent.interfaces.analysis.checks import (
     workloads,
 )
 from agent.interfaces.analysis.checks.denied_requests import check_denied_requests
-from agent.interfaces.analysis.checks.detection import Defaults, suggest_detection, suggest_ejection
 from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.internal_errors import check_internal_errors
@@ -176,7 +175,7 @@ def _check_with_leader(
     if found := (yield from queries.read_if_supported("services", "/v1/connect/outdated", Outdated)):
         yield from check_outdated(found)
     yield from _check_users(queries)
-    yield from check_isolation(queries, own, members)
+    yield from check_isolation(queries, members)
     yield from _check_kubernetes(queries)
     if own:
         yield from _check_catalog(queries, own)
@@ -276,7 +275,6 @@ def _check_access(queries: AgentQueries, own: cluster.AgentSelf | None) -> Itera
         yield from cluster.check_revoked(tls)
         yield from membership.check_compromised(tls)
         yield from membership.check_revocation_gaps(tls.revocation_gaps)
-        yield from membership.check_revoked_in_use(tls.revoked_in_use)
         tokens = queries.optional("/v1/operator/join-tokens", tuple[membership.JoinToken, ...])
         yield from membership.check_join_tokens(tokens or (), datetime.now(UTC))
     yield from queries.evaluate("access", "/v1/acl/mode", cluster.Mode, cluster.check_acl_mode)
@@ -377,13 +375,6 @@ def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Ite
         missing = (edge for edge in recent if fold(edge.source) in known and fold(edge.destination) not in known)
         earlier = [edge for edge in missing if edge.failed and _may_still_call(queries, edge.source, edge.destination)]
         yield from workloads.check_missing_instances((*metrics.edges, *earlier), known, queries.terminating_gateways)
-        defaults = [
-            queries.optional(f"/v1/config/{kind}-defaults", tuple[Defaults, ...]) for kind in ("proxy", "service")
-        ]
-        if None not in defaults:
-            defaults.append(queries.optional("/v1/config/cluster-defaults", tuple[Defaults, ...]))  # since 0.5.0
-            for suggest in (suggest_detection, suggest_ejection):
-                yield from suggest(metrics, [one for found in defaults for one in found or ()])
 
     yield from workloads.check_missing_intentions(denied, rules_of)
     yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)

@@ -8,12 +8,11 @@ from agent.common.http.permission import PUBLIC
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import Call, OidcCallbackCall, OidcMethodsCall, OidcUrlCall
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.interfaces.api.acl.family import AclFamily, body_fields
 from agent.interfaces.api.acl.json_forms import Token
 from agent.interfaces.api.common.endpoints import route
 from agent.system.runtime import Runtime
-from mesh.errors import InvalidRequest, MeshError
+from mesh.errors import InvalidRequest
 from mesh.model.acl import Mode
 
 BODY_BYTES_MAX = 16 * 1024  # anyone may send one, and it travels to the leader. The longest codes take 2 KiB.
@@ -81,12 +80,7 @@ class OidcApi(AclFamily):
         answer=list[OidcMethodName],
     )
     async def _methods(self, _: ApiRequest) -> ApiResponse:
-        try:
-            names = await self._ask(OidcMethodsCall())
-        except MeshError as error:
-            if not is_unknown_to_server(error):
-                raise
-            names = {}  # none can be created while an older server runs
+        names = await self._ask(OidcMethodsCall())
         return json_response([OidcMethodName(Name=name, DisplayName=shown) for name, shown in names.items()])
 
 

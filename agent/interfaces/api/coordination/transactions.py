@@ -24,16 +24,15 @@ from agent.common.http.request import (
     require_applied,
     text_response,
 )
-from agent.common.parsing.error_texts import code_of_text
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily
 from agent.interfaces.api.common.json_forms import check_json, kv_json, node_json, node_service_json
 from agent.interfaces.api.common.warnings import WARNING, warning_headers
-from agent.interfaces.api.discovery.registration import check_row, node_row, service_row, with_upstream_types
+from agent.interfaces.api.discovery.registration import check_row, node_row, service_row
 from agent.system.slices import run_sliced
-from mesh.errors import CODE_HEADER, Code, InvalidRequest, Refused, TooNew
+from mesh.errors import CODE_HEADER, Code, InvalidRequest, Refused
 from mesh.model.command import Applied, Transaction
 from mesh.model.query import ReadTransaction
 from mesh.model.slices import fits_one_step
@@ -160,10 +159,7 @@ class TransactionsApi(StateFamily):
             options = replace(request.read_options(), min_index=0)
             result = await self._backend(request).read(ReadTransaction(operations), options)
             return await _response(result.value, query_headers(result.meta, options)[1:])
-        try:
-            applied = await self._backend(request).apply(Transaction(operations))
-        except TooNew:  # retry in the format of older servers, as /v1/catalog/register does
-            applied = await self._backend(request).apply(Transaction(tuple(map(_as_first_released, operations))))
+        applied = await self._backend(request).apply(Transaction(operations))
         require_applied(applied)
         assert isinstance(applied, Applied)
         assert applied.transaction is not None, "an applied transaction has a result"
@@ -177,19 +173,13 @@ def _notices(operations: Iterable[Operation]) -> Iterator[str]:
             yield from (f"service {service.service_id}: {text}" for text in ignored_keys(service.proxy))
 
 
-def _as_first_released(operation: Operation) -> Operation:
-    if isinstance(operation, ServiceOperation):
-        return replace(operation, service=with_upstream_types(operation.service))
-    return operation
-
-
 async def _response(response: TransactionAnswer, headers: tuple[tuple[str, str], ...] = ()) -> ApiResponse:
     if response.errors:
         errors: list[TransactionError] = [
             {"OpIndex": error.position, "What": error.reason} for error in response.errors
         ]
         failure: TransactionFailure = {"Results": None, "Errors": errors}
-        codes = [error.code or code_of_text(error.reason) for error in response.errors]
+        codes = [error.code or Code.OTHER for error in response.errors]
         code = Code.PERMISSION_DENIED if Code.PERMISSION_DENIED in codes else codes[0]
         return json_response(failure, status=409, headers=(*headers, (CODE_HEADER, code)))
     if not fits_one_step(response.rows):

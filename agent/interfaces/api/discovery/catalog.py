@@ -2,8 +2,6 @@
 
 from typing import Annotated, TypedDict
 
-from msgspec.structs import replace
-
 from agent.common.http.permission import PUBLIC, Precheck, by_servers, readable
 from agent.common.http.request import READ, ApiRequest, ApiResponse, Reply, json_response, require_applied
 from agent.interfaces.api.common import response_types
@@ -17,10 +15,8 @@ from agent.interfaces.api.discovery.registration import (
     REGISTER_FIELDS,
     deregister_command,
     register_command,
-    with_upstream_types,
 )
 from agent.system.slices import run_sliced
-from mesh.errors import TooNew
 from mesh.model.catalog import ServiceNode
 from mesh.model.query import GetNodeServices, ListNodeHealth, ListNodes, ListServiceNodes, ListServices, of_peer
 from mesh.model.slices import Sliced
@@ -175,12 +171,7 @@ class CatalogApi(StateFamily):
     async def _register(self, request: ApiRequest) -> ApiResponse:
         command, datacenter = register_command(request.json(), self._datacenter)
         backend = self._backend(request).in_datacenter(datacenter)
-        try:
-            applied = await backend.apply(command)
-        except TooNew:  # retry in the format of older servers; any other new feature still fails
-            service = command.service and with_upstream_types(command.service)
-            applied = await backend.apply(replace(command, service=service))
-        is_applied, service = require_applied(applied), command.service
+        is_applied, service = require_applied(await backend.apply(command)), command.service
         if service is None or service.proxy is None:
             return json_response(is_applied)
         notices = list(ignored_keys(service.proxy))

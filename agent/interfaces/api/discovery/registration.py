@@ -89,14 +89,6 @@ def register_command(body: object, datacenter: str) -> tuple[Register, str]:
     return Register(node, service, checks, skip_node_update), datacenter
 
 
-def with_upstream_types(service: Service) -> Service:
-    """Return the service with an explicit destination type on each upstream, which older servers require."""
-    if service.proxy is None:
-        return service
-    upstreams = (replace(one, destination_type=one.destination_type or "service") for one in service.proxy.upstreams)
-    return replace(service, proxy=replace(service.proxy, upstreams=tuple(upstreams)))
-
-
 def deregister_command(body: object, datacenter: str) -> tuple[Deregister, str]:
     """Parse the body of /v1/catalog/deregister. Return the deregistration command and the datacenter to apply it in.
 

@@ -19,7 +19,6 @@ from agent.common.http.request import (
     json_response,
 )
 from agent.common.rpc.calls import RemoveNodeCall
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.common.telemetry.metrics import MetricsForm
 from agent.common.telemetry.openmetrics import CONTENT_TYPE, OPENMETRICS, Example, as_openmetrics
 from agent.host.services.local_state import LocalState
@@ -413,8 +412,7 @@ class AgentApi(Endpoints):
                 with trio.fail_after(REMOVE_NODE_TIMEOUT_S):
                     is_known |= await self._remove_node(request.token, call)
             except (MeshError, trio.TooSlowError) as error:
-                if not (isinstance(error, MeshError) and is_unknown_to_server(error)):
-                    problem = f"it may still be in the catalog: {str(error) or 'no leader responded'}"
+                problem = f"it may still be in the catalog: {str(error) or 'no leader responded'}"
         if not is_known:
             text = f"agent: No node found with name '{name}'"
             raise Refused(f"{text}; {problem}" if problem else text, code=Code.NODE_NOT_FOUND)

@@ -13,7 +13,6 @@ from agent.cluster.state.read_cache import ReadCache
 from agent.common.http.permission import PUBLIC, Precheck, by_agent, by_handler
 from agent.common.http.request import READ, ApiRequest, ApiResponse, index_header, json_response
 from agent.common.parsing.strict_json import Fields
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.connection_policies import ConnectionPolicies
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
@@ -28,11 +27,11 @@ from mesh.authz import authorize
 from mesh.authz.peers import peer_caller
 from mesh.ca.leaf import pem_to_der, stated_in
 from mesh.ca.svid import read_svid, verify_chain
-from mesh.errors import InvalidIdentity, InvalidRequest, MeshError
+from mesh.errors import InvalidIdentity, InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.peering import is_exported
 from mesh.model.query import GetCaRoots, ListRemoteClusters, MatchIntentions, ReadOptions
-from mesh.model.remotes import Origin, RemoteCluster
+from mesh.model.remotes import Origin
 from mesh.model.workload_identity import UNVERIFIED, identity_problem
 from mesh.names import ServiceRef, SpiffeId, fold, parse_spiffe_id
 
@@ -272,7 +271,7 @@ async def origin_of(
     own = (await backend.read(GetCaRoots(), ReadOptions())).value
     zone = identity.trust_domain, identity.datacenter
     is_own = zone == (own.trust_domain, datacenter)
-    remotes = () if is_own and not pem else await _remote_clusters(backend)
+    remotes = () if is_own and not pem else (await backend.read(ListRemoteClusters(), ReadOptions())).value
     # A peer can have this cluster's trust domain, so only the pair identifies a cluster.
     claimed = [] if is_own else [one for one in remotes if (one.trust_domain, one.datacenter) == zone]
     remote = min(claimed, key=lambda one: bool(one.origin.peer), default=None)
@@ -285,15 +284,6 @@ async def origin_of(
         local = [one for root in own.roots for one in (root.root_cert_pem, *root.intermediate_certs_pem)]
         _require_issued(pem, local if remote is None else remote.roots_pem, now_s)
     return origin
-
-
-async def _remote_clusters(backend: Backend) -> tuple[RemoteCluster, ...]:
-    try:
-        return (await backend.read(ListRemoteClusters(), ReadOptions())).value
-    except MeshError as error:
-        if is_unknown_to_server(error):
-            return ()
-        raise
 
 
 def _require_issued(pem: str, roots_pem: Sequence[str], now_s: float) -> None:

@@ -13,7 +13,6 @@ from agent.cluster.state.read_cache import ReadCache
 from agent.common.http.permission import readable
 from agent.common.http.request import READ, ApiRequest, ApiResponse
 from agent.common.rpc.calls import AgentTlsCall, ShowAgentTls, StatusResponse
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.registered import MESH_SERVICES
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
@@ -22,7 +21,7 @@ from agent.interfaces.api.discovery.summaries import read_summary
 from agent.system.runtime import Runtime
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
-from mesh.errors import MeshError, format_list
+from mesh.errors import format_list
 from mesh.model.acl import Mode
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.change import Journal
@@ -175,13 +174,8 @@ class OverviewApi(StateFamily):
 
 async def security_of(datacenter: Datacenter) -> tuple[Mode, bool]:
     """Return a remote datacenter's ACL mode, and whether its agents need certificates."""
-    try:
-        mode = (await datacenter.read(GetAclMode(), ReadOptions())).value.mode
-        return mode, (await datacenter.ask(AgentTlsCall(ShowAgentTls()))).required
-    except MeshError as error:
-        if not is_unknown_to_server(error):
-            raise
-        return "off", False  # the first release has neither
+    mode = (await datacenter.read(GetAclMode(), ReadOptions())).value.mode
+    return mode, (await datacenter.ask(AgentTlsCall(ShowAgentTls()))).required
 
 
 def _protocol(name: str, config: EffectiveConfig) -> str:

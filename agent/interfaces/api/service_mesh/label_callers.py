@@ -4,8 +4,6 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Final, TypedDict
 
-from msgspec.structs import replace
-
 from agent.cluster.state.backend import Backend
 from agent.common.http.permission import Precheck, by_servers
 from agent.common.http.request import ApiRequest, ApiResponse, json_response, require_applied
@@ -13,10 +11,10 @@ from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import FLAG
 from mesh.acl.owners import checked_names
-from mesh.errors import InvalidRequest, TooNew
-from mesh.model.command import IntentionDelete, IntentionUpsert, LabelCallersSet
+from mesh.errors import InvalidRequest
+from mesh.model.command import LabelCallersSet
 from mesh.model.intention import Intention
-from mesh.model.intention_authors import authors_of, is_only_from_labels, label_intention
+from mesh.model.intention_authors import authors_of, is_only_from_labels
 from mesh.model.query import GetLabelSites, MatchIntentions, ReadOptions
 from mesh.model.sites import SITE
 from mesh.names import fold
@@ -73,14 +71,7 @@ async def set_labels(backend: Backend, command: LabelCallersSet) -> LabelCallers
     before = await _intentions_of(backend, command.service)
     listed = command.withdrawn if command.sites is None else command.sites
     sites = {name: False for name in set(command.withdrawn).intersection(listed) if name.startswith(SITE)}
-    try:
-        require_applied(await backend.apply(command))
-    except TooNew:
-        if command.sites is not None or command.withdrawn:  # with servers of 0.7.0, only the host knows its sites
-            result = await set_labels(backend, replace(command, sites=None, withdrawn=()))
-            result["Withdrawn"] += sites
-            return result
-        await _set_without_hosts(backend, command, before)
+    require_applied(await backend.apply(command))
     after = await _intentions_of(backend, command.service)
     for caller, rule in sorted((before | after).items()):
         pair = f"{caller} => {command.service}"
@@ -105,16 +96,6 @@ async def set_labels(backend: Backend, command: LabelCallersSet) -> LabelCallers
 async def _intentions_of(backend: Backend, service: str) -> dict[str, Intention]:
     rules = (await backend.read(MatchIntentions("destination", service), ReadOptions())).value
     return {fold(rule.source): rule for rule in rules if fold(rule.destination) == service}
-
-
-async def _set_without_hosts(backend: Backend, command: LabelCallersSet, rules: Mapping[str, Intention]) -> None:
-    """Write single intentions, as 0.6.0 does, because its servers store no lists."""
-    for caller in sorted(rules.keys() ^ set(command.callers)):
-        if caller not in rules:
-            rule = label_intention(caller, command.service, command.at_s)
-            require_applied(await backend.apply(IntentionUpsert(rule)))
-        elif is_only_from_labels(rules[caller]) and not command.keeps_intentions:
-            require_applied(await backend.apply(IntentionDelete(caller, command.service)))
 
 
 def _warnings(command: LabelCallersSet, rules: Mapping[str, Intention]) -> Iterator[str]:

@@ -1,6 +1,6 @@
 """Learning, the observed pairs from which intentions are suggested, and expectations. Not in Consul."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Annotated, Final, TypedDict, cast
 
@@ -14,7 +14,6 @@ from agent.common.definitions.resources import TEXT_BYTES_MAX
 from agent.common.http.permission import ALL, Precheck, by_agent, by_handler, by_servers
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGatherCall, LearnCall, ListPairsCall
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.interfaces.analysis.access import Cell, read_access
 from agent.interfaces.analysis.checks.intentions import unregistered
 from agent.interfaces.analysis.dry_run import Proposal
@@ -30,11 +29,10 @@ from agent.interfaces.api.service_mesh.folder_apply import FOLDER_PARAMETERS, Fo
 from agent.interfaces.api.service_mesh.resource_writes import parse_proposed
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.owners import name_of
-from mesh.agent_levels import LEVEL_0_6, OlderAgents
 from mesh.authz.coverage import describe_gaps
 from mesh.authz.expectations import parse_expectation
 from mesh.authz.suggestion import IntentionIndex, ReviewedPair, State, as_calls_to_originals, review, unused
-from mesh.errors import InvalidRequest, MeshError
+from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.model.host_workloads import KIND_KEY
@@ -126,17 +124,10 @@ class _Expected(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forb
 class LearningApi(Endpoints):
     """The endpoints. `backend` is the agent's own, so the handlers filter what it returns."""
 
-    def __init__(
-        self,
-        backend: Datacenter,
-        default_allow: DefaultAllow,
-        older_agents: Callable[[], Awaitable[Sequence[OlderAgents]]],
-        node: str = "",
-    ) -> None:
+    def __init__(self, backend: Datacenter, default_allow: DefaultAllow, node: str) -> None:
         self._node = node
         self._backend = backend
         self._default_allow = default_allow
-        self._older_agents = older_agents
 
     @route(
         "GET /v1/connect/learning",
@@ -162,19 +153,14 @@ class LearningApi(Endpoints):
     )
     async def _learn(self, request: ApiRequest) -> ApiResponse:
         scope, duration_s = fold(request.params.get("scope")), request.params.duration_s("duration", DAY_S)
-        try:
-            await self._backend.on_behalf(request.token).ask(
-                LearnCall(
-                    scope=scope,
-                    duration_s=duration_s,
-                    with_egress=request.params.flag("egress"),
-                    keeps_end=not request.params.has("duration"),
-                )
+        await self._backend.on_behalf(request.token).ask(
+            LearnCall(
+                scope=scope,
+                duration_s=duration_s,
+                with_egress=request.params.flag("egress"),
+                keeps_end=not request.params.has("duration"),
             )
-        except MeshError as error:
-            if is_unknown_to_server(error):
-                raise InvalidRequest("the servers run an earlier release, which cannot learn; upgrade them") from None
-            raise
+        )
         return json_response(LearningChange(Warnings=await self._obstacles(scope) if duration_s else []))
 
     async def _stored_periods(self) -> dict[str, int]:
@@ -183,7 +169,7 @@ class LearningApi(Endpoints):
     async def _obstacles(self, scope: str) -> list[str]:
         intentions, instances = await self._rules_and_instances()
         selected = [one for one in instances if scope in scopes_for(name_of(one), one.meta)]
-        names, found = {WILDCARD, *map(name_of, selected)}, await self._older_agents_gap()
+        names, found = {WILDCARD, *map(name_of, selected)}, list[str]()
         denies = (one for one in intentions if one.source == WILDCARD and one.action == "deny" and not one.audit)
         for rule in [one for one in denies if fold(one.destination) in names][:_NAMES_MAX]:
             found.append(f"the intention * => {rule.destination} stays in effect, so new callers are still denied")
@@ -194,11 +180,6 @@ class LearningApi(Endpoints):
         if native := sorted({one.service for one in selected if one.connect_native})[:_NAMES_MAX]:
             found.append(f"native applications neither learn nor record their callers: {', '.join(native)}")
         return found if selected else [*found, f"{scope} has no registered instance yet; check the name"]
-
-    async def _older_agents_gap(self) -> list[str]:
-        if any(one.level < LEVEL_0_6 and not one.datacenter for one in await self._older_agents()):
-            return ["some agents run an earlier release: they keep the default deny, and record no calls"]
-        return []
 
     async def _rules_and_instances(self) -> tuple[list[Intention], list[Service]]:
         stored = (await self._backend.read(ListIntentions(), ReadOptions())).value
@@ -235,7 +216,7 @@ class LearningApi(Endpoints):
             rows=len(rows),
         )
         found["IsTruncated"] = bool(limits)
-        found["NotSeen"] += (*gaps, *limits, *await self._older_agents_gap())
+        found["NotSeen"] += (*gaps, *limits)
         return json_response(found)
 
     @route(

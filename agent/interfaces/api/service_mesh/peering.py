@@ -10,14 +10,12 @@ from agent.common.http.permission import Precheck, by_servers, readable
 from agent.common.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.common.json_forms import rfc3339
 from mesh.errors import (
     InvalidRequest,
-    MeshError,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
@@ -160,11 +158,8 @@ class PeeringApi(StateFamily):
         options = request.read_options()
         try:
             result = await self._backend(request).read(ListPeerings(name), options)
-        except MeshError as error:  # as in Consul and in earlier releases, any token may ask
-            is_denied = isinstance(error, PermissionDenied)
-            if not is_denied and not is_unknown_to_server(error):
-                raise
-            return ReadResult(ReadMeta(1, is_less=is_denied), options).response([])
+        except PermissionDenied:  # as in Consul, any token may ask
+            return ReadResult(ReadMeta(1, is_less=True), options).response([])
         names = (service for report in result.value for service in report.exported)
         return ReadResult(result.meta, options).response([{"Name": service} for service in names])
 

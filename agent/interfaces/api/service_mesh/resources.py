@@ -295,7 +295,7 @@ class ResourcesApi(StateFamily):
         if written and request.params.flag("dry-run") and self._older_agents is not None:
             require_enforced(written, await self._older_agents())
         of_routes = await check_subsets(self._backend(request), written)
-        of_routes += await route_findings(self._backend(request), written, self._members())
+        of_routes += await route_findings(self._backend(request), written)
         kept = [accepted.entry for accepted, change in changes if change not in ("skipped", "deleted")]
         findings = await self._effects(request, kept, written, of_routes)
         previews = await self._ingress_notes(request, kept) if request.params.flag("dry-run") else {}
@@ -442,7 +442,7 @@ class ResourcesApi(StateFamily):
         found = await self._checks.of_resources(backend, entries, (), options)
         notes = notes_by_subject((*found, *await self._denied_ingresses(backend, entries, (), options)))
         notes |= notes_by_subject(check_validity(entries, self._runtime.unix_time_s()))
-        notes |= notes_by_subject(await route_findings(backend, entries, self._members()))  # about other kinds
+        notes |= notes_by_subject(await route_findings(backend, entries))  # about other kinds
         problems = await self._team_problems(request, entries)
         effects = ((*notes.get(name_of(one.kind, one.name), ()), *problems.get(one.key, ())) for one in entries)
         return [_stored_json(one, document_of(one), texts) for one, texts in zip(entries, effects, strict=True)]
@@ -612,7 +612,7 @@ class ResourcesApi(StateFamily):
         intentions = replace_intentions(stored, proposal.intentions, proposal.destinations)
         findings += (*await intention_findings(self._agents_own, request.rights, intentions, self._default_allow),)
         gateways = await self._gateways.read(backend, ReadOptions(), proposed)
-        of_routes = await route_findings(backend, gateways.stored.values(), self._members())
+        of_routes = await route_findings(backend, gateways.stored.values())
         # `analyse` has reported a wrong namespace already, as a route without instances.
         findings += (*gateways.findings, *(one for one in of_routes if one.code != WRONG_NAMESPACE))
         findings += (*without_repeats(await self._of_gateway_routes(backend, gateways, proposed), findings),)
