@@ -4,7 +4,7 @@ from mesh.errors import InvalidField
 from mesh.filters.checks import TOKEN
 from mesh.filters.ext_authz import PATH_PREFIX, ExtAuthzProvider
 from mesh.resources.schema import Fields, Leaf, Many, Schema, WithNote
-from mesh.traffic.fields import Table
+from mesh.traffic.fields import LenientTable, Table
 
 _NAMES = Many(Leaf("text"), whole=True)
 _ONLY_GRPC = "it requires `protocol: GRPC`"
@@ -56,3 +56,20 @@ def _names(settings: Table, field: str) -> tuple[str, ...]:
         if not TOKEN.fullmatch(name) or "*" in name:
             raise InvalidField(f"{settings.where}.{field}[{number}]", f"{name!r} is not a header name")
     return tuple(map(str.lower, settings.texts(field)))
+
+
+def has_provider(rule: Table) -> bool:
+    """Return whether a route's rule requires external authorization or a login."""
+    return any("externalAuth" in one or "extensionRef" in one for one in rule.tables("filters"))
+
+
+def failing_without_providers(spec: dict[str, object]) -> dict[str, object] | None:
+    """Return a route's spec in which each rule with a provider responds with 500, or None if it has no such rule."""
+    rules = LenientTable(spec).tables("rules")
+    if not any(map(has_provider, rules)):
+        return None
+    return {**spec, "rules": [_without_backends(rule) if has_provider(rule) else rule.plain() for rule in rules]}
+
+
+def _without_backends(rule: Table) -> dict[str, object]:
+    return {name: value for name, value in rule.plain().items() if name in ("name", "matches")}
