@@ -5,6 +5,7 @@ snapshot format raises the format level by one, and each server advertises its l
 lowest level of all servers to the log. Commands that need a higher level are rejected.
 """
 
+from enum import IntEnum
 from functools import cache
 from typing import Final
 
@@ -17,6 +18,33 @@ from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS, Config
 from mesh.model.packed_entries import written_by
 from mesh.model.private_keys import private_key_of
 from mesh.names import is_service_wildcard
+
+
+class Level(IntEnum):
+    """The format levels at which the state's behaviour changes. Logs and backups store the numbers: never edit one.
+
+    A change in how entries are validated or applied needs a new level, and takes effect only if
+    `store.formats >= Level.NAME`. Stricter validation belongs in the API, before the log, and needs none.
+    """
+
+    ORDERED_INTENTIONS = 7
+    INTENTION_JWTS = 19  # JWT requirements on an entry and on its permissions
+    INTENTION_RENAMES = 31  # IntentionUpsert renames the intention with the same ID
+    LINKED_VIRTUAL_IPS = 39  # the services of terminating gateways have virtual IPs
+    ENTRY_OWNERS = 40  # only its owner changes an entry that has one
+    PEER_INTENTIONS = 42
+    RESTORE_IDS = 65  # a restore keeps the replicated ACLs and revives no removed datacenter
+    RESTORE_KEEPS_NODES = 66
+    RESTORE_KEEPS_CREDENTIALS = 71
+    HOST_TOKENS = 84  # the hosts of a backup below this level have no tokens
+    SHARED_INTENTIONS = 98  # single intentions and an owner's entry can share a destination
+    WITHDRAWN_PAIRS = 123
+    RESTORE_KEEPS_WITHDRAWALS = 124  # a restore restarts no learning and revives no user
+    LABEL_CALLERS = 130  # EntriesApply keeps the intentions of labels
+    WITHDRAWN_LABELS = 136  # a withdrawal outlasts a restore, and the host that had the label
+    AUTOMATIC_INTENTIONS_YIELD = 137  # to the primary's restrictions; a secondary's labels have their own
+    ONE_SET_OF_DEFAULTS = 138  # the built-in defaults are stored, and a restore migrates the backup's rows
+
 
 # The format changes in order. The level of each is its position, from 1. Only append; never edit a released line.
 # "Struct" is a new command or snapshot section, "Struct.field" a new field, and "Struct.field=value" a new value of a

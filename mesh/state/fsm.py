@@ -14,7 +14,7 @@ from mesh.model.command import (
     RestoreReport,
     Transaction,
 )
-from mesh.model.formats import knows
+from mesh.model.formats import Level
 from mesh.model.slices import Sliced, release, run_to_end
 from mesh.raft.ready import SlowApply
 from mesh.state import snapshot, transactions
@@ -146,18 +146,18 @@ class Fsm:
             store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
             store.agent_keys = self.store.agent_keys
             store.keep_replicas(self.store.replicas, index)
-            if knows(store.formats, "a restore keeps the nodes of agents"):
+            if store.formats >= Level.RESTORE_KEEPS_NODES:
                 keep_agent_nodes(store, self.store, index)
-            if knows(store.formats, "a restore keeps credentials"):
+            if store.formats >= Level.RESTORE_KEEPS_CREDENTIALS:
                 keep_credentials(store, self.store, index)
-            if knows(store.formats, "Header.restore_id"):
+            if store.formats >= Level.RESTORE_IDS:
                 store.restore_id = command.restore_id
                 store.acl.keep_copies(self.store.acl, index)
                 if store.cluster_id == self.store.cluster_id:
                     store.remotes.keep_removals(self.store.remotes, index)
-            if knows(store.formats, "one set of defaults"):
+            if store.formats >= Level.ONE_SET_OF_DEFAULTS:
                 migrate(store, saved_at, store.formats, index, set())
-            keeps_withdrawals = knows(store.formats, "RestoreEnd.with_report")
+            keeps_withdrawals = store.formats >= Level.RESTORE_KEEPS_WITHDRAWALS
             withheld = keep_withdrawals(store, self.store, index) if keeps_withdrawals else ()
             store.acl = self.store.acl.after_restore(store.acl)
             result = Applied(index)

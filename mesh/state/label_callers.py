@@ -12,7 +12,7 @@ from typing import Final
 
 from mesh.model.command import LabelCallersSet
 from mesh.model.config_entry import RESOURCE
-from mesh.model.formats import knows
+from mesh.model.formats import Level
 from mesh.model.intention import Intention
 from mesh.model.intention_authors import is_automatic, is_only_from_labels, label_intention
 from mesh.model.sites import SITE, referenced_name, resource_names
@@ -45,7 +45,7 @@ def listed_callers(command: LabelCallersSet) -> tuple[str, ...]:
 
 def new_intentions(table: IntentionTable, command: LabelCallersSet, formats: int = 0) -> list[Intention]:
     """Return the intentions to create, including a secondary's own copies of borrowed ones."""
-    service, copies = fold(command.service), knows(formats, "automatic intentions yield")
+    service, copies = fold(command.service), formats >= Level.AUTOMATIC_INTENTIONS_YIELD
     known = known_names(table, service).union(command.withdrawn)
     rules = {caller: table.get(caller, service) for caller in listed_callers(command) if caller not in known}
     new = (caller for caller, rule in rules.items() if rule is None or (copies and _is_borrowed(rule)))
@@ -85,7 +85,7 @@ def new_lists(
     """Return the service's lists after the command, by host."""
     service, node, listed = fold(command.service), fold(command.node), set(listed_callers(command))
     lists = {host: set(names) for host, names in table.label_callers.get(service, {}).items()}
-    if knows(formats, "LabelCallersSet.withdrawn"):
+    if formats >= Level.WITHDRAWN_LABELS:
         former, known = lists.get(node, set()), known_names(table, service).union(command.withdrawn)
         left = lists.setdefault(_FORMER_HOSTS, set())
         if command.keeps_intentions:

@@ -13,7 +13,7 @@ from mesh.errors import Refused
 from mesh.model.command import ConfigEntrySet, EntriesReplicate, IntentionUpsert
 from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.equality import canonical
-from mesh.model.formats import knows, level_of
+from mesh.model.formats import level_of
 from mesh.model.ownership import OWNER_KEY
 from mesh.model.replication import Batch, Cursor, Replica, is_replicable, packed_replicas
 from mesh.state.config import EntryKey
@@ -145,7 +145,7 @@ def takes_defaults(store: Store) -> bool:
     """
     own = store.config.get("proxy-defaults", "global")
     is_overridden = own is not None and not own.is_replicated and store.replicas.state.mode != "initial"
-    return knows(store.formats, "cluster-defaults") and bool(store.config.get(*CLUSTER_DEFAULTS) or not is_overridden)
+    return bool(store.config.get(*CLUSTER_DEFAULTS) or not is_overridden)
 
 
 def commands_of(store: Store, batch: Batch, bootstrapped: Iterable[EntryKey] = ()) -> list[EntriesReplicate]:

@@ -56,7 +56,7 @@ from mesh.model.command import (
 )
 from mesh.model.config_entry import CLUSTER_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import remote_label, split_label
-from mesh.model.formats import LEVEL, knows, names_peers
+from mesh.model.formats import LEVEL, Level
 from mesh.model.intention import IntentionAction
 from mesh.model.ownership import SHARED_KEY, replicated_error, require_local, require_owner
 from mesh.model.packed_entries import written_by
@@ -87,9 +87,13 @@ from mesh.state.terminating import linked_name, possibly_relinked
 from mesh.state.validation import require_config_entry, require_intention
 from mesh.state.watch import AGENT_TLS, AUTOPILOT, FORMATS, INTENTION_DEFAULT, WatchKey, connect_key
 
-_LINKED_IPS = "linked services have virtual IPs"  # a format change
-
 ENTRY_CHANGES_MAX = 4096  # recent changes to keep; a secondary that missed more compares all entries
+
+
+def _names_peers(entry: ConfigEntry) -> bool:
+    """Return whether a service-intentions entry has a source in a cluster peer."""
+    sources = entry.body.get("Sources")
+    return isinstance(sources, list | tuple) and any(isinstance(one, dict) and one.get("Peer") for one in sources)
 
 
 class Store:
@@ -148,7 +152,7 @@ class Store:
             self.coordinates.retain(self.catalog.nodes, index, changed)
         if index in (self.config.index, self.intentions.index):
             self._entries_changed(index, changed, is_local=not isinstance(command, EntriesReplicate))
-            if knows(self.formats, "WithdrawnPairRows"):
+            if self.formats >= Level.WITHDRAWN_PAIRS:
                 self.pairs.withdraw(sorted(self.intentions.withdrawn))
         if self.catalog.virtual_ips.network:
             self._settle_virtual_ips(index, changed)
@@ -161,7 +165,7 @@ class Store:
             self.entry_changes.add(index, key)
         if is_local and self.replicas.state.is_enabled:
             self.replicas.merge(keys, self.config, self.intentions, index, changed, yields=self._yields)
-        if is_local and CLUSTER_DEFAULTS in keys and knows(self.formats, "one set of defaults"):
+        if is_local and CLUSTER_DEFAULTS in keys and self.formats >= Level.ONE_SET_OF_DEFAULTS:
             complete_defaults(self, index, changed)
 
     def _apply(self, index: int, command: Change, changed: set[WatchKey]) -> bool:
@@ -294,7 +298,7 @@ class Store:
 
     def _replicate(self, command: ReplicationSet | EntriesReplicate, index: int, changed: set[WatchKey]) -> bool:
         ok = self.replicas.apply(command, self.config, self.intentions, index, changed, yields=self._yields)
-        if not self.replicas.state.is_enabled and knows(self.formats, "one set of defaults"):
+        if not self.replicas.state.is_enabled and self.formats >= Level.ONE_SET_OF_DEFAULTS:
             migrate_defaults(self, index, changed)  # the former primary may not have migrated its entries
         return ok
 
@@ -346,7 +350,7 @@ class Store:
                 self._settle_virtual_ip(key[2], index, changed)
             elif key[0] == "imported" and key[2]:
                 self._settle_peer_ip(Origin(peer=key[2]), key[3], index, changed)
-        if knows(self.formats, _LINKED_IPS):
+        if self.formats >= Level.LINKED_VIRTUAL_IPS:
             for name in sorted(possibly_relinked(self.catalog, self.config, changed)):
                 self._settle_virtual_ip(name, index, changed)
 
@@ -361,7 +365,7 @@ class Store:
         if connect_key(service) in self.catalog.indexes.of_group or self._is_imported(service):
             return
         name = self.config.routed_name(service)
-        if not name and knows(self.formats, _LINKED_IPS):
+        if not name and self.formats >= Level.LINKED_VIRTUAL_IPS:
             name = linked_name(self.catalog, self.config, service)
         if name:
             self.catalog.virtual_ips.arrive(name, index, changed)
@@ -410,14 +414,14 @@ class Store:
         rules = [entry for entry in written if entry.kind == SERVICE_INTENTIONS]
         for entry in rules:
             self._require_known_peers(entry)
-            require_config_entry(entry, tokens=knows(self.formats, "service-intentions JWT"))
+            require_config_entry(entry, tokens=self.formats >= Level.INTENTION_JWTS)
         self.config.put_all(
             [entry for entry in written if entry.kind != SERVICE_INTENTIONS],
             [key for key in command.deleted if key[0] != SERVICE_INTENTIONS],
             index,
             changed,
         )
-        is_manifest = not command.owner and knows(self.formats, "LabelCallersSet")
+        is_manifest = not command.owner and self.formats >= Level.LABEL_CALLERS
         for kind, name in command.deleted:
             if kind == SERVICE_INTENTIONS:
                 self.intentions.delete_entry(name, None, index, changed, is_manifest=is_manifest)
@@ -427,16 +431,16 @@ class Store:
 
     def _require_owner(self, writer: str, kind: str, name: str, written: ConfigEntry | None = None) -> None:
         """Raise Refused if an entry has another owner than `writer`."""
-        if knows(self.formats, "EntriesApply.owner"):
+        if self.formats >= Level.ENTRY_OWNERS:
             require_owner(writer, self._entry_header(kind, name), written)
 
     @property
     def _yields(self) -> bool:
-        return knows(self.formats, "automatic intentions yield")
+        return self.formats >= Level.AUTOMATIC_INTENTIONS_YIELD
 
     @property
     def _shares_intentions(self) -> bool:
-        return knows(self.formats, "IntentionEntry.shared")
+        return self.formats >= Level.SHARED_INTENTIONS
 
     def _entry_header(self, kind: str, name: str) -> ConfigEntry | None:
         return self.intentions.entry_header(name) if kind == SERVICE_INTENTIONS else self.config.get(kind, name)
@@ -446,8 +450,8 @@ class Store:
         if not (shares := self._shares_intentions and entry is not None and SHARED_KEY in entry.meta):
             self._require_owner("", SERVICE_INTENTIONS, command.intention.destination)
         self.replicas.require_source_kept(command.intention)
-        tokens = knows(self.formats, "service-intentions JWT")
-        renames = knows(self.formats, "IntentionUpsert renames by ID")
+        tokens = self.formats >= Level.INTENTION_JWTS
+        renames = self.formats >= Level.INTENTION_RENAMES
         self.intentions.upsert(command.intention, index, changed, tokens=tokens, renames=renames, shares=shares)
 
     def _delete_intention(self, command: IntentionDelete, index: int, changed: set[WatchKey]) -> None:
@@ -472,7 +476,7 @@ class Store:
         table.set_label_callers(service, lists, index, changed)
 
     def _require_known_peers(self, entry: ConfigEntry) -> None:
-        if names_peers(entry) and not knows(self.formats, "service-intentions Peer"):
+        if self.formats < Level.PEER_INTENTIONS and _names_peers(entry):
             raise Refused("Sources: Peer is not supported until all servers are upgraded")
 
     def _entry_index(self, kind: str, name: str) -> int:
@@ -495,8 +499,8 @@ class Store:
             command.at_s,
             index,
             changed,
-            is_ordered=knows(self.formats, "IntentionEntry.order"),
-            tokens=knows(self.formats, "service-intentions JWT"),
+            is_ordered=self.formats >= Level.ORDERED_INTENTIONS,
+            tokens=self.formats >= Level.INTENTION_JWTS,
             shares=self._shares_intentions,
             is_manifest=is_manifest,
         )

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from mesh.model.acl import AclBindingRule, AclToken, Grants
 from mesh.model.command import AclDelete, AclSet
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.model.formats import knows
+from mesh.model.formats import Level
 from mesh.model.learning import KEY_PREFIX
 from mesh.model.ownership import unedited_mark
 from mesh.model.users import ADDED_MARK, INVITED, user_name
@@ -22,7 +22,7 @@ def keep_withdrawals(backup: Store, current: Store, index: int) -> tuple[str, ..
         left_out += _keep_jobs(backup, current, index)
         left_out += _keep_logins(backup, current, index)
         _keep_lifetimes(backup, current, index)
-        if knows(current.formats, "LabelCallersSet.withdrawn"):
+        if current.formats >= Level.WITHDRAWN_LABELS:
             left_out += keep_labels(backup, current, index)
     backup.pairs.withdraw(current.pairs.withdrawn())
     return tuple(left_out)

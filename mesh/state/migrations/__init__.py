@@ -11,7 +11,7 @@ writes. Old shapes of rows are declared only in this package.
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from mesh.model.formats import level_named
+from mesh.model.formats import Level
 from mesh.state.migrations.defaults import migrate_defaults
 from mesh.state.watch import WatchKey
 
@@ -30,9 +30,9 @@ def _yield_to_primary(store: "Store", index: int, changed: set[WatchKey]) -> Non
 
 # Each step in order, with the level that needs it.
 _STEPS: Final[tuple[tuple[int, Callable[["Store", int, set[WatchKey]], None]], ...]] = (
-    (level_named("LabelCallersSet"), _attribute_intentions),
-    (level_named("automatic intentions yield"), _yield_to_primary),
-    (level_named("one set of defaults"), migrate_defaults),
+    (Level.LABEL_CALLERS, _attribute_intentions),
+    (Level.AUTOMATIC_INTENTIONS_YIELD, _yield_to_primary),
+    (Level.ONE_SET_OF_DEFAULTS, migrate_defaults),
 )
 
 
